@@ -4,8 +4,8 @@
     python -m benchmarks.task_step --tasks dpo --device cuda --batch 8 --tokens 256
 
 Both sides train LoRA factors of the same rank on the same layers and inputs, with AdamW and gradient clipping. The bare
-side is a loop around the model's own loss, and for DPO it is trl's DPOTrainer. They run alternately in one process. On a
-CPU, the times are CPU times, so that other programs do not disturb them.
+side is a loop around the model's own loss, and for DPO it is trl's DPOTrainer. They run alternately in one process. On
+a CPU, the times are CPU times, so that other programs do not disturb them.
 """
 
 import argparse
@@ -14,7 +14,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
@@ -121,12 +120,12 @@ def _trl_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:
     ids, middle = bench.example["input_ids"], bench.example["middle"]
     pair = {"prompt_ids": ids[:1], "chosen_ids": ids[1:middle], "rejected_ids": ids[middle + 1 :]}
     with tempfile.TemporaryDirectory() as folder:
-        settings: Any = {"use_cpu": bench.model.device.type == "cpu", "bf16": False, "gradient_checkpointing": False}
+        settings: Any = {"use_cpu": bench.model.device.type == "cpu", "bf16": False, "gradient_checkpointing": None}
         settings |= {"max_steps": plan.local_steps, "per_device_train_batch_size": plan.batch_size}
         settings |= {"save_strategy": "no", "report_to": "none", "disable_tqdm": True, "logging_strategy": "no"}
         Bare(
             str(bench.model.folder),
-            args=replace(trl.DPOConfig(folder, **settings), model_init_kwargs={"dtype": "float32"}),
+            args=trl.DPOConfig(folder, **settings, model_init_kwargs={"dtype": "float32"}),
             train_dataset=Dataset.from_list([pair] * (plan.local_steps * plan.batch_size)),
             peft_config=LoraConfig(r=RANK, target_modules=list(_PROJECTIONS)),
             callbacks=[Ticking()],

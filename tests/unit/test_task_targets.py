@@ -19,7 +19,7 @@ from raflora.common.reports.counting import count_label_sets
 from raflora.common.reports.counts import CountLimits, add_counts, decode_counts, encode_counts
 from raflora.common.reports.report import report_of
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, NumberText, Row
 from raflora.worker.trainer.tasks.audio import read_audio
 from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader
@@ -73,6 +73,7 @@ def test_a_missing_label_column_is_not_read_as_zeros() -> None:
 def test_the_column_decides_what_a_separator_means() -> None:
     assert numbers_in("3,5", "1.234", "1,234", "1 234,5", "\u22122") == pytest.approx([3.5, 1234, 1.234, 1234.5, -2])
     assert numbers_in("3.5", "1.234", "1,234", 7, "1e3") == pytest.approx([3.5, 1.234, 1234, 7, 1000])
+    assert numbers_in("3,5", NumberText("1.234")) == pytest.approx([3.5, 1.234])
     assert numbers_in("1,234", decimal_separator=",") == pytest.approx([1.234])
 
 

@@ -13,7 +13,7 @@ import structlog
 from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unwrapped
+from raflora.worker.readers.rows import DataError, NumberText, Row, is_null, parse_literal, unwrapped
 from raflora.worker.trainer.tasks.columns.one_hot import class_columns, is_unmarked, marks_of
 from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
@@ -212,9 +212,9 @@ def separator_in(rows: Sequence[Row], column: str) -> str | None:
 
 def readings_of(cell: Any) -> Mapping[str, float]:
     """Return a cell's finite value under each decimal separator with which it is a number, the point first."""
-    if isinstance(cell, int | float | Decimal) and not isinstance(cell, bool):
-        with suppress(OverflowError):
-            return dict.fromkeys(".,", float(cell)) if math.isfinite(cell) else {}
+    if isinstance(cell, int | float | Decimal | NumberText) and not isinstance(cell, bool):
+        with suppress(OverflowError, ValueError):
+            return dict.fromkeys(".,", float(cell)) if math.isfinite(float(cell)) else {}
     text = _SPACED_GROUP.sub("", cell.strip()).replace("\u2212", "-") if isinstance(cell, str) else ""
     found = {}
     for point, group in (".,", ",."):
