@@ -243,7 +243,7 @@ def tasks_of_the_coordinator() -> list[str]:
 @pytest.mark.parametrize("task", tasks_of_the_coordinator())
 @pytest.mark.parametrize("merged", [False, True])
 def test_every_task_has_a_loading_snippet(task: str, merged: bool) -> None:
-    origin: Origin = replace(ORIGIN, task=task)
+    origin: Origin = replace(ORIGIN, task=task, labels=("age=0..99",) if "regression" in task else ORIGIN.labels)
     if merged and task in {"feature-classification", "custom"}:
         return  # refused before there is anything to load
     lines = loading_lines(origin, replace(HERE, merged=merged))

@@ -82,7 +82,7 @@ def check_written(folder: Path, task: str) -> tuple[list[str], int]:
 @pytest.mark.parametrize(
     ("family", "task", "says"),
     [
-        ("bart", "", "an encoder and a decoder.*--task custom"),
+        ("bart", "causal-lm", "an encoder and a decoder.*--task seq2seq"),
         ("t5", "causal-lm", "an encoder and a decoder"),
         ("bert", "", "needs class labels"),
         ("roberta", "causal-lm", "both directions"),

@@ -2,9 +2,9 @@
 
     loss = -log sigmoid(BETA (r(chosen) - r(rejected)))        r(y) = log p(y | x) - log p_base(y | x)
 
-The reference is the base model, which is the live model with its adapter switched off. trl collates the texts and
-computes their log-probabilities. Its trainer itself is not used: it takes a copy of the current adapter as the
-reference, which would move in every round, and it mixes the records in a way that DP-SGD cannot separate.
+The reference is the base model, which is the live model with its adapter switched off. trl's trainer is not used:
+it takes a copy of the current adapter as the reference, which would move in every round, and it puts a record's two
+texts into rows that DP-SGD cannot tell from two records.
 """
 
 from collections.abc import Mapping, Sequence
@@ -27,7 +27,7 @@ from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.hold_out import Fingerprint
 from raflora.worker.trainer.tasks.kinds import ScoredTask
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
-from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, fused_head
+from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
@@ -40,21 +40,18 @@ class _PreferenceTrainer(ExampleLossTrainer):
     @staticmethod
     def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
         """Return each record's loss and reward margin."""
-        texts = {name: value for name, value in inputs.items() if name not in ("labels", _TARGETS)}
+        texts, whole = {**inputs, "labels": inputs[_TARGETS]}, getattr(live, "whole", live)
 
         def log_probs(rows: slice = slice(None)) -> torch.Tensor:
-            given = {name: value[rows] for name, value in {**texts, "labels": inputs[_TARGETS]}.items()}
-            found: torch.Tensor = live(**given, use_cache=False, fused_lm_head=True).log_probs
-            return found.float().sum(dim=1)
+            given = {name: value[rows] for name, value in texts.items() if name != _TARGETS}
+            return text_log_probs(live, whole.get_base_model(), given)
 
-        whole = getattr(live, "whole", live)
-        with fused_head(whole.get_base_model(), outputs=("log_probs",)):
-            with torch.no_grad(), adapters_off(whole):
-                reference = log_probs()
-            if whole is live:  # DP-SGD, which needs one row per record in each pass
-                chosen, rejected = log_probs(slice(0, None, 2)), log_probs(slice(1, None, 2))
-            else:
-                chosen, rejected = log_probs().view(-1, 2).unbind(dim=1)
+        with torch.no_grad(), adapters_off(whole):
+            reference = log_probs()
+        if whole is live:  # DP-SGD, which needs one row per record in each pass
+            chosen, rejected = log_probs(slice(0, None, 2)), log_probs(slice(1, None, 2))
+        else:
+            chosen, rejected = log_probs().view(-1, 2).unbind(dim=1)
         margins = BETA * (chosen - reference[0::2] - (rejected - reference[1::2]))
         return -functional.logsigmoid(margins), margins
 

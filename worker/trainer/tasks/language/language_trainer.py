@@ -204,6 +204,22 @@ def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
     return torch.div(sums, num_tokens)
 
 
+def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
+    """Return the log-probability of each text's target tokens, [texts]. `model` wraps the transformers model `base`."""
+    labels, weight = inputs["labels"], base.get_output_embeddings().weight
+    if hasattr(weight, "ds_numel") or len(weight) * labels.numel() * _LOGIT_BYTES > MAX_LOGITS_BYTES:
+        with fused_head(base, outputs=("log_probs",)):
+            log_probs: torch.Tensor = model(**inputs, fused_lm_head=True).log_probs
+        return log_probs.float().sum(dim=1)
+    with _head_on_targets(base, labels) as targets:
+        logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
+    losses, is_learnt = (
+        functional.cross_entropy(logits, targets[0, 1:], reduction="none"),
+        labels[:, 1:].ne(IGNORE_INDEX),
+    )
+    return -losses.new_zeros(is_learnt.shape).masked_scatter(is_learnt, losses).sum(dim=1)
+
+
 @contextmanager
 def _head_on_targets(base: Any, labels: torch.Tensor) -> Iterator[torch.Tensor]:
     """Temporarily feed the head a single row of only the states that precede a target token, and yield its labels.
