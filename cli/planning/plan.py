@@ -24,7 +24,7 @@ from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import Target, task_spec
 from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
@@ -177,13 +177,15 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
     checkpoints = step.gradient_checkpointing
     if checkpoints is None:
         checkpoints = worker is not None and worker.model.gradient_checkpointing
+    spec = task_spec(config.model.task)
+    num_texts = 2 if spec.target is Target.PREFERENCE else 1  # per record
     return StepSetting(
         micro_batch=step.micro_batch or (worker and worker.batch_size) or config.training.batch_size,
-        tokens=step.max_length or (worker.data.max_length if worker else _MAX_LENGTH),
+        tokens=num_texts * (step.max_length or (worker.data.max_length if worker else _MAX_LENGTH)),
         dtype=dtype,
         quantization=quantization,
         checkpoints_gradients=checkpoints,
-        is_language_model=task_spec(config.model.task).is_language_model,
+        is_language_model=spec.target in (Target.TEXT, Target.PREFERENCE),
         freezes_lora_A=make_method(config.aggregation.options).freezes_lora_A,
         trains_core=make_method(config.aggregation.options).trains_core,
         core_beside=config.adapter.global_rank if config.adapter.core else 0,

@@ -14,12 +14,12 @@ _RATIOS = {"f1": LABELS_PER_RECORD, "wer": REFERENCE_WORDS}
 
 def combined_metrics(sites: Sequence[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
     """Return micro-F1, the word error rate, RMSE and R², given each site's number of records and metrics."""
-    found = {}
+    found, sites = {}, [(count, own) for count, own in sites if count > 0]
     for name, weight in _RATIOS.items():
         parts = [(own[name], count * own[weight]) for count, own in sites if name in own and own.get(weight, 0) > 0]
         if parts:
             found[name] = _mean(parts)
-    if known := [(count, own) for count, own in sites if count and {"rmse", TARGET_MEAN, TARGET_SD} <= own.keys()]:
+    if known := [(count, own) for count, own in sites if {"rmse", TARGET_MEAN, TARGET_SD} <= own.keys()]:
         mean = _mean([(own[TARGET_MEAN], count) for count, own in known])
         variance = _mean([(own[TARGET_SD] ** 2 + (own[TARGET_MEAN] - mean) ** 2, count) for count, own in known])
         error = _mean([(own["rmse"] ** 2, count) for count, own in known])

@@ -58,6 +58,10 @@ def test_a_label_set_may_be_empty_and_a_name_may_hold_a_comma() -> None:
     assert [LabelSetReader(CODES, DataConfig()).indices(row) for row in rows] == [*[set()] * 4, {2}, {0, 2}]
 
 
+def test_a_comma_between_numeric_labels_is_no_decimal_comma() -> None:
+    assert LabelSetReader(("0", "1", "2"), DataConfig()).indices(rows_of("2,0")[0]) == {0, 2}
+
+
 @pytest.mark.parametrize("cell", ["I10;J45", [0, 1, 0]])
 def test_an_unknown_label_or_an_index_is_refused(cell: Any) -> None:
     with pytest.raises(DataError, match=r"line 2: .* none of the federation's labels"):

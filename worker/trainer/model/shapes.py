@@ -74,9 +74,9 @@ def base_facts(base: Any) -> Mapping[str, int | str]:
         "parameters": sum(parameter.numel() for parameter in base.parameters()),
         "linear_parameters": sum(layer.weight.numel() for layer in layers),
         "hidden_size": _number(settings, "hidden_size"),
-        "layers": _number(settings, "num_hidden_layers"),
+        "layers": _number(settings, "num_hidden_layers") + _decoder_layers(base),
         "vocabulary": _number(settings, "vocab_size"),
-        "tokens": _patches_of(base.config),
+        "tokens": _patches_of(base.config) or _number(base.config, "max_source_positions"),
     }
 
 
@@ -120,6 +120,12 @@ def _patches_of(settings: Any) -> int:
     if not (isinstance(image, int) and isinstance(patch, int) and patch > 0):
         return 0
     return (image // patch) ** 2 + 1
+
+
+def _decoder_layers(base: Any) -> int:
+    """Return the number of layers that a model which writes text has besides those of its encoder."""
+    has_both = getattr(base.config, "is_encoder_decoder", False) and base.can_generate()
+    return _number(base.config, "decoder_layers") or _number(base.config, "num_decoder_layers") if has_both else 0
 
 
 def _number(settings: Any, name: str) -> int:

@@ -146,6 +146,8 @@ class LabelSetReader(TargetReader):
         return next((parts for parts in splits if all(map(self._is_label, parts))), splits[1])
 
     def _is_label(self, cell: Any) -> bool:
+        if isinstance(cell, str) and "," in cell and readings_of(cell):  # 2,0 lists two codes; it is not the code 2
+            return cell.strip() in self._labels.names
         return not is_null(cell) and self._labels.named_by(cell, may_be_place=False) is not None
 
 

@@ -104,6 +104,9 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
         found["label_column"] = _first_named((normalize_name(target_range(table.labels).name), "target"), table.names)
         column = config.label_column if config.label_column in table.names else found["label_column"]
         found["decimal_separator"] = separator_in(table.rows, column)
+    if spec.target is Target.PREFERENCE and table.rows:  # a prompt may be a conversation, or be part of the response
+        column = found["prompt_column"] or found["chosen_column"]
+        found["messages_column"] = column if isinstance(table.rows[0].values.get(column), list) else ""
     if spec.target is Target.LABEL_SET and config.label_column not in table.names:
         with suppress(ConfigError):
             found["label_column"] = _label_set_column(table, table.names)
