@@ -164,7 +164,9 @@ def test_two_methods_differ_only_in_their_own_settings(tmp_path: Path) -> None:
     ours, rivals = (write_settings(setting, method) for method in ("raflora", "flexlora"))
     for path in (ours.coordinator, ours.workers["site-a"]):
         text, rival = (each.read_text(encoding="utf-8") for each in (path, rivals.folder / path.name))
-        text = text.replace("raflora", "flexlora").replace('download = "whole"\ncore = true', 'download = "slice"')
+        text = text.replace("raflora", "flexlora").replace(
+            'download = "whole"\nremainder = "fine"\ncore = true', 'download = "slice"'
+        )
         text = text.replace('learning_rate = 1e-3\ncore_optimizer = "muon"', "learning_rate = 4e-3")
         assert text.replace('shrinkage = "sqrt-share"\nmomentum = "auto"', "") == rival
 
