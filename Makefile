@@ -102,7 +102,7 @@ bench-rivals: setup  ## only create .venv-rivals, in which Flower, NVIDIA FLARE 
 bench-worker: setup  ## a worker's training step against a bare PEFT loop, on the CPU, about a minute
 	$(BIN)/python -m benchmarks.worker_step
 
-bench-tasks: setup  ## a training step of five more tasks against bare transformers or trl, on the CPU, a few minutes
+bench-tasks: setup  ## a training step of five more tasks against bare transformers or trl, on the CPU, about half an hour
 	OMP_NUM_THREADS=1 $(BIN)/python -m benchmarks.task_step
 
 bench-round: setup  ## a round's overhead besides training, on the CPU, about a minute

@@ -1,6 +1,6 @@
 """Compare a worker's training step with a bare transformers or trl step, for five tasks with pretrained models.
 
-    python -m benchmarks.task_step                     all tasks on the CPU, a few minutes
+    python -m benchmarks.task_step                     all tasks on the CPU, about half an hour
     python -m benchmarks.task_step --tasks dpo --device cuda --batch 8 --tokens 256
 
 Both sides train LoRA factors of the same rank on the same layers and inputs, with AdamW and gradient clipping. The bare
@@ -18,7 +18,7 @@ from itertools import pairwise
 from typing import Any
 
 import torch
-from transformers import TrainerCallback
+from transformers import PrinterCallback, TrainerCallback
 
 from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
@@ -56,7 +56,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.add_argument(f"--{name}", type=int, default=default)
     given = parser.parse_args(arguments)
     silence_libraries()
-    print_table(("task", "step ms", "bare ms", "ours / bare"), [measured(task, given) for task in given.tasks])
+    rows = []
+    for task in given.tasks:
+        rows.append(measured(task, given))
+        print(f"{task}: {rows[-1][-1]}", file=sys.stderr)
+    print_table(("task", "step ms", "bare ms", "ours / bare"), rows)
     return 0
 
 
@@ -123,13 +127,15 @@ def _trl_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:
         settings: Any = {"use_cpu": bench.model.device.type == "cpu", "bf16": False, "gradient_checkpointing": None}
         settings |= {"max_steps": plan.local_steps, "per_device_train_batch_size": plan.batch_size}
         settings |= {"save_strategy": "no", "report_to": "none", "disable_tqdm": True, "logging_strategy": "no"}
-        Bare(
+        trainer = Bare(
             str(bench.model.folder),
             args=trl.DPOConfig(folder, **settings, model_init_kwargs={"dtype": "float32"}),
             train_dataset=Dataset.from_list([pair] * (plan.local_steps * plan.batch_size)),
             peft_config=LoraConfig(r=RANK, target_modules=list(_PROJECTIONS)),
             callbacks=[Ticking()],
-        ).train()
+        )
+        trainer.remove_callback(PrinterCallback)
+        trainer.train()
 
 
 if __name__ == "__main__":
