@@ -155,6 +155,13 @@ class AdapterConfig(Section):
     spec: Path | None = None
     """Path to the file written by `raflora spec`, which fixes the adapted layers and their shapes. Unset: the first
     worker to join determines them."""
+    initial: Path | None = None
+    """Warm start: a PEFT folder with a LoRA adapter for the same base model, from which training starts. Its head is
+    kept and trained, whatever `head` says. The folder is read only until the federation is initialized. Unset: training
+    starts from the base model."""
+    initial_digest: str = Field(default="", pattern="^([0-9a-f]{64})?$")
+    """SHA-256 that `adapter_model.safetensors` in `adapter.initial` must have. `raflora init --from-adapter` writes it.
+    Empty: any."""
 
     @property
     def gives_whole_adapter(self) -> bool:
@@ -166,6 +173,8 @@ class AdapterConfig(Section):
     def _reject_unsupported_peft_options(cls, content: Any) -> Any:
         if refused := explain_unsupported_options(content if isinstance(content, dict) else ()):
             raise ValueError(refused)
+        if isinstance(content, dict) and content.get("initial") and content.get("head") == "closed-form":
+            return {**content, "head": "trained"}  # head statistics describe the base model without any adapter
         return content
 
     @field_validator("target_modules", "modules_to_save")
@@ -183,7 +192,14 @@ class RoundsConfig(Section):
     """Round scheduling: the number of rounds, client sampling, quorum, timeouts and retries."""
 
     num_rounds: int = Field(ge=1, le=100_000)
-    """Number of training rounds. To continue a finished federation, restart the coordinator with a larger value."""
+    """Number of training rounds. `raflora set rounds.num_rounds=N` and rollbacks change it until you edit it here."""
+    continue_schedule: bool = False
+    """When a restart changes `num_rounds`, continue the learning rate schedule from the current rate. If false, the
+    schedule is recomputed for the new number of rounds, and the rate jumps. `raflora init` enables it."""
+    first_round_seconds: float = Field(default=0.0, ge=0)
+    """How long the first round waits, once `min_clients` have joined, for the other sites that hold a join token or,
+    without the built-in certificate authority, for the workers that are still loading. 0: do not wait.
+    `raflora init` writes 600."""
     min_clients: int = Field(default=2, ge=1)
     """Minimum number of active clients required to open a round."""
     fraction: Share = 1.0
@@ -319,7 +335,8 @@ class AggregationConfig(MethodConfig):
 
 
 class TrainingConfig(Section):
-    """Hyperparameters of the local training that every client runs in each round."""
+    """Hyperparameters of the local training that every client runs in each round. While a federation runs,
+    `raflora set` changes the learning rate, its schedule, the steps, the epochs and the batch size."""
 
     learning_rate: float = Field(gt=0, le=10)
     """Learning rate in the first round. Later rounds follow the schedule in `decay`."""
@@ -345,6 +362,18 @@ class TrainingConfig(Section):
     core_optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
     `muon`."""
+
+
+class RecoveryConfig(Section):
+    """Automatic rollback when training diverges. These settings can be changed with a restart."""
+
+    max_rollbacks: int = Field(default=0, ge=0, le=100)
+    """Number of times that the coordinator returns to the last good adapter and halves the learning rate. If training
+    diverges once more, it returns again and pauses. 0: no automatic rollback. `raflora init` writes 3."""
+    usual_learning_rate: float | None = Field(default=None, gt=0, le=10)
+    """A learning rate that is known to work for these training settings. Above three times this rate, milder signs of
+    divergence count too, and a rollback halves the rate up to five times to get down to it. Unset: only an exploding
+    or non-finite loss counts, and a rollback halves the rate once."""
 
 
 class EvaluationConfig(Section):
@@ -465,7 +494,7 @@ class StoreConfig(Section):
     """S3 object store for adapters and updates, as `s3://BUCKET/PREFIX`; `state_dir` then serves as a cache. Empty:
     they are stored only in `state_dir`."""
     keep_rounds: int = Field(default=5, ge=1)
-    """Checkpoint retention: the number of most recent rounds whose adapters are kept."""
+    """Checkpoint retention: the number of most recent rounds whose adapters are kept for `raflora rollback`."""
     as_founded: bool = False
     """On a restart, ignore changes to settings that were fixed when the federation was initialized, and keep the
     original values. If false, the coordinator refuses to start with such changes."""
@@ -493,6 +522,7 @@ class CoordinatorConfig(Section):
     ranks: RanksConfig = RanksConfig()
     aggregation: AggregationConfig = AggregationConfig()
     training: TrainingConfig
+    recovery: RecoveryConfig = RecoveryConfig()
     evaluation: EvaluationConfig = EvaluationConfig()
     tracking: TrackingConfig = TrackingConfig()
     metrics: MetricsConfig = MetricsConfig()

@@ -5,6 +5,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -42,6 +43,7 @@ from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.delivery import Deliveries
 from raflora.coordinator.stores.disk import Disk, DiskLimits
 from raflora.coordinator.stores.uploads import UploadSpool
+from raflora.coordinator.warm_start import AdapterReader, GivenAdapter, check_given, check_weights, warm_adapter
 
 _SPEC_KEY = "adapter.spec"
 STORAGE_RETRY_SECONDS = 1.0  # initial backoff when the disk is full or the journal is locked; doubles with each retry
@@ -57,10 +59,12 @@ log = structlog.get_logger()
 class CoordinatorContext:
     """A federation's engine, blobs and uploads, plus its manifest and slices once it is initialized."""
 
-    def __init__(self, config: CoordinatorConfig, engine: Engine, blobs: FileBlobs) -> None:
-        """Load the stored manifest or, for a new federation, the operator's spec.
+    def __init__(
+        self, config: CoordinatorConfig, engine: Engine, blobs: FileBlobs, read_adapter: AdapterReader | None = None
+    ) -> None:
+        """Load the stored manifest or, for a new federation, the operator's spec and initial adapter.
 
-        The spec is validated here, so that a coordinator that cannot initialize never starts listening. Raises
+        They are validated here, so that a coordinator that cannot initialize never starts listening. Raises
         ConfigError if the federation was initialized with other settings, and CorruptStore if the manifest is corrupt.
         """
         self.config = config
@@ -75,12 +79,25 @@ class CoordinatorContext:
         self._store_threads = ThreadPoolExecutor(_STORE_THREADS, thread_name_prefix="store")
         self._pins: Counter[str] = Counter()
         self._spec: tuple[AdapterSpec, str] | None = None  # the operator's spec and the base model's digest
+        self._given: GivenAdapter | None = None  # for a warm start, until the federation is initialized
         self.obstacle = ""  # the operation that is waiting for storage, and why
         if engine.state.manifest_digest:
             self._adopt(Manifest.from_content(blobs.verify(engine.state.manifest_digest).read_bytes()))
             check_unchanged(self.known_manifest, config)
-        elif config.adapter.spec is not None:
+            return
+        if config.adapter.initial is not None:
+            if read_adapter is None:
+                raise ConfigError("adapter.initial: only the command `raflora coordinator` reads a PEFT folder")
+            self._given = read_adapter(config.adapter.initial)
+            check_given(self._given, config)
+        if config.adapter.spec is not None:
             self._spec = read_spec(config, config.adapter.spec)
+
+    @property
+    def initial_digest(self) -> str:
+        """The digest of the adapter of a warm start, or an empty string."""
+        source = self._given or (self.manifest and self.manifest.warm_start)
+        return source.digest if source else ""
 
     @property
     def is_founding(self) -> bool:
@@ -114,7 +131,7 @@ class CoordinatorContext:
                 return
             check_base_model(self.config.model.base_model_digest, base_model_digest, whose)
             manifest = Manifest.of(self.config, spec, base_model_digest)
-            request = await self.on_disk(store_initial_state, manifest, self.blobs)
+            request = await self.on_disk(store_initial_state, manifest, self.blobs, self._given)
             reach("federation.founding")
             transition = await self.engine.submit(request)
             reach("federation.founded")
@@ -122,6 +139,8 @@ class CoordinatorContext:
             path = await self.on_disk(self.blobs.verify, transition.state.manifest_digest)
             self._adopt(Manifest.from_content(path.read_bytes()))
             log.info("federation founded", manifest=self.known_manifest.digest[:12], modules=len(spec.modules))
+            if (warm_start := self.known_manifest.warm_start) is not None:
+                log.info("warm start", start=warm_start.sentence)
 
     async def on_disk(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run blocking work in a thread and return its result.
@@ -234,7 +253,7 @@ class CoordinatorContext:
             self.blobs.delete(digest)
 
     def _adopt(self, manifest: Manifest) -> None:
-        self.manifest = manifest
+        self.manifest, self._given = manifest, None
         self._slices = Slices(self.blobs, manifest, self._granted_ranks, self._drop, self.on_disk)
 
 
@@ -266,10 +285,15 @@ def read_spec(config: CoordinatorConfig, path: Path) -> tuple[AdapterSpec, str]:
     return spec, digest
 
 
-def store_initial_state(manifest: Manifest, blobs: BlobStore) -> Initialize:
-    """Store the manifest and the initial adapter durably. Raises ConfigError if the global rank does not fit."""
+def store_initial_state(manifest: Manifest, blobs: BlobStore, given: GivenAdapter | None = None) -> Initialize:
+    """Store the manifest and the initial adapter durably. Raises ConfigError if the rank or `given` does not fit."""
     try:
-        adapter = manifest.first_adapter()
+        if given is None:
+            adapter = manifest.first_adapter()
+        else:
+            check_weights(given, manifest.base_model_digest)
+            adapter, warm_start = warm_adapter(given, manifest)
+            manifest = replace(manifest, warm_start=warm_start)
     except WrongRank as error:
         raise ConfigError(f"adapter.global_rank in the coordinator's settings: {error}") from None
     return Initialize(manifest.rules, blobs.put(manifest.content), blobs.put(encode(adapter)))

@@ -3,13 +3,13 @@
 import hashlib
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from math import cos, pi, sqrt
+from math import sqrt
 from pathlib import Path
 from typing import Any, Self
 
-from pydantic import ValidationError
+from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
@@ -40,18 +40,20 @@ from raflora.coordinator.config import (
     CoordinatorConfig,
     EvaluationConfig,
     RanksConfig,
+    RecoveryConfig,
     RoundsConfig,
     TrainingConfig,
 )
 from raflora.coordinator.federation.head import Head
-from raflora.coordinator.federation.state import Rules, StoppingRules
+from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.state import Recovery, Rules, StoppingRules
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
 _LAYOUTS_KEPT = 8  # cached layouts; with many layers, one header takes megabytes
 _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
     "aggregation": {"processes"},
-    "adapter": {"spec"},
+    "adapter": {"spec", "initial", "initial_digest"},  # the manifest records what they lead to
     "model": {"base_model_digest"},  # the manifest records the actual digest
     # Round scheduling may change with a restart, but the training setup may not.
     "rounds": {
@@ -65,6 +67,8 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "max_failures",
         "max_attempts",
         "max_clients",
+        "first_round_seconds",
+        "continue_schedule",
     },
 }
 
@@ -83,6 +87,27 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
 
 # For these settings, the manifest holds the initial value and the rules hold the current one.
 _MAY_CHANGE = {("rounds", "num_rounds")}
+# The training settings that `raflora set` changes. The manifest holds their initial values.
+ADJUSTABLE = ("learning_rate", "decay", "final_fraction", "local_steps", "local_epochs", "batch_size")
+
+
+@dataclass(frozen=True)
+class WarmStart:
+    """The trained adapter that a federation started from, and how much of it was kept."""
+
+    digest: str  # the SHA-256 of its weights file
+    rank: int
+    energy_lost: float  # the fraction that truncation to the global rank removed
+    has_head: bool
+    added_labels: tuple[str, ...] = ()
+
+    @property
+    def sentence(self) -> str:
+        """A description for people."""
+        lost = f", of whose energy {100 * self.energy_lost:.3g} % is lost by truncation" if self.energy_lost else ""
+        added = f" and {len(self.added_labels)} new {'class' if len(self.added_labels) == 1 else 'classes'}"
+        head = f", with its head{added if self.added_labels else ''}" if self.has_head else ""
+        return f"adapter {self.digest[:12]} of rank {self.rank}{lost}{head}"
 
 
 @dataclass(frozen=True)
@@ -98,16 +123,16 @@ class Manifest:
     training: TrainingConfig
     base_model_digest: str
     spec: AdapterSpec
-    # Not part of `content`, because it may change with a restart.
+    # These two are not part of `content`, because they may change with a restart.
     evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
+    recovery: RecoveryConfig = field(default_factory=RecoveryConfig)
+    warm_start: WarmStart | None = None
 
     @classmethod
     def of(cls, config: CoordinatorConfig, spec: AdapterSpec, base_model_digest: str) -> Self:
         """Create the manifest of a new federation."""
-        sections = {name: getattr(config, name) for name in _FROZEN_SECTIONS}
-        return cls(
-            config.name, **sections, base_model_digest=base_model_digest, spec=spec, evaluation=config.evaluation
-        )
+        sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
+        return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec)
 
     @cached_property
     def content(self) -> bytes:
@@ -120,6 +145,7 @@ class Manifest:
                 "modules": [[m.name, m.out_features, m.in_features] for m in self.spec.modules],
                 "tensors": [[t.name, list(t.shape)] for t in self.spec.tensors],
                 **_frozen_settings(self),
+                **({"warm_start": asdict(self.warm_start)} if self.warm_start else {}),
             },
             sort_keys=True,
             separators=(",", ":"),
@@ -143,6 +169,7 @@ class Manifest:
                 training=TrainingConfig.model_validate(fields["training"]),
                 base_model_digest=fields["base_model_digest"],
                 spec=spec_from_json(fields),
+                warm_start=TypeAdapter(WarmStart | None).validate_python(fields.get("warm_start")),
             )
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
@@ -186,7 +213,7 @@ class Manifest:
         return self._layout(self.update_spec, rank)
 
     def first_adapter(self) -> Adapter:
-        """Return the initial adapter for round 1. Raises WrongRank if the global rank does not fit the layers."""
+        """Return the untrained initial adapter. Raises WrongRank if the global rank does not fit the layers."""
         begin = initial_cores if self.trains_core else initial_adapter
         adapter, layer = begin(self.spec, self.adapter.global_rank, self.rounds.seed), self.closed_form_layer
         return adapter if layer is None else with_identity_hidden_layers(adapter, layer)
@@ -257,29 +284,24 @@ class Manifest:
             case "alpha_over_sqrt_rank":
                 return alpha / sqrt(rank)
 
-    def learning_rate(self, round_number: int, *, num_rounds: int = 0) -> float:
+    def learning_rate(self, round_number: int, *, num_rounds: int = 0, training: Training | None = None) -> float:
         """Return the learning rate of a round (counted from 1), which decays to `final_fraction` in the last round.
 
-        `num_rounds` is the value in effect when the round opened. With 0, the federation's initial value is used.
+        `num_rounds` and `training` are the values in effect when the round opened, here and in the methods below.
+        Without them, the federation's initial values are used.
         """
-        training, last = self.training, (num_rounds or self.rounds.num_rounds) - 1
-        done = (round_number - 1) / last if last > 0 else 0.0
-        match training.decay:
-            case "constant":
-                return training.learning_rate
-            case "linear":
-                left = 1.0 - done
-            case "cosine":
-                left = (1.0 + cos(pi * done)) / 2.0
-        return training.learning_rate * (training.final_fraction + (1.0 - training.final_fraction) * left)
+        return (training or training_of(self.training)).rate(round_number, num_rounds or self.rounds.num_rounds)
 
-    def change_limit(self, round_number: int, num_examples: int, *, num_rounds: int = 0) -> float:
+    def change_limit(
+        self, round_number: int, num_examples: int, *, num_rounds: int = 0, training: Training | None = None
+    ) -> float:
         """Return the largest change per parameter under secure aggregation. `num_examples` is the largest site's."""
-        return limit_of(self.learning_rate(round_number, num_rounds=num_rounds), self.steps(num_examples))
+        rate = self.learning_rate(round_number, num_rounds=num_rounds, training=training)
+        return limit_of(rate, self.steps(num_examples, training))
 
-    def steps(self, num_examples: int) -> int:
+    def steps(self, num_examples: int, training: Training | None = None) -> int:
         """Return the number of optimizer steps per round for a site with this many examples."""
-        training = self.training
+        training = training or training_of(self.training)
         return steps_of(
             num_examples,
             local_steps=training.local_steps,
@@ -287,17 +309,24 @@ class Manifest:
             batch_size=training.batch_size,
         )
 
-    def core_steps(self, num_examples: int) -> float:
+    def core_steps(self, num_examples: int, training: Training | None = None) -> float:
         """Return how many full Muon steps a site's round amounts to, or 1 if Muon is not used.
 
         A large site has more weight and also moves further, so it would count twice and the small sites' data would
         hardly be learned. Dividing its weight by the distance corrects that, as in FedNova (arXiv 2007.07481).
         """
-        steps = max(1, self.steps(num_examples))
+        steps = max(1, self.steps(num_examples, training))
         return steps * muon_step_factor(steps) if self.muon_ratio else 1.0
 
     def plan(
-        self, round_number: int, client_id: str, *, num_rounds: int = 0, attempt: int = 1, head: Head | None = None
+        self,
+        round_number: int,
+        client_id: str,
+        *,
+        num_rounds: int = 0,
+        attempt: int = 1,
+        head: Head | None = None,
+        training: Training | None = None,
     ) -> TrainingPlan:
         """Return a client's training plan. Every attempt at a round gets the same plan, so that it is reproducible.
 
@@ -306,8 +335,8 @@ class Manifest:
         """
         again = f"/{attempt}" if self.aggregation.masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
-        head = head or Head()
-        rate = head.skew_factor * self.learning_rate(round_number, num_rounds=num_rounds)
+        head, training = head or Head(), training or training_of(self.training)
+        rate = head.skew_factor * self.learning_rate(round_number, num_rounds=num_rounds, training=training)
         plan = build_plan(
             self.training,
             learning_rate=rate,
@@ -316,6 +345,9 @@ class Manifest:
         )
         return replace(
             plan,
+            local_steps=training.local_steps,
+            local_epochs=training.local_epochs,
+            batch_size=training.batch_size,
             freezes_head=bool(head.statistics_digest),
             muon_step=min(self.muon_ratio * rate, MAX_MUON_STEP),
             skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
@@ -325,6 +357,11 @@ class Manifest:
     def rules(self) -> Rules:
         """The state machine's rules. A stored manifest has only the frozen settings for rounds and stopping."""
         return rules_of(self)
+
+
+def training_of(settings: TrainingConfig) -> Training:
+    """Return the settings that may change while the federation runs."""
+    return Training(**{name: getattr(settings, name) for name in ADJUSTABLE})
 
 
 def build_plan(training: TrainingConfig, *, learning_rate: float, seed: int, freezes_lora_A: bool) -> TrainingPlan:
@@ -348,7 +385,13 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     rounds, ranks, evaluation = source.rounds, source.ranks, source.evaluation
     metric = evaluation.metric_of(source.model.task)
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
+    tries, usual = source.recovery.max_rollbacks, source.recovery.usual_learning_rate
     return Rules(
+        first_round_seconds=rounds.first_round_seconds,
+        continues_schedule=rounds.continue_schedule,
+        is_warm=isinstance(source, Manifest) and source.warm_start is not None,
+        recovery=Recovery(tries, usual) if tries else None,
+        training=training_of(source.training) if tries or rounds.continue_schedule else None,
         has_momentum=bool(source.aggregation.momentum),
         exchanges_statistics=exchanges,
         min_organisations=source.aggregation.min_organisations if exchanges and source.aggregation.masked else 0,
@@ -396,12 +439,26 @@ def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
             f"model.base_model_digest: {config.model.base_model_digest[:12]}, but federation {manifest.federation!r} "
             f"trains {manifest.base_model_digest[:12]}; correct or remove the setting"
         )
+    started_from = manifest.warm_start.digest if manifest.warm_start else ""
+    is_cold = config.adapter.initial is not None and not started_from
+    if is_cold or config.adapter.initial_digest not in ("", started_from):
+        raise ConfigError(
+            f"adapter.initial: federation {manifest.federation!r} has already started from "
+            f"{f'adapter {started_from[:12]}' if started_from else 'the base model'}; for a warm start, use a "
+            f"state_dir other than {config.state_dir}"
+        )
     before, now = _frozen_settings(manifest), _frozen_settings(config)
     for section, settings in now.items():
         for key in {**before[section], **settings}:
             value, found = (
                 side.get(key, _OMITTED_DEFAULTS.get((section, key))) for side in (settings, before[section])
             )
+            if found != value and section == "training" and key in ADJUSTABLE:
+                raise ConfigError(
+                    f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
+                    f"{found!r}; restore that value or set store.as_founded = true, start the coordinator, and run "
+                    f"`raflora set {section}.{key}={value}`"
+                )
             if found != value and (section, key) not in _MAY_CHANGE:
                 raise ConfigError(
                     f"{section}.{key}: {value!r}, but federation {manifest.federation!r} was initialized with "
@@ -417,6 +474,7 @@ def as_founded(manifest: Manifest, config: CoordinatorConfig) -> CoordinatorConf
     for name in _FROZEN_SECTIONS:
         fixed = {key for key in {**before[name], **now[name]} if (name, key) not in _MAY_CHANGE}
         original = {key: getattr(getattr(manifest, name), key) for key in fixed}
+        original |= {"initial": None, "initial_digest": ""} if name == "adapter" else {}
         sections[name] = getattr(config, name).model_copy(update=original)
     return config.model_copy(update=sections)
 

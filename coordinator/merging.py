@@ -12,6 +12,7 @@ from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import sqrt
+from pathlib import Path
 
 import numpy as np
 import structlog
@@ -25,9 +26,10 @@ from raflora.common.lora.codec import (
     extreme_of,
     name_of_lora_A,
     name_of_lora_B,
+    read_module,
     read_tensor,
 )
-from raflora.common.lora.core_matrix import CORE_STEP
+from raflora.common.lora.core_matrix import CORE_STEP, name_of_core
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.report import RoundReport
@@ -73,11 +75,13 @@ class MergedRound:
     report: RoundReport
     seconds: float
     train_loss: float | None = None  # set under secure aggregation, where clients report no individual loss
+    change: float | None = None  # see `relative_change`; measured only if automatic recovery may need it
 
     def to_json(self) -> str:
         """Serialize the report for the journal."""
-        loss = {} if self.train_loss is None else {"train_loss": self.train_loss}
-        return json.dumps({"report": self.report.to_json(), "aggregation_seconds": self.seconds, **loss})
+        optional = {"train_loss": self.train_loss, "change": self.change}
+        known = {name: value for name, value in optional.items() if value is not None}
+        return json.dumps({"report": self.report.to_json(), "aggregation_seconds": self.seconds, **known})
 
 
 @lru_cache(maxsize=_REPORTS_KEPT)
@@ -152,7 +156,26 @@ def merge(
         captured=round(report.certificate.captured, 6),
         seconds=round(seconds, 3),
     )
-    return MergedRound(aggregated.adapter, digest, report, seconds, train_loss)
+    change = None
+    if command.measures_change:
+        change = relative_change(blobs.open(command.previous_digest), aggregated.adapter, manifest)
+    return MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change)
+
+
+def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> float:
+    """Return the root mean square by which a round changed the adapted layers' outputs, for inputs of unit variance."""
+    rank, square = manifest.adapter.global_rank, 0.0
+    layout = Layout(manifest.trained_spec, rank)
+    for module in manifest.spec.modules:
+        if manifest.trains_core:
+            name = name_of_core(module.name)
+            moved = manifest.scaling(rank) * (adapter.tensors[name] - read_tensor(previous, layout, name))
+            square += float(np.vdot(moved, moved))
+        else:
+            new, old = adapter.modules[module.name], read_module(previous, layout, module.name)
+            left, right = np.hstack([new.lora_B, -old.lora_B]), np.vstack([new.lora_A, old.lora_A])
+            square += float(np.vdot(left.T @ left, right @ right.T))
+    return round(sqrt(max(0.0, square) / sum(module.out_features for module in manifest.spec.modules)), 3)
 
 
 def _aggregate_unmasked(
@@ -178,8 +201,8 @@ def _aggregate_unmasked(
                 rank=c.rank,
                 scaling=manifest.scaling(c.rank),
                 num_examples=c.update.num_examples,
-                steps=manifest.steps(c.update.num_examples),
-                core_steps=manifest.core_steps(c.update.num_examples),
+                steps=manifest.steps(c.update.num_examples, command.training),
+                core_steps=manifest.core_steps(c.update.num_examples, command.training),
             )
             for c in command.inputs
         ),
@@ -221,7 +244,7 @@ def check_slices(adapter: Adapter, manifest: Manifest, ranks: Iterable[int]) -> 
     if largest > MAX_SHARE * MAX_MAGNITUDE:
         raise AdapterDiverged(
             f"{DIVERGED}: {where} reaches {largest:.3g}, above the limit of {MAX_SHARE * MAX_MAGNITUDE:g}; "
-            "the previous adapter is kept; start a new federation with a lower training.learning_rate"
+            "the previous adapter is kept"
         )
 
 
@@ -243,14 +266,14 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     times, opened = manifest.aggregation.max_change, state.open
     if times is None or opened is None:
         return None
-    learning_rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds)
+    learning_rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds, training=opened.training)
     learning_rate *= state.head.skew_factor if state.head else 1.0
     # An orthogonal step of a core has a root mean square of 1 / sqrt(rank), where AdamW's is at most CORE_STEP.
     of_muon = manifest.muon_ratio / sqrt(manifest.adapter.global_rank) / CORE_STEP
     rule = ChangeRule(
         times, learning_rate, core_scale=max(1.0, of_muon), by_factors=bool(of_muon) or state.freezes_head
     )
-    if not state.history:
+    if not state.adapter_round:
         return rule
-    report, _ = report_from_json(state.history[-1].report_json)
+    report, _ = report_from_json(state.history[state.adapter_round - 1].report_json)
     return replace(rule, pace=report.clipping.pace)

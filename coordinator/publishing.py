@@ -9,12 +9,13 @@ from functools import partial
 
 import structlog
 
-from raflora.common.errors import RafloraError, StaleRound, StorageFailed, TooBusy
+from raflora.common.errors import NotFinite, RafloraError, StaleRound, StorageFailed, TooBusy
 from raflora.common.lora.adapter import Adapter
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
+from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Membership
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending
 from raflora.coordinator.head_exchange import compute_head
@@ -39,6 +40,7 @@ class PublishedAdapter:
     num_rounds: int  # the current setting; the manifest holds the initial one
     preprocessing: Preprocessing | None = None  # that of the most training examples; None if no site reported one
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
+    changes: tuple[Change, ...] = ()
 
 
 class Publisher:
@@ -56,7 +58,7 @@ class Publisher:
         self._pool = make_pool(foundation.config.aggregation.processes)
         self._merging = 0
         self._exporting = asyncio.Lock()  # allows only one writer of the export folder
-        self._exported_round = 0  # the last round that this process exported
+        self._exported = (0, 0)  # the latest round and the adapter's round at this process's last export
 
     def close(self) -> None:
         """Shut down the aggregation pool."""
@@ -103,12 +105,14 @@ class Publisher:
             await self._export_newest(self._on_published)
 
     async def watch_attempts(self) -> None:
-        """Sweep whenever a round is retried, since the last attempt's uploads may fill the disk. Runs until stopped."""
+        """Sweep after every rollback and retried round, whose uploads may fill the disk. Runs until stopped."""
         engine, version, swept = self._foundation.engine, -1, 1
+        changes = len(engine.state.changes)
         while not engine.is_stopping:
             version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
-            attempt = engine.state.attempt
-            if (attempt > 1 and attempt != swept) or self._foundation.blobs.is_behind:
+            attempt, has_changed = engine.state.attempt, len(engine.state.changes) > changes
+            changes = len(engine.state.changes)
+            if (attempt > 1 and attempt != swept) or has_changed or self._foundation.blobs.is_behind:
                 await self.sweep_if_possible()
             swept = attempt
 
@@ -183,7 +187,8 @@ class Publisher:
             opened = foundation.engine.state.open
             if opened is not None and (opened.number, opened.attempt) == (command.number, command.attempt):
                 reason = str(error) if isinstance(error, AdapterDiverged) else f"the aggregation failed: {error}"
-                await foundation.engine.submit(AbortRound(command.number, reason))
+                has_diverged = isinstance(error, AdapterDiverged | NotFinite)
+                await foundation.engine.submit(AbortRound(command.number, reason, has_diverged))
             return None
 
     async def _publish(self, command: Aggregate, merged: MergedRound) -> None:
@@ -209,11 +214,11 @@ class Publisher:
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
         async with self._exporting:
             foundation, state = self._foundation, self._foundation.engine.state
-            if state.round <= self._exported_round:
+            if (state.round, state.adapter_round) == self._exported:
                 return
-            self._exported_round = state.round
+            self._exported = state.round, state.adapter_round
             with foundation.pinned(state.adapter_digest):
-                await self._export(export, state.round, state.adapter_digest)
+                await self._export(export, state.adapter_round, state.adapter_digest)
 
     async def _export(self, export: Callable[[PublishedAdapter], None], number: int, digest: str) -> None:
         foundation, manifest = self._foundation, self._foundation.known_manifest
@@ -221,9 +226,11 @@ class Publisher:
             read = await foundation.on_disk(read_global_adapter, foundation.blobs, manifest, digest)
             adapter = await foundation.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
-            num_rounds = foundation.engine.state.known_rules.num_rounds
-            used, differs = trained_preprocessing(foundation.engine.state, prefers_chat=manifest.model.prefer_chat)
-            await foundation.on_disk(export, PublishedAdapter(adapter, manifest, number, num_rounds, used, differs))
+            state = foundation.engine.state
+            used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
+            num_rounds = state.known_rules.num_rounds
+            published = PublishedAdapter(adapter, manifest, number, num_rounds, used, differs, state.changes)
+            await foundation.on_disk(export, published)
             reach("adapter.exported")
         except StorageFailed:
             raise

@@ -45,6 +45,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.coordinator.stores.owner import Owner, claim_state_folder
 from raflora.coordinator.stores.replay import replay
+from raflora.coordinator.warm_start import AdapterReader
 from raflora.coordinator.watching.progress_log import log_progress
 from raflora.coordinator.watching.tracking import track, trackers_of
 from raflora.v1 import (
@@ -79,6 +80,7 @@ async def run_coordinator(
     on_best: Callable[[PublishedAdapter], None] | None = None,
     on_listening: Callable[[str], None] | None = None,
     wall_clock: Callable[[], float] = time.time,
+    read_adapter: AdapterReader | None = None,
 ) -> None:
     """Run a coordinator until SIGTERM or SIGINT.
 
@@ -90,6 +92,7 @@ async def run_coordinator(
         on_best: Called in another thread once at startup, and whenever an evaluation finds a new best adapter.
         on_listening: Called with the address once the server accepts calls.
         wall_clock: Returns Unix time in seconds. Used only for the validity of certificates.
+        read_adapter: Reads the folder in `adapter.initial`. Required for a warm start.
 
     Raises:
         ConfigError, StateInUse, CorruptStore: The coordinator cannot start.
@@ -99,7 +102,7 @@ async def run_coordinator(
     check_settings(config)
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_DISK_THREADS, thread_name_prefix="disk"))
     security = security_of(config.server, wall_clock)
-    given = _RunOptions(security, on_published, on_best, on_listening)
+    given = _RunOptions(security, on_published, on_best, on_listening, read_adapter)
     if config.store.journal and sqlite_file(config.store.journal) is None:
         await _run_as_leader(config, given)
         return
@@ -116,6 +119,7 @@ class _RunOptions:
     on_published: Callable[[PublishedAdapter], None] | None
     on_best: Callable[[PublishedAdapter], None] | None
     on_listening: Callable[[str], None] | None
+    read_adapter: AdapterReader | None = None
     stopping: asyncio.Event | None = None  # set up early when the coordinator has to wait for the leader lock
 
 
@@ -168,7 +172,14 @@ async def _run(
         config = _with_initial_settings(config, replayed.state, blobs)
         here = config.model_copy(update={"state_dir": folder})
         service = CoordinatorService(
-            here, journal, blobs, given.on_published, given.security, on_best=given.on_best, replayed=replayed
+            here,
+            journal,
+            blobs,
+            given.on_published,
+            given.security,
+            on_best=given.on_best,
+            replayed=replayed,
+            read_adapter=given.read_adapter,
         )
         service.place = place
         try:

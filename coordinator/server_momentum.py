@@ -19,7 +19,7 @@ def momentum_of(
         return None
     if command.earlier_digest:
         return Momentum(beta, adapter_of(command.earlier_digest))
-    # The initial adapter is not kept after round 1, but the manifest determines it. Its product is zero at any rank.
+    # An untrained initial adapter need not be kept, because the manifest determines it. Its product is zero.
     return Momentum(beta, slice_adapter(manifest.first_adapter(), 1, scaling=1.0))
 
 

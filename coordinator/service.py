@@ -47,6 +47,7 @@ from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_adapter_size
 from raflora.coordinator.initialization import CoordinatorContext, check_base_model, check_spec
 from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.membership.invitations import Invitations
 from raflora.coordinator.membership.loading import PendingJoins
 from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
 from raflora.coordinator.membership.rate_limit import RateLimiter
@@ -59,10 +60,12 @@ from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import Journal
 from raflora.coordinator.stores.replay import Replayed
+from raflora.coordinator.warm_start import AdapterReader
 
 MAX_POLL_SECONDS = 45.0
 MAX_FAILURE_CHARS = 500
 _LARGE_COHORT = 100
+_STEP_SETTINGS = ("local_steps", "local_epochs", "batch_size")
 
 log = structlog.get_logger()
 
@@ -104,6 +107,7 @@ class Task:
     deadline_seconds: float
     remainder: BlobReference | None = None  # the frozen rest of the adapter, if clients download the full adapter
     masked: MaskedTask | None = None  # set under secure aggregation
+    steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
 
 
 @dataclass(frozen=True)
@@ -128,6 +132,7 @@ class CoordinatorService:
         *,
         on_best: Callable[[PublishedAdapter], None] | None = None,
         replayed: Replayed | None = None,
+        read_adapter: AdapterReader | None = None,
     ) -> None:
         self.config = config
         self.security = security or security_of(config.server)
@@ -136,11 +141,12 @@ class CoordinatorService:
         self.sessions = Sessions()
         self.engine = Engine(config.name, journal, self._start_command, replayed=replayed)
         self._cached_explanation: tuple[object, str] | None = None  # (cache key, text), for large cohorts
-        self.foundation = CoordinatorContext(config, self.engine, blobs)
+        self.foundation = CoordinatorContext(config, self.engine, blobs, read_adapter)
         self.intake = Intake(self.foundation, self.known_member, self.security.organisation_of)
         self.masked = MaskedRounds(self.foundation, self.known_member, self.intake.ledger.check_examples)
         self._publisher = Publisher(self.foundation, on_published, on_best)
         self._revocation = Revocation(self.engine, self.security.gate)
+        self._invitations = Invitations(self.engine, self.security.registry, self.counters.loading)
         self.removal = Removal(self.engine, self.security, self._publisher.sweep_if_possible)
         self._rate_limiter = RateLimiter(config.limits.changes)
         self._commands = asyncio.TaskGroup()  # an error in any task is fatal, as in the engine
@@ -152,6 +158,8 @@ class CoordinatorService:
         async with self._commands:
             self._commands.create_task(self.engine.run())
             self._commands.create_task(self._revocation.watch())
+            if self.config.rounds.first_round_seconds:
+                self._commands.create_task(self._invitations.watch())
             self._commands.create_task(self._publisher.watch_best())
             self._commands.create_task(self._publisher.watch_attempts())
             await self.foundation.when_there_is_room("startup is not finished", self._start)
@@ -198,6 +206,7 @@ class CoordinatorService:
         check_base_model(self.foundation.known_manifest.base_model_digest, base_model_digest, whose)
         check_spec(self.foundation.known_manifest, spec, whose)
         request = replace(request, profile=self._with_checked_offer(client_id, profile))
+        await self._invitations.note()  # before this client can complete the first cohort
         known = self.engine.state.clients.get(client_id)
         is_change = known is not None and enrolled(self.engine.state, request) != known
         transition = await (self.change(request) if is_change else self.engine.submit(request))
@@ -353,11 +362,11 @@ class CoordinatorService:
         Raises NothingPublished, NoBestAdapter or WrongRank.
         """
         manifest, state = self.foundation.known_manifest, self.engine.state
-        if state.round == 0:
+        if state.round == 0 and manifest.warm_start is None:
             raise NothingPublished("round 1 is not finished, so there is no trained adapter yet")
         if best and state.best is None:
             raise NoBestAdapter(explain_no_best(state))
-        digest, number = state.adapter_digest, state.round
+        digest, number = state.adapter_digest, state.adapter_round
         if best and state.best is not None:
             digest, number = state.best.adapter_digest, state.best.round
         rank = rank or manifest.adapter.global_rank
@@ -368,9 +377,10 @@ class CoordinatorService:
     def _with_checked_offer(self, client_id: str, profile: Profile) -> Profile:
         """Keep a client's offer of head statistics only if the federation can use it, and note its organization."""
         layer = self.foundation.known_manifest.closed_form_layer
-        if profile.sends_statistics and layer is not None and layer.width <= MAX_WIDTH:
-            return replace(profile, organisation=self.security.organisation_of(client_id))
-        return replace(profile, sends_statistics=False)
+        sends = profile.sends_statistics and layer is not None and layer.width <= MAX_WIDTH
+        needs_organisation = sends or self.config.recovery.max_rollbacks
+        organisation = self.security.organisation_of(client_id) if needs_organisation else ""
+        return replace(profile, sends_statistics=sends, organisation=organisation)
 
     def _check_rate_limit(self, client_id: str) -> None:
         self._rate_limiter.check(client_id, self.engine.now, self.engine.state.round)
@@ -382,7 +392,8 @@ class CoordinatorService:
         """Apply the settings that may change with a restart, such as round scheduling."""
         manifest = self.foundation.manifest
         if manifest is not None:
-            wanted = Manifest.of(self.config, manifest.spec, manifest.base_model_digest).rules
+            configured = Manifest.of(self.config, manifest.spec, manifest.base_model_digest)
+            wanted = replace(configured, warm_start=manifest.warm_start).rules
             if (await self.engine.submit(ChangeRules(wanted))).outcome is Outcome.ACCEPTED:
                 log.info("rules changed", why=self.explanation())
 
@@ -416,6 +427,14 @@ class CoordinatorService:
             self._spend(client_id)
             self.sessions.note_lease(client_id, session, lease_token)
         self.counters.progress[client_id] = Progress("fetching")
+        plan = manifest.plan(
+            state.round + 1 if is_exchange else opened.number,
+            client_id,
+            num_rounds=opened.num_rounds,
+            attempt=opened.attempt,
+            head=state.head,
+            training=opened.training,
+        )
         return Task(
             kind=opened.kind,
             number=opened.number,
@@ -425,13 +444,8 @@ class CoordinatorService:
             scaling=manifest.scaling(assignment.rank),
             slice=reference,
             remainder=remainder,
-            plan=manifest.plan(
-                state.round + 1 if is_exchange else opened.number,
-                client_id,
-                num_rounds=opened.num_rounds,
-                attempt=opened.attempt,
-                head=state.head,
-            ),
+            plan=plan,
+            steps_changed=any(getattr(plan, name) != getattr(manifest.training, name) for name in _STEP_SETTINGS),
             deadline_seconds=max(0.0, now_open.deadline_at - self.engine.now),
             masked=masked,
         )

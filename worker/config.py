@@ -243,7 +243,11 @@ class SitePolicy(Section):
     """Names of the federations that this worker may join. Unset: any."""
     allowed_manifests: tuple[Digest, ...] | None = None
     """Digests of the allowed manifests, as shown by `raflora status`. A manifest digest pins the model, the adapted
-    layers, the aggregation method and the rounds. Unset: any."""
+    layers, the aggregation method and the initial training settings, which the operator can change later. With
+    `privacy`, it also pins the steps and the batch size. Unset: any."""
+    allowed_initial_adapters: tuple[Digest, ...] | None = None
+    """SHA-256 digests of the `adapter_model.safetensors` files that a federation may start from. A federation without a
+    warm start is always allowed, so `[]` forbids warm starts. Unset: any."""
     allowed_base_models: tuple[Digest, ...] | None = None
     """Digests of the weights of the allowed base models; model names are ignored. Unset: any."""
     allowed_tasks: tuple[TaskName, ...] | None = None

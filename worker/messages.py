@@ -79,8 +79,10 @@ class HandshakeResult:
     software_version: str = ""  # the coordinator's
     wants_statistics: bool = False  # the head is computed from the sites' head statistics
     wants_reports: bool = False  # the coordinator accepts a data summary and class counts
+    initial_adapter_digest: str = ""  # of the adapter of a warm start; empty: there is none
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
         object.__setattr__(self, "software_version", printable(self.software_version))
 
     @property
@@ -217,6 +219,8 @@ class Task:
     max_change: float = 0.0  # clipping threshold for a masked update, as a multiple of the typical change; 0: none
     deadline_seconds: float = 0.0  # measured from the assignment; 0: no deadline
     max_count_bytes: int = 0  # the size limit of an evaluation's class counts; 0: none are wanted
+    steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
+    discarded_rounds: tuple[int, ...] = ()  # by rollbacks
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))

@@ -23,7 +23,10 @@ _NEWER_SETTINGS = frozenset(
 )
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
-_VOLATILE_FIELDS = ("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds")
+_VOLATILE_FIELDS = (
+    *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
+    *("steps_changed", "discarded_rounds"),
+)
 _NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor"})  # likewise, for the work digest
 _MAX_FILES = 20_000  # data with more files gets no stamp
 

@@ -23,7 +23,7 @@ async def pause(*, connection: Connection = Connection()) -> None:
 
 
 async def resume(*, connection: Connection = Connection()) -> None:
-    """Resume a paused federation."""
+    """Resume a paused federation, or start round 1 without waiting for invited sites."""
     async with _admin(connection) as stub:
         _print(await stub.Resume(admin_pb2.ResumeRequest(), timeout=connection.timeout_seconds))
 

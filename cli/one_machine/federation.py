@@ -331,7 +331,7 @@ class _StatusPoller:
 
 def _rounds_ended(status: Status) -> int:
     # A round under evaluation is already published, but has no accuracy yet.
-    return status.last_round.round - (status.phase == status_pb2.PHASE_EVALUATING)
+    return max(0, status.last_round.round - (status.phase == status_pb2.PHASE_EVALUATING))
 
 
 def _steps_done(status: Status) -> tuple[tuple[int, int], ...]:

@@ -23,6 +23,7 @@ from raflora.cli.support.output import Format, open_table, stderr_console, stdou
 from raflora.cli.support.roles import settings_of
 from raflora.cli.watching.evaluation_screen import best_line, value_of
 from raflora.cli.watching.gains import gains_table
+from raflora.cli.watching.training_screen import verdict_line
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
@@ -188,7 +189,7 @@ def _show(story: RunRecord, screen: LocalScreen, untold: Mapping[str, str]) -> N
     last = story.last_round
     if not last.round:
         return
-    if last.evaluations:
+    if last.evaluations and not last.discarded:
         screen.title("Evaluation of the final adapter on each site's test data")
         screen.say(metrics_table(last))
         for report in (one for one in story.ending.reports if one.round == last.round):
@@ -207,6 +208,8 @@ def _show(story: RunRecord, screen: LocalScreen, untold: Mapping[str, str]) -> N
     screen.say(energies([story]), "", ending)
     if story.ending.HasField("best"):
         screen.say(best_line(story.ending))
+    if story.ending.verdict.next_step:
+        screen.say(verdict_line(story.ending.verdict))
 
 
 def metrics_table(summary: status_pb2.RoundSummary) -> Table:
@@ -232,6 +235,7 @@ def as_json(federation: str, story: RunRecord, places: OutputPaths) -> dict[str,
         "rounds": len(story.rounds),  # of this run
         "last_round": last.round,
         "adapter_digest": last.adapter_digest,
+        **({"changes": [change.sentence for change in story.ending.changes]} if story.ending.changes else {}),
         "sites": [
             {
                 "site": site.client_id,

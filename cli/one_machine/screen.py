@@ -18,6 +18,7 @@ from raflora.cli.support.formatting import NOTHING, counted, human_seconds, plai
 from raflora.cli.support.output import LiveScreen, open_table
 from raflora.cli.watching.evaluation_screen import central_line, eval_loss, headline, value_of
 from raflora.cli.watching.screens import Partitions, energy_bar, energy_bars, energy_comparison, joined_line, phase_name
+from raflora.cli.watching.training_screen import change_line
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.clipping import describe_change
 from raflora.v1 import status_pb2
@@ -38,6 +39,7 @@ class LocalScreen(LiveScreen):
         self._energies: RenderableType = Text()
         self._waited_for = ""
         self._evaluators = 0
+        self._changes: list[status_pb2.TrainingChange] = []  # printed, or from before this run
         self._logs = logs
 
     def say(self, *lines: RenderableType) -> None:
@@ -74,7 +76,7 @@ class LocalScreen(LiveScreen):
 
     def begins(self, status: status_pb2.FederationStatus) -> None:
         """Print the rank collapse forecast once all workers have joined."""
-        self._waited_for = ""
+        self._waited_for, self._changes = "", list(status.changes)
         if status.method == "raflora" and status.forecast.sentence:
             self.say(Text(f"Forecast based on the ranks: {plain(status.forecast.sentence)}.", style="cyan"))
 
@@ -85,7 +87,11 @@ class LocalScreen(LiveScreen):
         self.say(Text(f"  {name} failed its task: {why}{where}", style="yellow"))
 
     def moves(self, status: status_pb2.FederationStatus) -> None:
-        """Update the live region with the open round and the latest energies."""
+        """Print new rollbacks, and update the live region with the open round and the latest energies."""
+        for change in status.changes:
+            if change not in self._changes:
+                self._changes.append(change)
+                self.say(change_line(change))
         if status.assignments:
             self._live.update(Group(_progress_line(status), Text(), self._energies))
 

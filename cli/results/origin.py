@@ -112,6 +112,8 @@ class Origin:
     reports: tuple[dict[str, Any], ...] = ()  # each raflora.v1.MetricsReport of the round in `measured`, as JSON
     preprocessing: Preprocessing | None = None  # None if no site reported it
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
+    initial_adapter_digest: str = ""  # for a warm start, the SHA-256 of the weights file that training started from
+    changes: tuple[str, ...] = ()  # the changes of settings and the rollbacks before this adapter
 
     def __post_init__(self) -> None:
         used = self.preprocessing
@@ -133,7 +135,8 @@ def origin_of(
     with_client_names: bool,
 ) -> Origin:
     """Build the record of the adapter with this `header` from the coordinator's status and rounds."""
-    until = [summary for summary in rounds if summary.round <= header.round]
+    initial = [status.initial_round] if status.HasField("initial_round") and not header.round else []
+    until = [s for s in (*initial, *rounds) if s.round <= header.round and s.round not in header.skipped_rounds]
     evaluated = [summary for summary in until if summary.evaluations or summary.federated_metrics]
     contributors = _contributors(until)
     published = next((s.adapter_digest for s in until if s.round == header.round), "")
@@ -164,6 +167,8 @@ def origin_of(
         ),
         preprocessing=preprocessing_from(header.preprocessing) if header.HasField("preprocessing") else None,
         preprocessing_differs=tuple(header.preprocessing_differs),
+        initial_adapter_digest=status.warm_start.digest,
+        changes=tuple(change.sentence for change in status.changes if change.after_round < header.round),
     )
 
 
@@ -188,6 +193,8 @@ def origin_of_published(published: "PublishedAdapter") -> Origin:
         software_version=software_version(),
         preprocessing=published.preprocessing,
         preprocessing_differs=published.preprocessing_differs,
+        initial_adapter_digest=manifest.warm_start.digest if manifest.warm_start else "",
+        changes=tuple(change.sentence for change in published.changes if change.after_round < published.round),
     )
 
 

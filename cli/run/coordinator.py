@@ -12,6 +12,7 @@ import structlog
 from cyclopts import Parameter
 
 from raflora.cli.results.origin import origin_of_published, write_origin
+from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
 from raflora.common.lora.target_range import in_target_units
@@ -59,6 +60,7 @@ async def coordinator(
             settings,
             on_published=partial(_export, folder) if folder else None,
             on_best=partial(_export, folder / _BEST_FOLDER) if folder else None,
+            read_adapter=read_initial_adapter,
         )
     except (NotLeader, TooBusy, Unavailable) as error:
         if not (is_restarted or isinstance(error, NotLeader)):  # on the first start, the settings may be wrong

@@ -5,7 +5,7 @@ import re
 import socket
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import UInt16
+from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
 from raflora.cli.setup.init_model import (
@@ -22,11 +23,13 @@ from raflora.cli.setup.init_model import (
     ModelSections,
     model_sections,
 )
+from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sections
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
+from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_sections, evaluation_section
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
@@ -56,6 +59,12 @@ num_rounds = 40
 min_clients = {fewest}
 quorum = {fewest}                        # updates needed per round; a fraction such as 0.8 also works
 round_deadline_seconds = 1800
+first_round_seconds = 600         # round 1 waits this long for all sites that hold a token
+continue_schedule = true          # added rounds continue from the current learning rate
+
+[recovery]                        # if training diverges, roll back and lower the learning rate
+max_rollbacks = 3                 # then pause
+usual_learning_rate = {usual_rate:<11} # leave this as it is when you try another training.learning_rate
 
 [limits]                          # limits on what a site can send; see `raflora docs limits`
 # max_examples = 50_000           # each site reports its own num_examples, which weights its updates and
@@ -90,6 +99,9 @@ def init(
     port: Annotated[UInt16, Parameter(help="Port that the coordinator listens on.")] = 7070,
     if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
     ask: Annotated[bool, Parameter(help="Prompt for the base model and the task.")] = False,
+    from_adapter: Annotated[
+        Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder, which also names the model.")
+    ] = None,
     updates: UpdateOptions = UpdateOptions(),
     subject: ModelOptions = ModelOptions(),
 ) -> None:
@@ -105,10 +117,14 @@ def init(
         raise ConfigError(f"{found[0]} already exists and will not be overwritten; choose another folder")
     if len(found) == len(parts):
         return
-    sections = ModelSections("") if settings in found else model_sections(subject, ask=ask)
-    model = sections.text
     hosts = name or (socket.gethostname(),)
     federation = federation or _name_for(folder, hosts[0])
+    place = _place_settings(folder, federation, hosts, port, is_local=bool(name) and set(name) <= set(_LOCAL_NAMES))
+    text = note = ""
+    if settings not in found and from_adapter is not None:
+        text, note = _warm_settings(place, from_adapter, subject, updates)
+    elif settings not in found:
+        text = _settings(place, model_sections(subject, ask=ask), updates)
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
         _make_authority(authority, federation, ",".join(f"{host}:{port}" for host in hosts))
@@ -119,27 +135,61 @@ def init(
         with _atomic_folder(operator) as part:
             access.write_identity("operator", Role.OPERATOR, ACCESS_DAYS, part, again=True)
     if settings not in found:
-        narrowest, task = sections.narrowest, tomllib.loads(model)["model"]["task"]
-        text = _SETTINGS.format(
-            name=json.dumps(federation),
-            state_dir=json.dumps(str(folder / _STATE)),
-            export_dir=json.dumps(str(folder / "adapter")),
-            listen=json.dumps(f"127.0.0.1:{port}" if name and set(name) <= set(_LOCAL_NAMES) else f"0.0.0.0:{port}"),
-            folder=json.dumps(str(authority)),
-            names=json.dumps(tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES]))),
-            model=model,
-            evaluation=evaluation_section(task),
-            fewest=MIN_ORGANISATIONS if updates.masked else 2,
-            **default_sections(updates.method, masked=updates.masked, narrowest_layer=narrowest, task=task),
-        )
         sweep_parts(folder, of=settings.name)
         write_durably(settings, text.encode())
     settings = given / settings.name
-    missing = "your model" if model == EXAMPLE else "the model's head layers" if UNKNOWN_HEAD in model else ""
+    missing = "your model" if EXAMPLE in text else "the model's head layers" if UNKNOWN_HEAD in text else ""
     first = f"set {missing} in {settings}, then: " if missing else ""
-    print(f"1. {first}raflora coordinator --config {settings}")
+    print(f"{note}1. {first}raflora coordinator --config {settings}")
     print(f"2. add each site:           raflora site add NAME --folder {given}")
     print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
+
+
+def _place_settings(
+    folder: Path, federation: str, hosts: Sequence[str], port: int, *, is_local: bool
+) -> dict[str, str]:
+    """Return the settings that say where the federation runs, as TOML values."""
+    values = {
+        "name": federation,
+        "state_dir": str(folder / _STATE),
+        "export_dir": str(folder / "adapter"),
+        "listen": f"127.0.0.1:{port}" if is_local else f"0.0.0.0:{port}",
+        "folder": str(folder / "authority"),
+        "names": tuple(dict.fromkeys([*hosts, *_LOCAL_NAMES])),
+    }
+    return {key: json.dumps(value) for key, value in values.items()}
+
+
+def _settings(place: Mapping[str, str], sections: ModelSections, updates: UpdateOptions) -> str:
+    """Return the text of federation.toml."""
+    chosen = tomllib.loads(sections.text)
+    task = chosen["model"]["task"]
+    defaults = default_sections(updates.method, masked=updates.masked, narrowest_layer=sections.narrowest, task=task)
+    if "initial" in chosen["adapter"]:  # a warm start never computes its head
+        defaults["adapter"] = re.sub(r"(?m)^head = .*\n", "", defaults["adapter"])
+    return _SETTINGS.format(
+        **place,
+        **defaults,
+        model=sections.text,
+        evaluation=evaluation_section(task),
+        fewest=MIN_ORGANISATIONS if updates.masked else 2,
+        usual_rate=tomllib.loads(defaults["training"])["learning_rate"],
+    )
+
+
+def _warm_settings(
+    place: Mapping[str, str], path: Path, subject: ModelOptions, updates: UpdateOptions
+) -> tuple[str, str]:
+    """Return the text of federation.toml for a warm start, and a line on what is kept. Raises ConfigError."""
+    folder = read_folder(path.resolve())
+    text = _settings(place, warm_sections(folder, subject), updates)
+    try:
+        config = CoordinatorConfig.model_validate(tomllib.loads(text))
+    except ValidationError as error:
+        first = error.errors(include_url=False)[0]
+        raise ConfigError(f"--from-adapter {path}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
+    start = rehearse(folder.given, config, subject.model or folder.given.base_model)
+    return text, f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}\n"
 
 
 def _name_for(folder: Path, host: str) -> str:

@@ -1,4 +1,4 @@
-"""Information derived from a status: advice for its warnings, and the number of sites that report no gain."""
+"""Information derived from a status: advice for its warnings, its changes, and the sites that report no gain."""
 
 from raflora.v1 import status_pb2
 
@@ -8,7 +8,6 @@ _UNTRAINED_RANKS = (
 )
 # Both tables match on the wording of the coordinator's warnings (see coordinator/watching/warnings.py).
 _ADVICE = (
-    ("the federation paused itself for good", ""),
     ("the federation paused itself", "When the sites are available again, run `raflora resume`."),
     ("a worker could not join", "Check the log at that site. `raflora doctor` there also detects most causes."),
     ("uploads are refused", "Free disk space, or restart the coordinator with a larger limits.disk_bytes."),
@@ -40,3 +39,10 @@ def count_unreported_gains(status: status_pb2.FederationStatus) -> int:
     """Count the training sites that report no gain, because it is unmeasurable, private or not yet known."""
     evaluators = sum(evaluation.central for evaluation in status.last_round.evaluations)
     return max(0, status.clients_known - evaluators - status.gains.sites)
+
+
+def describe_change(change: status_pb2.TrainingChange) -> str:
+    """Describe a change of settings or a rollback, with the round after which it was made."""
+    return (
+        f"{'Rollback' if change.HasField('to_round') else 'Change'} after round {change.after_round}: {change.sentence}"
+    )

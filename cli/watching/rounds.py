@@ -4,6 +4,7 @@ from raflora.cli.support.connection import Connection
 from raflora.cli.support.output import Format, print_json, print_screen
 from raflora.cli.watching.evaluation_screen import evaluations_table
 from raflora.cli.watching.screens import rounds_table
+from raflora.cli.watching.training_screen import initial_line
 from raflora.common.errors import RafloraError
 from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
@@ -21,7 +22,10 @@ async def rounds(*, format: Format = "table", connection: Connection = Connectio
     listing = await list_rounds(connection)
     if format == "json":
         print_json(listing)
-    elif not listing.rounds:
+        return
+    if listing.HasField("initial_round"):
+        print_screen(initial_line(listing.initial_round))
+    if not listing.rounds:
         print("no round has finished yet; run `raflora status` to see what the federation is waiting for")
     else:
         print_screen(rounds_table(listing.rounds))
@@ -44,6 +48,6 @@ async def list_rounds(connection: Connection) -> status_pb2.ListRoundsResponse:
             )
             if page.more and not (page.rounds and page.rounds[-1].round > after):
                 raise RafloraError(f"coordinator {connection.address}: pagination of rounds does not advance")
-            listing.rounds.extend(page.rounds)
+            listing.MergeFrom(page)
             listing.more = page.more
     return listing

@@ -20,6 +20,7 @@ from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gains import gain_of, gains_line
+from raflora.cli.watching.training_screen import training_lines
 from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
 
@@ -58,7 +59,7 @@ def status_screen(status: status_pb2.FederationStatus, notice: str = "", *, is_b
         parts.append(best_line(status))
     if status.HasField("gains"):
         parts.append(gains_line(status.gains, count_unreported_gains(status)))
-    parts += [Text(), traffic_line(status)]
+    parts += [*training_lines(status), Text(), traffic_line(status)]
     if status.security:
         is_open = status.security.startswith("INSECURE")
         parts.append(Text(f"Connections: {plain(status.security)}", style="bold red" if is_open else "dim"))
@@ -195,6 +196,7 @@ def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
         human_bytes(summary.bytes_sent),
         ("  in ", "dim"),
         human_seconds(summary.training_seconds + summary.aggregation_seconds + summary.evaluation_seconds),
+        ("  discarded" if summary.discarded else "", "yellow"),
     )
 
 
@@ -251,7 +253,7 @@ def _rounds_without(summaries: Sequence[status_pb2.RoundSummary], left_out: Cont
     for summary in summaries:
         name, value = headline(summary)
         cells = {
-            ">round": str(summary.round),
+            ">round": f"{'discarded ' * summary.discarded}{summary.round}",
             **{f">{share}": value if share == name else NOTHING for share in shares},
             ">loss": eval_loss(summary),
             ">rho": f"{summary.rho:.3f}",

@@ -17,6 +17,7 @@ from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
 from raflora.cli.watching.screens import round_line, state_line, status_screen
+from raflora.cli.watching.training_screen import change_line, verdict_line
 from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import fetch_status, messages_of, reach
 from raflora.v1 import status_pb2, status_pb2_grpc
@@ -126,6 +127,11 @@ class LineView:
             for warning in status.warnings:
                 if warning not in self._last.warnings:
                     self._print(f"! {plain(warning)}")
+        for change in status.changes:
+            if change not in self._last.changes:
+                self._print(change_line(change))
+        if status.verdict.next_step and _verdict_key(status) != _verdict_key(self._last):
+            self._print(verdict_line(status.verdict))
         self._last = status
 
     def _show_evaluation(self, status: status_pb2.FederationStatus) -> None:
@@ -173,6 +179,10 @@ def _view_for(format: Format, console: Console) -> View:
 def _changes(channel: grpc.aio.Channel, connection: Connection) -> AsyncGenerator[status_pb2.WatchStatusResponse, None]:
     call = status_pb2_grpc.StatusServiceStub(channel).WatchStatus(status_pb2.WatchStatusRequest())
     return messages_of(call, connection, silence_seconds=WATCH_SILENCE_SECONDS)
+
+
+def _verdict_key(status: status_pb2.FederationStatus) -> tuple[str, bool]:
+    return status.verdict.trend, status.phase == status_pb2.PHASE_FINISHED
 
 
 def _state_key(status: status_pb2.FederationStatus) -> tuple[object, ...]:

@@ -11,7 +11,7 @@ from typing import Any
 
 from raflora.cli.reports.metrics_text import baseline_verdict, mean_scope, text_of
 from raflora.cli.support.formatting import named
-from raflora.cli.watching.advice import advice_for, count_unreported_gains
+from raflora.cli.watching.advice import advice_for, count_unreported_gains, describe_change
 from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
@@ -44,6 +44,12 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "phase": pb.Phase.Name(status.phase) if status.phase in pb.Phase.values() else "PHASE_UNSPECIFIED",
         "verdict": verdict_of(status, conditions),
         "explanation": status.explanation,
+        "learning_rate": json_number(status.learning_rate),
+        "trend": {"sentence": status.verdict.sentence, "next_step": status.verdict.next_step},
+        "changes": [describe_change(change) for change in status.changes],
+        "warm_start": status.warm_start.sentence,
+        "initial_digest": status.warm_start.digest,
+        "adapter_round": status.adapter_round if status.HasField("training") else status.last_round.round,
         "round": status.round,
         "num_rounds": status.num_rounds,
         "finished_rounds": status.last_round.round,

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from math import inf
 
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.coordinator.federation.divergence import has_divergent_site, rollback_after_round, rollback_in_round
 from raflora.coordinator.federation.events import (
     EvaluationClosed,
     Event,
@@ -14,6 +15,7 @@ from raflora.coordinator.federation.events import (
     RoundOpened,
 )
 from raflora.coordinator.federation.exchanges import due_in_exchange, exchange_before_round
+from raflora.coordinator.federation.invitations import missing_invited, next_in_wait
 from raflora.coordinator.federation.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
@@ -27,21 +29,10 @@ def due(state: State, now: float, full_at: float = -inf) -> Event | None:
     `full_at` is the last time that the coordinator had no space to store a submission.
     """
     if state.open is None:
-        return _due_between_rounds(state, now)
+        return (state.rules and rollback_after_round(state, now)) or _due_between_rounds(state, now)
     if state.phase is Phase.AGGREGATING:
         return None
-    # Clients retry after a full disk. That delay is the coordinator's fault, so the round gets another full deadline.
-    had_no_room = full_at > state.open.deadline_at - state.known_rules.round_deadline_seconds
-    if state.open.kind is Kind.EVALUATE:
-        if not _is_awaiting(state, state.open):
-            return EvaluationClosed.of(state, now)
-        if now < state.open.deadline_at:
-            return None
-        return _extended(state, now) if had_no_room else EvaluationClosed.of(state, now)
-    if state.open.kind is Kind.STATISTICS:
-        is_awaiting = _is_awaiting(state, state.open)
-        return due_in_exchange(state, state.open, now, is_awaiting=is_awaiting, had_no_room=had_no_room)
-    return _due_in_training(state, state.open, now, had_no_room=had_no_room)
+    return rollback_in_round(state, state.open, now) or _due_in_round(state, state.open, now, full_at)
 
 
 def awaited(state: State, opened: OpenRound) -> tuple[Assignment, ...]:
@@ -51,6 +42,8 @@ def awaited(state: State, opened: OpenRound) -> tuple[Assignment, ...]:
 
 def next_deadline(state: State) -> float | None:
     """Return the time on the federation's clock at which a `Tick` is needed even if no request arrives."""
+    if state.invited is not None and is_waiting_for_invited(state):
+        return state.invited.until
     if state.open is None:
         return state.rejoin_until if is_waiting_for_members(state) else None
     return None if state.phase is Phase.AGGREGATING else state.open.deadline_at
@@ -60,6 +53,11 @@ def is_waiting_for_members(state: State) -> bool:
     """Return whether a round could open but is waiting for clients of the previous round."""
     is_between = state.phase is Phase.WAITING_FOR_CLIENTS and not state.is_paused
     return is_between and state.rejoin_until > 0.0 and _has_enough(state) and bool(state.missing_members)
+
+
+def is_waiting_for_invited(state: State) -> bool:
+    """Return whether the first round could open but is waiting for sites that hold a token."""
+    return bool(missing_invited(state)) and not state.is_paused and _has_enough(state)
 
 
 def _awaited(state: State, opened: OpenRound) -> Iterator[Assignment]:
@@ -76,12 +74,8 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
     if state.phase is not Phase.WAITING_FOR_CLIENTS or state.is_paused:
         return None
     rules = state.known_rules
-    deadline = now + rules.round_deadline_seconds
     if state.is_evaluation_due:
-        all_active = tuple((c.client_id, c.rank) for c in state.active_clients)
-        if not all_active:
-            return EvaluationClosed(now)  # no client is left to evaluate
-        return RoundOpened(Kind.EVALUATE, state.round, state.attempt + 1, now, deadline, all_active)
+        return _evaluation(state, now) if state.active_clients else EvaluationClosed(now)
     if state.round >= rules.num_rounds:
         return FederationStopped("")
     if reason := reason_to_stop(state.best, rules.stopping):
@@ -90,7 +84,21 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
         return None
     if _has_stalled(state, now) and state.missing_members and now < (state.rejoin_until or now + rules.rejoin_seconds):
         return None if state.rejoin_until else MembersAwaited(now + rules.rejoin_seconds)
-    return exchange_before_round(state, now) or _next_round(state, now)
+    if missing_invited(state):
+        return next_in_wait(state, now)
+    return exchange_before_round(state, now) or _initial_evaluation(state, now) or _next_round(state, now)
+
+
+def _initial_evaluation(state: State, now: float) -> RoundOpened | None:
+    """Return the evaluation of round 0, if the federation keeps that round and has not trained yet."""
+    is_due = state.initial is not None and state.initial.evaluated_at is None and state.known_rules.evaluate_every
+    return _evaluation(state, now) if is_due and not state.round and not state.attempt else None
+
+
+def _evaluation(state: State, now: float) -> RoundOpened:
+    cohort = tuple((client.client_id, client.rank) for client in state.active_clients)
+    deadline = now + state.known_rules.round_deadline_seconds
+    return RoundOpened(Kind.EVALUATE, state.round, state.attempt + 1, now, deadline, cohort)
 
 
 def _next_round(state: State, now: float) -> RoundOpened:
@@ -120,6 +128,21 @@ def _has_rounds_left(state: State) -> bool:
     return state.round < rules.num_rounds and not is_still_stopped
 
 
+def _due_in_round(state: State, opened: OpenRound, now: float, full_at: float) -> Event | None:
+    # Clients retry after a full disk. That delay is the coordinator's fault, so the round gets another full deadline.
+    had_no_room = full_at > opened.deadline_at - state.known_rules.round_deadline_seconds
+    if opened.kind is Kind.EVALUATE:
+        if not _is_awaiting(state, opened):
+            return EvaluationClosed.of(state, now)
+        if now < opened.deadline_at:
+            return None
+        return _extended(state, now) if had_no_room else EvaluationClosed.of(state, now)
+    if opened.kind is Kind.STATISTICS:
+        is_awaiting = _is_awaiting(state, opened)
+        return due_in_exchange(state, opened, now, is_awaiting=is_awaiting, had_no_room=had_no_room)
+    return _due_in_training(state, opened, now, had_no_room=had_no_room)
+
+
 def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room: bool) -> Event | None:
     rules = state.known_rules
     fewest, have, what = needed(rules, opened), opened.tally.done, ANSWERS[opened.step]
@@ -127,6 +150,8 @@ def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room
     if have >= fewest and (is_late or is_opening or not _is_awaiting(state, opened)):
         return after_step(rules, opened, now)
     if have + opened.tally.outstanding < fewest:
+        if not is_late and has_divergent_site(state, opened) and _is_awaiting(state, opened):
+            return None  # the slower sites have yet to show whether training has diverged for them too
         reason = f"only {have} of {fewest} {what}, and too many clients failed: {_failures(opened)}"
         return abandon_attempt(rules, opened, reason)
     # Once unmasking has begun, keep extending: a second sum over different members would leak information.

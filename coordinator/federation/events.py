@@ -23,8 +23,9 @@ from raflora.coordinator.federation.rounds import (
     RoundRecord,
     Update,
 )
-from raflora.coordinator.federation.scores import best_after
-from raflora.coordinator.federation.state import Client, Membership, Phase, Rules, State
+from raflora.coordinator.federation.schedule import Change
+from raflora.coordinator.federation.scores import best_after, best_after_rollback
+from raflora.coordinator.federation.state import Client, Invited, Membership, Phase, Rules, State
 
 
 @dataclass(frozen=True)
@@ -247,6 +248,29 @@ class LeasesSkipped:
     copy_id: str = ""  # unique to this restore; empty in journals written before 0.3
 
 
+@dataclass(frozen=True)
+class TrainingChanged:
+    """The operator changed the training settings or the number of rounds."""
+
+    change: Change
+
+
+@dataclass(frozen=True)
+class RolledBack:
+    """An earlier adapter became the global adapter again, and any open round ended."""
+
+    change: Change
+    at: float
+    is_pausing: bool = False
+
+
+@dataclass(frozen=True)
+class InvitedAwaited:
+    """Before the first round, the list of invited sites changed, or the wait for them began or ended."""
+
+    invited: Invited
+
+
 Event: TypeAlias = (
     FederationFounded
     | RulesChanged
@@ -276,6 +300,9 @@ Event: TypeAlias = (
     | MembersAwaited
     | HeadComputed
     | ExchangeFailed
+    | TrainingChanged
+    | RolledBack
+    | InvitedAwaited
 )
 
 
@@ -285,7 +312,7 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
         case FederationFounded():
             return _founded(state, event)
         case RulesChanged(rules):
-            return replace(state, rules=rules)
+            return _with_rules(state, rules)
         case ClientJoined(client):
             return _joined(state, client)
         case MembershipChanged(client_id, membership, reason):
@@ -297,8 +324,7 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
         case ClientWithdrawn(client_id):
             return withdrawn(state, client_id)
         case RankSet(client_id, rank):
-            client = replace(state.clients[client_id], rank=rank, rank_is_set=True, rank_reason=SET_BY_OPERATOR)
-            return state.with_client(client)
+            return _with_rank(state, client_id, rank)
         case RoundOpened():
             return _opened(state, event)
         case TaskClaimed(client_id, token, slice_digest):
@@ -328,6 +354,25 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
             return _exchange_ended(state, event)
         case EvaluationClosed():
             return _evaluated(state, event)
+        case _:
+            return _evolve_course(state, event)
+
+
+_CourseEvent: TypeAlias = (
+    FederationStopped
+    | FederationReopened
+    | LeasesSkipped
+    | MembersAwaited
+    | InvitedAwaited
+    | PauseSet
+    | TrainingChanged
+    | RolledBack
+)
+
+
+def _evolve_course(state: State, event: _CourseEvent) -> State:
+    """Return the state after an event that decides whether and how the federation goes on."""
+    match event:
         case FederationStopped(reason):
             return replace(state, phase=Phase.FINISHED, stopped_early=reason)
         case FederationReopened():
@@ -338,6 +383,12 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
             return replace(state, rejoin_until=until)
         case PauseSet(is_paused):
             return replace(state, is_paused=is_paused, pause_reason="")
+        case InvitedAwaited(invited):
+            return replace(state, invited=invited)
+        case TrainingChanged(change):
+            return _changed(state, change)
+        case RolledBack():
+            return _rolled_back(state, event)
         case _:
             assert_never(event)
 
@@ -360,7 +411,19 @@ def _without_round(state: State) -> State:
 
 def _founded(state: State, event: FederationFounded) -> State:
     state = replace(state, phase=Phase.WAITING_FOR_CLIENTS, rules=event.rules)
+    if event.rules.is_warm or event.rules.recovery is not None:
+        state = replace(state, initial=RoundRecord(0, 0, event.adapter_digest, 0.0, 0.0, 0.0, ()))
     return replace(state, manifest_digest=event.manifest_digest, adapter_digest=event.adapter_digest)
+
+
+def _with_rules(state: State, rules: Rules) -> State:
+    starts_recovery = rules.recovery is not None and state.known_rules.recovery is None
+    return replace(state, rules=rules, oldest_target=state.adapter_round if starts_recovery else state.oldest_target)
+
+
+def _with_rank(state: State, client_id: str, rank: int) -> State:
+    client = replace(state.clients[client_id], rank=rank, rank_is_set=True, rank_reason=SET_BY_OPERATOR)
+    return state.with_client(client)
 
 
 def _joined(state: State, client: Client) -> State:
@@ -380,7 +443,9 @@ def _opened(state: State, event: RoundOpened) -> State:
         deadline_at=event.deadline_at,
         assignments=tuple(Assignment(client_id, rank) for client_id, rank in event.cohort),
         num_rounds=state.known_rules.num_rounds,
+        training=state.training,
     )
+    state = replace(state, invited=None)
     if event.kind is Kind.STATISTICS:
         head = (state.head or Head()).asking(opened, state.round)
         return replace(state, open=opened, phase=Phase.TRAINING, head=head, rejoin_until=0.0)
@@ -423,6 +488,7 @@ def _published(state: State, event: AdapterPublished) -> State:
         contributions=contributions,
         report_json=event.report_json,
         num_rounds=opened.num_rounds,
+        training=opened.training,
     )
     clients = dict(state.clients)
     for contribution in contributions:
@@ -458,6 +524,8 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
         skew_factor=event.skew_factor,
         failure="",
     )
+    if state.initial is not None and not state.adapter_round:
+        state = replace(state, initial=replace(state.initial, adapter_digest=event.adapter_digest))
     return _without_round(replace(state, head=head))
 
 
@@ -468,7 +536,37 @@ def _evaluated(state: State, event: EvaluationClosed) -> State:
         for a in assignments
         if a.evaluation is not None
     )
-    record = replace(state.history[-1], evaluations=evaluations, evaluated_at=event.evaluated_at, pooled=event.pooled)
-    best = best_after(state.best, record, state.known_rules.stopping, state.history)
+    latest, rules = state.record_of(state.round), state.known_rules
+    assert latest is not None, "an evaluation closed, but there is no adapter"  # noqa: S101
+    record = replace(latest, evaluations=evaluations, evaluated_at=event.evaluated_at, pooled=event.pooled)
+    if not record.number:  # an untrained adapter is only a reference, and never the best one
+        record = replace(record, pooled=tuple(replace(one, report_json="") for one in record.pooled))
+        best = best_after(None, record, rules.stopping) if rules.is_warm else None
+        return _without_round(replace(state, attempt=0, initial=record, best=best))
+    best = best_after(state.best, record, rules.stopping, state.history)
     history = without_old_reports((*state.history[:-1], record), best.round if best else 0)
     return _without_round(replace(state, attempt=0, history=history, best=best))
+
+
+def _changed(state: State, change: Change) -> State:
+    rules = replace(state.known_rules, num_rounds=change.num_rounds)
+    return replace(state, rules=rules, changes=(*state.changes, change))
+
+
+def _rolled_back(state: State, event: RolledBack) -> State:
+    if state.phase is Phase.EVALUATING:
+        state = _evaluated(state, EvaluationClosed(event.at))
+    before, state = state.adapter_round, _changed(state, event.change)
+    target, kept = state.record_of(state.adapter_round), state.lineage_of(state.adapter_round)
+    if target is not None and target.number != before:
+        state = replace(
+            state,
+            adapter_digest=target.adapter_digest,
+            history=tuple(replace(record, is_discarded=record.number not in kept) for record in state.history),
+            head=state.head and replace(state.head, adapter_digest=""),
+        )
+        state = replace(state, best=best_after_rollback(state, target))
+    state = replace(state, oldest_target=state.adapter_round, stopped_early="", last_abandoned="")
+    if event.is_pausing:
+        state = replace(state, is_paused=True, pause_reason=event.change.sentence)
+    return _without_round(state)

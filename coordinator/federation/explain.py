@@ -1,7 +1,10 @@
 """One-sentence explanations for users: what the federation is waiting for, and why there is no best adapter."""
 
+from collections.abc import Sequence
+
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation.due import awaited, is_waiting_for_members
+from raflora.coordinator.federation.due import awaited, is_waiting_for_invited, is_waiting_for_members
+from raflora.coordinator.federation.invitations import missing_invited
 from raflora.coordinator.federation.masked_rounds import ANSWERS, needed
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import Kind, OpenRound
@@ -54,13 +57,24 @@ def explain_head(state: State) -> str:
     return f"computed from the statistics of {sites} and frozen; {classes}{without}{slowed}{failed}"
 
 
+def has_paused_for_divergence(state: State) -> bool:
+    """Return whether the federation paused itself because training diverged, and nothing has been changed since."""
+    latest = state.changes[-1] if state.changes else None
+    if state.pause_reason.startswith(DIVERGED):
+        return latest is None or latest.after_round < state.round
+    return latest is not None and state.pause_reason == latest.sentence
+
+
 def _at_the_end(state: State) -> str:
     num_rounds = state.known_rules.num_rounds
     if state.round > num_rounds:
         return f"finished: {state.round} rounds are published, and rounds.num_rounds is {num_rounds} now"
     if state.stopped_early:
         return f"finished early, after {state.round} of {num_rounds} rounds: {state.stopped_early}"
-    return f"finished: {state.round} of {num_rounds} rounds are published"
+    discarded = state.round - len(state.kept_history)
+    return f"finished: {state.round} of {num_rounds} rounds are published" + (
+        f", and rollbacks discarded {discarded} of them" if discarded else ""
+    )
 
 
 def _between_rounds(state: State, now: float) -> str:
@@ -68,18 +82,26 @@ def _between_rounds(state: State, now: float) -> str:
         why = f" because {state.pause_reason}" if state.pause_reason else ""
         what = f"the evaluation of round {state.round}" if state.is_evaluation_due else f"round {state.round + 1}"
         # After a divergence, resuming would only diverge again.
-        advice = "" if state.pause_reason.startswith(DIVERGED) else "; run `raflora resume` to continue"
-        return f"paused before {what}{why}{advice}"
+        first = "`raflora set training.learning_rate=RATE` with a lower rate, then " * has_paused_for_divergence(state)
+        return f"paused before {what}{why}; run {first}`raflora resume` to continue"
     here, needed = len(state.training_clients), state.known_rules.min_clients
     if is_waiting_for_members(state):
-        names, left = ", ".join(state.missing_members[:3]), max(0.0, state.rejoin_until - now)
-        more = f" and {len(state.missing_members) - 3} more" if len(state.missing_members) > 3 else ""
-        return f"waiting up to {_format_duration(left)} for {names}{more} from the last round; {here} are active"
+        left = _format_duration(max(0.0, state.rejoin_until - now))
+        return f"waiting up to {left} for {_named(state.missing_members)} from the last round; {here} are active"
+    invited = missing_invited(state)
+    if is_waiting_for_invited(state) and state.invited is not None:
+        left = _format_duration(max(0.0, (state.invited.until or now) - now))
+        return (
+            f"round 1 waits up to {left} for invited sites: {_named(invited)}; {here} are active, and "
+            "`raflora resume` starts without the others"
+        )
     evaluators = len(state.active_clients) - here
     noun = "evaluator" if evaluators == 1 else "evaluators"
     beside = f", not counting {evaluators} {noun}" if evaluators else ""
     abandoned = f"; round {state.round + 1} was abandoned: {state.last_abandoned}" if state.last_abandoned else ""
-    return f"waiting for clients: {here} of {needed} are active{beside}{abandoned}"
+    return f"waiting for clients: {here} of {needed} are active{beside}{abandoned}" + (
+        f"; invited but not joined: {_named(invited)}" if invited else ""
+    )
 
 
 def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
@@ -94,8 +116,11 @@ def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
 
 def _waiting_for(state: State, opened: OpenRound) -> str:
     missing = [a.client_id for a in awaited(state, opened)]
-    names = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
-    return f"; waiting for {names}" if missing else ""
+    return f"; waiting for {_named(missing)}" if missing else ""
+
+
+def _named(names: Sequence[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
 def _in_round(state: State, opened: OpenRound, now: float) -> str:

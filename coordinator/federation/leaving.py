@@ -55,7 +55,8 @@ def withdrawn(state: State, client_id: str) -> State:
         rounds_contributed=known.rounds_contributed,
     )
     history = tuple(_without_name(record, client_id) for record in state.history)
-    return _without_assignment(replace(state.with_client(kept), history=history), client_id)
+    initial = state.initial and _without_name(state.initial, client_id)
+    return _without_assignment(replace(state.with_client(kept), history=history, initial=initial), client_id)
 
 
 def _without_name(record: RoundRecord, client_id: str) -> RoundRecord:

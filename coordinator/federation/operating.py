@@ -2,6 +2,7 @@
 
 from raflora.common.errors import InvalidRequest, StaleRound, WrongRank
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.coordinator.federation.divergence import recovery
 from raflora.coordinator.federation.events import (
     ClientRevoked,
     ClientWithdrawn,
@@ -13,6 +14,7 @@ from raflora.coordinator.federation.events import (
     RoundAbandoned,
 )
 from raflora.coordinator.federation.exchanges import exchange_failed
+from raflora.coordinator.federation.invitations import end_of_wait, missing_invited
 from raflora.coordinator.federation.masked_rounds import abandon_attempt, after_step, is_masked, needed
 from raflora.coordinator.federation.members import known_client
 from raflora.coordinator.federation.requests import (
@@ -39,8 +41,10 @@ def pause(state: State, _request: Pause, _now: float) -> Decision:
 
 
 def resume(state: State, _request: Resume, _now: float) -> Decision:
-    """Resume a paused federation."""
-    return (Outcome.ACCEPTED, (PauseSet(False),)) if state.is_paused else NOTHING
+    """Resume a paused federation, or stop waiting for invited sites."""
+    if state.is_paused:
+        return Outcome.ACCEPTED, (PauseSet(False),)
+    return (Outcome.ACCEPTED, (end_of_wait(state),)) if missing_invited(state) else NOTHING
 
 
 def close_round(state: State, request: CloseRound, now: float) -> Decision:
@@ -66,6 +70,9 @@ def abort_round(state: State, request: AbortRound, now: float) -> Decision:
         return Outcome.ACCEPTED, (EvaluationClosed.of(state, now),)
     if opened.kind is Kind.STATISTICS:
         return Outcome.ACCEPTED, (exchange_failed(state, request.reason, now),)
+    if request.has_diverged and state.known_rules.recovery is not None:
+        why = f"the aggregate of round {opened.number} was too large or not finite"
+        return Outcome.ACCEPTED, (recovery(state, why, None, now),)
     return Outcome.ACCEPTED, (abandon_attempt(state.known_rules, opened, request.reason),)
 
 

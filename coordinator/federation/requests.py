@@ -1,19 +1,21 @@
 """The requests that the state machine accepts, and the decisions that it makes on them in step.py.
 
-Workers send the first eight requests, operators the next eight, and the service itself the rest.
+Workers send the first eight requests, operators the next ten, and the service itself the rest.
 """
 
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from math import isfinite
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
+from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Profile, Rules
 
 # Restricted to plain ASCII, because these appear in metadata, in other systems' file names and in terminals.
@@ -155,6 +157,7 @@ class AbortRound:
 
     number: int
     reason: str = "aborted by the operator"
+    has_diverged: bool = False  # the aggregate is too large or not finite
 
 
 @dataclass(frozen=True)
@@ -189,6 +192,23 @@ class SetRank:
 
 
 @dataclass(frozen=True)
+class ChangeTraining:
+    """A request to change training settings from the next round on. The values have been validated."""
+
+    initial: Training  # the settings in the manifest
+    settings: Mapping[str, Any]  # by the field names of Training
+    num_rounds: int = 0  # 0: unchanged
+
+
+@dataclass(frozen=True)
+class RollBack:
+    """A request to go on from the adapter of an earlier round."""
+
+    initial: Training  # the settings in the manifest
+    number: int
+
+
+@dataclass(frozen=True)
 class Initialize:
     """A request to initialize the federation, once its manifest and initial adapter are durable."""
 
@@ -211,6 +231,13 @@ class NoteSilence:
     client_id: str
     is_lost: bool
     heard_at: float = 0.0  # the last contact before the silence
+
+
+@dataclass(frozen=True)
+class NoteInvited:
+    """A notice of the sites and workers that hold a join token or have enrolled with one."""
+
+    names: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -257,9 +284,12 @@ Request: TypeAlias = (
     | Revoke
     | Withdraw
     | SetRank
+    | ChangeTraining
+    | RollBack
     | Initialize
     | ChangeRules
     | NoteSilence
+    | NoteInvited
     | Publish
     | PublishHead
     | Tick

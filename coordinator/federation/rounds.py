@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import Any
 
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.coordinator.federation.schedule import Training
 
 EXCHANGE = 0  # the round number of every exchange of head statistics; training rounds count from 1
 
@@ -146,6 +147,7 @@ class OpenRound:
     assignments: tuple[Assignment, ...]  # ordered by client id
     is_extended: bool = False
     num_rounds: int = 0  # at opening, for the learning rate schedule; 0 (older journals): the initial value
+    training: Training | None = None  # at opening; None: the settings in the manifest
 
     def assignment_of(self, client_id: str) -> Assignment | None:
         """Return the client's assignment, if it has one."""
@@ -227,6 +229,8 @@ class RoundRecord:
     evaluated_at: float | None = None
     num_rounds: int = 0  # copied from the open round
     pooled: tuple[Pooled, ...] = ()
+    training: Training | None = None  # copied from the open round
+    is_discarded: bool = False  # after a rollback, the global adapter does not build on this round
 
     def pooled_of(self, *, is_central: bool) -> Pooled | None:
         """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""

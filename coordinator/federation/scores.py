@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from math import fsum, isclose, isfinite, isnan, nan
 
 from raflora.coordinator.federation.rounds import Best, Evaluation, Pooled, RoundRecord
-from raflora.coordinator.federation.state import StoppingRules
+from raflora.coordinator.federation.state import State, StoppingRules
 
 MAX_NAMES = 64  # metric names reported; clients choose the names and can send new ones in every round
 _SHOWN = 8  # metric names listed in a message
@@ -109,6 +109,15 @@ def best_after(
         is_larger_better=stopping.is_larger_better,
         is_central=stopping.is_central,
     )
+
+
+def best_after_rollback(state: State, target: RoundRecord) -> Best | None:
+    """Return the best adapter once `target` is the global one. A discarded best adapter gives way to `target`."""
+    best, rules = state.best, state.known_rules
+    if best is not None and (not best.round or not state.history[best.round - 1].is_discarded):
+        since = sum(record.number > best.round and bool(record.evaluations) for record in state.kept_history)
+        return replace(best, evaluations_since=min(since, best.evaluations_since))
+    return best_after(None, target, rules.stopping) if target.number or rules.is_warm else None
 
 
 def reason_to_stop(best: Best | None, stopping: StoppingRules) -> str:

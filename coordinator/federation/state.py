@@ -25,6 +25,9 @@ from raflora.coordinator.federation.rounds import (
     OpenRound,
     RoundRecord,
 )
+from raflora.coordinator.federation.schedule import Change, Training
+
+RECENT_ROUNDS = 3  # automatic recovery compares a round's losses with those of this many rounds before it
 
 
 class Phase(StrEnum):
@@ -81,6 +84,14 @@ class StoppingRules:
 
 
 @dataclass(frozen=True)
+class Recovery:
+    """The rules for rolling back automatically when training diverges."""
+
+    max_rollbacks: int  # in a row, after which the federation pauses
+    usual_learning_rate: float | None = None
+
+
+@dataclass(frozen=True)
 class Rules:
     """The operator's rules for rounds, ranks and stopping. Rules that the manifest does not freeze may change."""
 
@@ -107,6 +118,11 @@ class Rules:
     exchanges_statistics: bool = False  # the head is computed from the clients' head statistics
     min_organisations: int = 0  # in a secure sum of head statistics; 0: there is none
     has_momentum: bool = False  # server momentum: a round also reads the adapter before the latest one
+    first_round_seconds: float = 0.0  # how long round 1 waits for invited sites
+    continues_schedule: bool = False  # added rounds continue from the current learning rate
+    is_warm: bool = False  # the initial adapter is already trained
+    recovery: Recovery | None = None
+    training: Training | None = None  # the initial settings; set only if `recovery` or `continues_schedule` needs them
 
     def quorum_of(self, cohort: int) -> int:
         """Return the number of updates that a round with this cohort size needs.
@@ -152,7 +168,7 @@ class Profile:
     num_eval_examples: int = 0  # 0: not reported
     privacy: PrivacyClaim | None = None
     sends_statistics: bool = False  # may be asked for head statistics
-    organisation: str = ""  # set by the coordinator, and only for a client that sends head statistics
+    organisation: str = ""  # set by the coordinator, if the client sends head statistics or recovery is on
     data: DataSummary | None = None  # None: the worker said nothing about its data
     preprocessing: Preprocessing | None = None  # None: not reported
 
@@ -193,13 +209,22 @@ class Client:
 
 
 @dataclass(frozen=True)
+class Invited:
+    """The sites that hold a join token, and how long the first round waits for them."""
+
+    names: tuple[str, ...] = ()  # site names and client IDs
+    until: float | None = None  # None until enough clients have joined to open a round
+    is_over: bool = False
+
+
+@dataclass(frozen=True)
 class State:
     """All state that survives a restart."""
 
     phase: Phase = Phase.WAITING_FOR_SPEC
     rules: Rules | None = None
     manifest_digest: str = ""
-    adapter_digest: str = ""  # of the latest published global adapter; in round 0, the initial adapter
+    adapter_digest: str = ""  # of the global adapter: the latest published one, or the one that a rollback chose
     round: int = 0  # the latest published round
     attempt: int = 0  # of the next or open round; 0: not opened yet
     open: OpenRound | None = None
@@ -215,12 +240,70 @@ class State:
     rejoin_until: float = 0.0  # when the next round stops waiting for missing clients; 0: not waiting
     copy_id: str = ""  # distinguishes a journal restored from a backup from the original
     head: Head | None = None  # None until an exchange of head statistics is due
+    changes: tuple[Change, ...] = ()
+    initial: RoundRecord | None = None  # round 0, which only a warm start or automatic recovery keeps and evaluates
+    oldest_target: int | None = None  # automatic recovery returns to no earlier round, whose adapter may be deleted
+    invited: Invited | None = None  # None once the first task has been assigned
 
     @property
     def known_rules(self) -> Rules:
         """The rules. Accessing them before the federation is initialized is a programming error."""
         assert self.rules is not None, "the federation is not initialized yet"  # noqa: S101
         return self.rules
+
+    @property
+    def training(self) -> Training | None:
+        """The settings of the next round that opens. None: those in the manifest."""
+        return self.changes[-1].training if self.changes else self.known_rules.training if self.rules else None
+
+    @property
+    def configured_rounds(self) -> int:
+        """The number of rounds in the settings, which a change may have overridden."""
+        return self.changes[-1].configured_rounds if self.changes else self.known_rules.num_rounds
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether any task has been assigned."""
+        is_evaluated = self.initial is not None and self.initial.evaluated_at is not None
+        return bool(self.history or self.attempt or self.head or is_evaluated)
+
+    @property
+    def adapter_round(self) -> int:
+        """The round that produced the global adapter. It is lower than `round` right after a rollback."""
+        return self.start_of(self.round + 1)
+
+    def start_of(self, number: int) -> int:
+        """Return the round whose adapter a round starts from."""
+        targets = [change.to_round for change in self.changes if change.after_round == number - 1]
+        return next((target for target in reversed(targets) if target is not None), number - 1)
+
+    def lineage_of(self, number: int) -> frozenset[int]:
+        """Return the rounds whose updates are in a round's adapter."""
+        found = set()
+        while number > 0:
+            found.add(number)
+            number = self.start_of(number)
+        return frozenset(found)
+
+    def record_of(self, number: int) -> RoundRecord | None:
+        """Return a published round, or round 0 if it is kept."""
+        return self.history[number - 1] if 0 < number <= len(self.history) else None if number else self.initial
+
+    @property
+    def kept_history(self) -> tuple[RoundRecord, ...]:
+        """The published rounds that no rollback has discarded."""
+        return tuple(record for record in self.history if not record.is_discarded) if self.changes else self.history
+
+    @property
+    def recovery_points(self) -> tuple[RoundRecord, ...]:
+        """The latest rounds and evaluated rounds, oldest first, whose adapters automatic recovery may return to."""
+        if self.known_rules.recovery is None:
+            return ()
+        oldest = self.oldest_target or 0
+        rounds = [each for each in (self.initial, *self.kept_history) if each is not None and each.number >= oldest]
+        evaluated = [record for record in rounds if record.evaluations]
+        recent = {each.number: each for each in (*evaluated[-RECENT_ROUNDS - 1 :], *rounds[-RECENT_ROUNDS - 2 :])}
+        return tuple(recent[number] for number in sorted(recent))
 
     @property
     def exchange(self) -> OpenRound | None:
@@ -238,7 +321,8 @@ class State:
 
         Evaluations, exports and downloads use the latest adapter as it was published, so a round has one digest.
         """
-        newer = self.head.adapter_digest if self.head is not None and self.phase is not Phase.EVALUATING else ""
+        is_published = self.phase is Phase.EVALUATING and self.round > 0  # round 0 is evaluated with its head
+        newer = self.head.adapter_digest if self.head is not None and not is_published else ""
         return newer or self.adapter_digest
 
     def standing_of(self, client: Client) -> str:
@@ -283,19 +367,27 @@ class State:
 
     @property
     def newest_evaluated(self) -> RoundRecord | None:
-        """The latest round whose evaluation has finished."""
-        return next((record for record in reversed(self.history) if record.evaluated_at is not None), None)
+        """The latest kept round whose evaluation has finished, unless its reports were dropped before a rollback."""
+        found = next((record for record in reversed(self.kept_history) if record.evaluated_at is not None), None)
+        return found if found is not None and all(one.report_json for one in found.pooled) else None
 
     @property
     def earlier_digest(self) -> str:
-        """The adapter published before the latest one, if server momentum needs it; otherwise empty."""
-        return self.history[-2].adapter_digest if len(self.history) > 1 and self.known_rules.has_momentum else ""
+        """The adapter before the global one, if server momentum needs it. Empty for an untrained initial adapter."""
+        if not self.history or not self.known_rules.has_momentum:
+            return ""
+        if any(change.after_round == self.round and change.to_round is not None for change in self.changes):
+            return self.adapter_digest  # a rollback resets the momentum
+        earlier = self.record_of(self.start_of(self.round))
+        return earlier.adapter_digest if earlier is not None and (earlier.number or self.known_rules.is_warm) else ""
 
     @property
     def required_blobs(self) -> frozenset[str]:
-        """The blobs that must be kept: the manifest, the latest and best adapters, the head's and the open round's."""
+        """The blobs that must be kept: the manifest, the adapters in use, the head's and the open round's."""
         required = {self.manifest_digest, self.adapter_digest, self.best.adapter_digest if self.best else ""}
         required.add(self.earlier_digest)
+        if self.rules is not None:
+            required |= {record.adapter_digest for record in (self.initial, *self.recovery_points) if record}
         if self.head is not None:
             required |= {self.head.statistics_digest, self.head.adapter_digest}
         if self.open is not None:
@@ -324,6 +416,8 @@ class State:
         """Whether the rules require an evaluation of the latest adapter that has not happened yet."""
         every = self.known_rules.evaluate_every
         if not every or not self.history or self.history[-1].evaluated_at is not None:
+            return False
+        if self.history[-1].is_discarded:
             return False
         return self.round % every == 0 or self.round >= self.known_rules.num_rounds
 

@@ -7,7 +7,7 @@ then responds. A rejected request raises a typed error and produces no events.
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import inf
 from typing import Any, TypeAlias
 
@@ -19,7 +19,8 @@ from raflora.common.errors import (
     UpdateConflict,
 )
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation import operating
+from raflora.coordinator.federation import changes, operating
+from raflora.coordinator.federation.divergence import is_rate_high
 from raflora.coordinator.federation.due import due
 from raflora.coordinator.federation.events import (
     AdapterPublished,
@@ -28,7 +29,6 @@ from raflora.coordinator.federation.events import (
     Event,
     FederationFounded,
     MembershipChanged,
-    RulesChanged,
     TaskClaimed,
     TaskFailed,
     UpdateAccepted,
@@ -37,6 +37,7 @@ from raflora.coordinator.federation.events import (
 from raflora.coordinator.federation.exchanges import publish_head
 from raflora.coordinator.federation.gains import GainReported, check_gain
 from raflora.coordinator.federation.head import DECLINED
+from raflora.coordinator.federation.invitations import note_invited
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.masked_rounds import answer_step, is_masked
 from raflora.coordinator.federation.members import check_num_evaluated, enrolled, known_client
@@ -45,6 +46,7 @@ from raflora.coordinator.federation.requests import (
     AbortRound,
     AnswerStep,
     ChangeRules,
+    ChangeTraining,
     Claim,
     CloseRound,
     Decision,
@@ -53,6 +55,7 @@ from raflora.coordinator.federation.requests import (
     Initialize,
     Join,
     Leave,
+    NoteInvited,
     NoteSilence,
     Outcome,
     Pause,
@@ -62,6 +65,7 @@ from raflora.coordinator.federation.requests import (
     Request,
     Resume,
     Revoke,
+    RollBack,
     SetRank,
     SubmitEvaluation,
     SubmitUpdate,
@@ -69,6 +73,7 @@ from raflora.coordinator.federation.requests import (
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound, kind_of_upload
+from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
 
 _MAX_CASCADE = 8  # one request can at most close, publish and open a round; more events would indicate a loop
@@ -85,6 +90,8 @@ class Aggregate:
     masked: OpenRound | None = None  # under secure aggregation, the round with all of its assignments
     freezes_head: bool = False  # keep the previous adapter's fully trained tensors, whatever the updates contain
     earlier_digest: str = ""  # see State.earlier_digest
+    training: Training | None = field(default=None, kw_only=True)  # as in OpenRound
+    measures_change: bool = field(default=False, kw_only=True)  # automatic recovery will look at the round's change
 
 
 @dataclass(frozen=True)
@@ -142,7 +149,12 @@ def pending(state: State) -> tuple[Command, ...]:
                 *inputs, statistics_digest=state.head.statistics_digest, site_impurities=state.head.site_impurities
             ),
         )
-    return (Aggregate(*inputs, freezes_head=state.freezes_head, earlier_digest=state.earlier_digest),)
+    measures = is_rate_high(state, opened)
+    return (
+        Aggregate(
+            *inputs, state.freezes_head, state.earlier_digest, training=opened.training, measures_change=measures
+        ),
+    )
 
 
 # ---------------------------------------------------------------- worker requests
@@ -258,7 +270,7 @@ def _submitted_to(state: State, request: SubmitUpdate | SubmitEvaluation, kind: 
 
 
 def _is_in_history(state: State, request: SubmitUpdate | SubmitEvaluation) -> bool:
-    record = next((r for r in reversed(state.history) if r.number == request.number), None)
+    record = state.record_of(request.number)
     if record is None:
         return False
     if isinstance(request, SubmitUpdate):
@@ -289,10 +301,6 @@ def _initialize(state: State, request: Initialize, _now: float) -> Decision:
         return NOTHING
     founded = FederationFounded(request.rules, request.manifest_digest, request.adapter_digest)
     return Outcome.ACCEPTED, (founded,)
-
-
-def _change_rules(state: State, request: ChangeRules, _now: float) -> Decision:
-    return NOTHING if request.rules == state.rules else (Outcome.ACCEPTED, (RulesChanged(request.rules),))
 
 
 def _note_silence(state: State, request: NoteSilence, _now: float) -> Decision:
@@ -333,8 +341,11 @@ _DECISIONS: Mapping[type[Request], Callable[[State, Any, float], Decision]] = {
     Revoke: operating.revoke,
     Withdraw: operating.withdraw,
     SetRank: operating.set_rank,
+    ChangeTraining: changes.change_training,
+    RollBack: changes.roll_back,
     Initialize: _initialize,
-    ChangeRules: _change_rules,
+    ChangeRules: changes.change_rules,
+    NoteInvited: note_invited,
     NoteSilence: _note_silence,
     Publish: _publish,
     PublishHead: publish_head,

@@ -26,6 +26,7 @@ class Security:
     gate: Gate | None = None  # None: every caller has every role
     issuer: Issuer | None = None  # None: the coordinator issues no certificates
     asks_for_certificates: bool = False
+    registry: Registry | None = None  # only with the built-in CA
 
     def organisation_of(self, client_id: str) -> str:
         """Return the client's organization. Without certificates, each client is its own organization."""
@@ -61,6 +62,7 @@ def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Securi
         Gate(registry, now),
         Issuer(authority, registry, seconds),
         asks_for_certificates=True,
+        registry=registry,
     )
 
 

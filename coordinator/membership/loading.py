@@ -89,6 +89,10 @@ class PendingJoins:
             "not taking part", [] if to_sites else [name for name in failed if not self._is_loading(name)]
         )
 
+    def names(self) -> list[str]:
+        """Return the workers that are loading."""
+        return [name for name in self._since if self._is_loading(name)]
+
     def warnings(self, now: float) -> list[str]:
         """Return warnings for the most recent failed joins. A warning clears when its worker joins."""
         reasons = [

@@ -20,7 +20,7 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore) -> Roster
     if opened.kind is Kind.STATISTICS:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
     largest = max(member.num_examples for member in members)
-    limit = manifest.change_limit(opened.number, largest, num_rounds=opened.num_rounds)
+    limit = manifest.change_limit(opened.number, largest, num_rounds=opened.num_rounds, training=opened.training)
     return Roster(attempt, tuple(members), limit, manifest.aggregation.min_organisations)
 
 

@@ -6,8 +6,12 @@ import grpc.aio
 import structlog
 
 from raflora.common.text.formatting import plain
+from raflora.coordinator.adjustments import change_request, roll_back
+from raflora.coordinator.federation.events import RolledBack, TrainingChanged
 from raflora.coordinator.federation.requests import AbortRound, CloseRound, Evict, Pause, Request, Resume, SetRank
+from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
+from raflora.coordinator.servicers.training_view import change_message, training_settings
 from raflora.v1 import admin_pb2 as pb
 from raflora.v1 import admin_pb2_grpc
 
@@ -47,6 +51,17 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         command = SetRank(request.client_id, request.lora_rank)
         return pb.SetClientRankResponse(explanation=await self._execute(command))
 
+    async def SetTraining(self, request: pb.SetTrainingRequest, context: _Context) -> pb.SetTrainingResponse:
+        """Change training settings from the next round on."""
+        service = self._service
+        service.foundation.known_manifest  # noqa: B018 - raises if the federation is not initialized
+        command = change_request(service.config, service.engine.state, dict(request.settings))
+        return pb.SetTrainingResponse(**self._after_change(await service.engine.submit(command)))
+
+    async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:
+        """Go on from the adapter of an earlier round."""
+        return pb.RollBackResponse(**self._after_change(await roll_back(self._service.foundation, request.round)))
+
     async def RemoveSite(self, request: pb.RemoveSiteRequest, context: _Context) -> pb.RemoveSiteResponse:
         """Remove a site permanently, or preview the removal."""
         removal = self._service.removal
@@ -66,3 +81,11 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         transition = await self._service.engine.submit(request)
         log.info("operator", order=type(request).__name__, outcome=transition.outcome)
         return self._service.explanation()
+
+    def _after_change(self, transition: Transition) -> dict[str, Any]:
+        made = [event.change for event in transition.events if isinstance(event, TrainingChanged | RolledBack)]
+        return {
+            "explanation": self._service.explanation(),
+            "change": change_message(made[0]) if made else None,
+            "training": training_settings(transition.state, self._service.foundation.known_manifest),
+        }

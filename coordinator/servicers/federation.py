@@ -47,6 +47,7 @@ _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people watch
 _MAX_DEVICE_CHARS = 200
+_MAX_DISCARDED = 1000  # rounds listed in a task
 _MAX_WORD_CHARS = 50  # for short strings such as an activity or a version
 _OFFSET = re.compile(r"[0-9]{1,18}")
 _OUTCOMES = {
@@ -90,7 +91,11 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             protocol = _negotiate_protocol(request.protocol_min, request.protocol_max, request.software_version)
         config, manifest = self._service.config, self._service.foundation.manifest
         digest = manifest.base_model_digest if manifest else config.model.base_model_digest
-        return handshake_response(config, digest, protocol)
+        response = handshake_response(config, digest, protocol)
+        response.initial_adapter_digest = self._service.foundation.initial_digest
+        if (training := self._service.engine.state.training) is not None:
+            response.batch_size = training.batch_size
+        return response
 
     async def Join(self, request: pb.JoinRequest, context: _Context) -> pb.JoinResponse:
         """Admit a client and grant it a rank."""
@@ -355,6 +360,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
 
     def _message_of(self, task: Task) -> pb.Task:
+        state = self._service.engine.state
+        discarded = [record.number for record in state.history if record.is_discarded] if state.changes else []
         return pb.Task(
             kind=_KINDS[task.kind],
             round=task.number,
@@ -367,8 +374,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             plan=pb.TrainingPlan(**{name.lower(): value for name, value in asdict(task.plan).items()}),
             evaluation=self._evaluation(),
             deadline_seconds=task.deadline_seconds,
+            steps_changed=task.steps_changed,
+            discarded_rounds=discarded[-_MAX_DISCARDED:],
             manifest_digest=self._service.foundation.known_manifest.digest,
-            num_rounds=self._service.engine.state.known_rules.num_rounds,
+            num_rounds=state.known_rules.num_rounds,
             masked=None if task.masked is None else message_of(task.masked),
             max_change=0.0 if task.masked is None else self._service.config.aggregation.max_change or 0.0,
         )

@@ -14,7 +14,7 @@ from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
-from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, rounds_of
+from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, rounds_of
 from raflora.v1 import federation_pb2, status_pb2_grpc
 from raflora.v1 import status_pb2 as pb
 
@@ -53,10 +53,11 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         """List the finished rounds, oldest first."""
         state, size = self._service.engine.state, _page_size(request.page_size)
         records = [r for r in state.history if r.number > request.after_round]
+        initial = None if request.after_round else initial_round(state)
         if not records:
-            return pb.ListRoundsResponse()
+            return pb.ListRoundsResponse(initial_round=initial)
         rounds = rounds_of(state, self._service.foundation.known_manifest, records[:size])
-        return pb.ListRoundsResponse(rounds=rounds, more=len(records) > size)
+        return pb.ListRoundsResponse(rounds=rounds, more=len(records) > size, initial_round=initial)
 
     async def ListClients(self, request: pb.ListClientsRequest, context: _Context) -> pb.ListClientsResponse:
         """List every client that has ever joined, sorted by ID."""
@@ -101,6 +102,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             labels=manifest.model.labels,
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
+            skipped_rounds=sorted(set(range(1, found.round)) - self._service.engine.state.lineage_of(found.round)),
         )
 
 

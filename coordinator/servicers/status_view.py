@@ -19,6 +19,7 @@ from raflora.coordinator.merging import report_from_json, train_loss_of
 from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports
+from raflora.coordinator.servicers.training_view import training_status
 from raflora.coordinator.watching.warnings import initialization_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
 
@@ -40,7 +41,7 @@ class SharedStatus:
         """Return the status, which callers must not modify. The phase, round and pause flag are always current."""
         engine = self._service.engine
         state, now = engine.state, engine.now
-        key = (state.phase, state.round, state.attempt, state.is_paused, state.exchange is None)
+        key = (state.phase, state.round, state.attempt, state.is_paused, state.exchange is None, len(state.changes))
         shared_seconds = SHARED_SECONDS_A_CLIENT * max(0, len(state.clients) - FRESH_CLIENTS)
         if key != self._made_in or now - self._made_at >= shared_seconds:
             self._status = status_of(self._service)
@@ -58,7 +59,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         phase=f"PHASE_{state.phase.name}",
         paused=state.is_paused,
         round=opened.number if opened and not state.exchange else state.round + (state.phase is not Phase.FINISHED),
-        num_rounds=config.rounds.num_rounds,
+        num_rounds=(state.rules or config.rounds).num_rounds,
         explanation=service.explanation(),
         method=config.aggregation.method,
         manifest_digest=state.manifest_digest,
@@ -98,9 +99,18 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         status.best.CopyFrom(_best(state.best, state))
     if (gains := gains_of(c.gain for c in state.clients.values() if c.gain and not c.is_shut_out)) is not None:
         status.gains.CopyFrom(pb.GainsSummary(**asdict(gains)))
-    if service.foundation.manifest is not None and state.history:
-        status.last_round.CopyFrom(rounds_of(state, service.foundation.manifest, state.history[-1:])[0])
+    if service.foundation.manifest is not None:
+        _add_rounds(status, service, service.foundation.manifest)
     return status
+
+
+def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manifest: Manifest) -> None:
+    state = service.engine.state
+    status.MergeFrom(training_status(state, manifest, service.config.store.keep_rounds))
+    if state.history:
+        status.last_round.CopyFrom(_round(state, manifest, state.history[-1]))
+    if (initial := initial_round(state)) is not None:
+        status.initial_round.CopyFrom(initial)
 
 
 def _warnings(service: CoordinatorService) -> list[str]:
@@ -136,7 +146,7 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig) -> str:
 
 
 def _best(best: Best, state: State) -> pb.BestAdapter:
-    record = next((record for record in reversed(state.history) if record.number == best.round), None)
+    record = state.record_of(best.round)
     counted = StoppingRules(best.metric, is_central=best.is_central)
     return pb.BestAdapter(
         round=best.round,
@@ -165,6 +175,11 @@ def forecast_of(service: CoordinatorService) -> pb.CollapseForecast:
 def rounds_of(state: State, manifest: Manifest, records: Sequence[RoundRecord]) -> list[pb.RoundSummary]:
     """Summarize finished rounds as the journal records them."""
     return [_round(state, manifest, record) for record in records]
+
+
+def initial_round(state: State) -> pb.RoundSummary | None:
+    """Summarize the evaluation of the initial adapter, or return None if there is none."""
+    return _evaluated(state.initial) if state.initial is not None and state.initial.evaluations else None
 
 
 def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSummary:
@@ -234,11 +249,10 @@ def _assignment_state(assignment: Assignment) -> pb.AssignmentState:
 def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSummary:
     report, aggregation_seconds = report_from_json(record.report_json)
     uncovered = uncovered_rounds([r for r in state.history if r.number <= record.number])
-    scores, clipped = scores_of(record), report.clipping.worst
-    return pb.RoundSummary(
-        round=record.number,
+    clipped = report.clipping.worst
+    summary = pb.RoundSummary(
         attempts=record.attempts,
-        adapter_digest=record.adapter_digest,
+        discarded=record.is_discarded,
         partitions=[
             pb.RankPartition(
                 low=p.low,
@@ -258,13 +272,6 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         energy_lost=report.energy_lost,
         contributions=[_contribution(c, clipped.get(c.client_id)) for c in record.contributions],
         furthest=report.clipping.furthest,
-        # Evaluations of withdrawn clients count only in the means.
-        evaluations=[_evaluation(*one) for one in record.evaluations if one[0] != NO_NAME],
-        accuracy=scores.federated.metrics.get("accuracy", 0.0),
-        eval_loss=scores.federated.metrics.get("eval_loss", 0.0),
-        rank_levels=[_rank_level(rank, score) for rank, score in scores.by_rank],
-        federated_metrics=dict(scores.federated.metrics),
-        central_metrics=dict(scores.central.metrics),
         # The cost of one transfer per client. The running totals in the status also include retries.
         bytes_sent=sum(
             manifest.layout(c.rank).size_bytes + manifest.remainder_bytes(c.rank) for c in record.contributions
@@ -273,9 +280,26 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         training_seconds=record.closed_at - record.opened_at,
         aggregation_seconds=aggregation_seconds,
         evaluation_seconds=max(0.0, (record.evaluated_at or 0.0) - record.published_at),
-        learning_rate=manifest.learning_rate(record.number, num_rounds=record.num_rounds),
+        learning_rate=manifest.learning_rate(record.number, num_rounds=record.num_rounds, training=record.training),
         train_loss=train_loss_of(record) or 0.0,
         certificate=pb.AggregationCertificate(**asdict(report.certificate)),
+    )
+    summary.MergeFrom(_evaluated(record))
+    return summary
+
+
+def _evaluated(record: RoundRecord) -> pb.RoundSummary:
+    scores = scores_of(record)
+    return pb.RoundSummary(
+        round=record.number,
+        adapter_digest=record.adapter_digest,
+        # Evaluations of withdrawn clients count only in the means.
+        evaluations=[_evaluation(*one) for one in record.evaluations if one[0] != NO_NAME],
+        accuracy=scores.federated.metrics.get("accuracy", 0.0),
+        eval_loss=scores.federated.metrics.get("eval_loss", 0.0),
+        rank_levels=[_rank_level(rank, score) for rank, score in scores.by_rank],
+        federated_metrics=dict(scores.federated.metrics),
+        central_metrics=dict(scores.central.metrics),
     )
 
 

@@ -20,9 +20,9 @@ _KINDS: dict[str, TypeAdapter[Event]] = {kind.__name__: TypeAdapter(kind) for ki
 _STATE = TypeAdapter(State)
 _RECORD = TypeAdapter(RoundRecord)
 _NO_HISTORY = '"history":[]'
-# Fields for the closed-form head, server momentum, class counts and data summaries. They are omitted at their defaults,
-# so that the journal of any other federation stays readable by earlier releases. Like the marker above, they cannot
-# occur inside a string.
+# Fields for features that earlier releases lack. They are omitted at their defaults, so that the journal of a
+# federation without these features stays readable by those releases. Like the marker above, they cannot occur inside a
+# string. None may end in a number, which a client's metric of that name could match.
 _OMITTED_DEFAULTS = (
     ',"exchanges_statistics":false,"min_organisations":0',
     ',"sends_statistics":false,"organisation":""',
@@ -38,6 +38,15 @@ _OMITTED_DEFAULTS = (
     ',"changed_preprocessing":false',
     ',"fallback_metric":""',
     ',"metric_name":""',  # of a gain
+    ',"first_round_seconds":0.0,"continues_schedule":false',
+    ',"is_warm":false',
+    ',"recovery":null',
+    ',"training":null',
+    ',"is_discarded":false',
+    ',"changes":[]',
+    ',"initial":null',
+    ',"oldest_target":null',
+    ',"invited":null',
 )
 
 

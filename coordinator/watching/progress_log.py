@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence, Set
 
 import structlog
 
+from raflora.coordinator.federation.due import is_waiting_for_invited
 from raflora.coordinator.federation.explain import explain_head
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
@@ -46,6 +47,13 @@ def _log_changes(service: CoordinatorService, before: State, state: State) -> No
     _log_clients(before, state)
     _log_head(before, state)
     _log_rounds(service, before, state)
+    if state.initial is not None and state.initial.evaluations and not (before.initial and before.initial.evaluations):
+        _log_scores(state.initial)
+    for change in state.changes[len(before.changes) :]:
+        event = "training changed" if change.to_round is None else "rolled back"
+        (log.warning if change.tries else log.info)(event, after_round=change.after_round, why=change.sentence)
+    if is_waiting_for_invited(state) and not is_waiting_for_invited(before):
+        log.info("waiting for invited sites", why=service.explanation())
     if state.is_paused and not before.is_paused:
         log.warning("paused", why=service.explanation())
     if state.phase is Phase.FINISHED and before.phase is not Phase.FINISHED:
@@ -55,7 +63,7 @@ def _log_changes(service: CoordinatorService, before: State, state: State) -> No
 
 def _health_warnings(service: CoordinatorService, state: State) -> Sequence[HealthWarning]:
     options = service.config.aggregation.options
-    return (*training_warnings(state.history, options), *coverage_warnings(state), *evaluation_warnings(state))
+    return (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
 
 
 def _log_new_warnings(signs: Sequence[HealthWarning], known: Set[str]) -> Set[str]:

@@ -11,7 +11,7 @@ from raflora.coordinator.aggregation.clipping import Clipped, describe_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.federation.requests import DIVERGED
+from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import reason_not_counted, rules_in_force
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
@@ -25,7 +25,7 @@ GROWTH = 2.0  # norm growth over SPAN rounds; healthy runs show 1.3 to 1.6, and 
 # In these methods, the clients that train a rank index determine it fully, however few they are.
 _OWNERS_DECIDE = frozenset({"rb-lora", "replication"})
 _WEIGHT_FLOOR = "method raflora and an aggregation.weight_floor (such as 0.3)"
-_HAS_DIVERGED = "the federation paused itself for good: start a new one with a lower training.learning_rate"
+_HAS_DIVERGED = "the federation paused itself because training diverged: lower the learning rate with `raflora set`"
 
 
 @dataclass(frozen=True)
@@ -51,9 +51,8 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
             )
     if state.is_paused and state.pause_reason:
         # The status line already gives the reason.
-        diverged = state.pause_reason.startswith(DIVERGED)
-        warnings.append(_HAS_DIVERGED if diverged else "the federation paused itself")
-    signs = (*training_warnings(state.history, options), *coverage_warnings(state), *evaluation_warnings(state))
+        warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else "the federation paused itself")
+    signs = (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
     return [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
 
 
@@ -173,12 +172,12 @@ def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
     first, last = history[-1 - SPAN], history[-1]
     earlier, later = _halves(losses)
     about = "the global adapter seems to diverge"
-    floor = f", or with {_WEIGHT_FLOOR}" if _has_unbounded_single_owner(options) else ""
+    floor = f", or start the next federation with {_WEIGHT_FLOOR}" if _has_unbounded_single_owner(options) else ""
     yield HealthWarning(
         about,
         f"{about}: rounds {first.number} to {last.number} took its norm from {norms[-1 - SPAN]:.3g} to "
-        f"{norms[-1]:.3g}, the training loss from {earlier:.3g} to {later:.3g}; start a new federation with a lower "
-        f"training.learning_rate that decays{floor}",
+        f"{norms[-1]:.3g}, the training loss from {earlier:.3g} to {later:.3g}; lower training.learning_rate "
+        f"with `raflora set` and run `raflora rollback`{floor}",
     )
 
 

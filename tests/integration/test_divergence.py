@@ -54,11 +54,10 @@ async def test_a_diverging_federation_keeps_its_last_adapter_and_gives_advice(tm
     assert f"paused before round {status.round} because the merged adapter has diverged: " in status.explanation
     assert status.explanation.endswith(
         "above the limit of 1000; the previous adapter is kept; "
-        "start a new federation with a lower training.learning_rate"
+        "run `raflora set training.learning_rate=RATE` with a lower rate, then `raflora resume` to continue"
     )
-    assert "resume" not in status.explanation
     assert status.warnings[0] == (
-        "the federation paused itself for good: start a new one with a lower training.learning_rate"
+        "the federation paused itself because training diverged: lower the learning rate with `raflora set`"
     )
     published = global_adapter(config, status.adapter_digest)
     assert max(np.abs(f.lora_B).max() for f in published.modules.values()) <= 1000

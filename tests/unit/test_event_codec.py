@@ -9,15 +9,17 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 WHOLE = TypeAdapter(State)
-UNUSED = {  # the fields that a federation without a closed-form head, momentum or reports does not write
-    "head": True,
+UNUSED = {  # the fields that a federation without the newer features does not write
+    **dict.fromkeys(("head", "changes", "initial", "oldest_target", "invited"), True),
+    "open": {"training"},
     "rules": {
         "exchanges_statistics": True,
         "min_organisations": True,
-        "has_momentum": True,
+        **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
+        **dict.fromkeys(("recovery", "training"), True),
         "stopping": {"fallback_metric"},
     },
-    "history": {"__all__": {"pooled"}},
+    "history": {"__all__": {"pooled", "training", "is_discarded"}},
     "clients": {
         "__all__": {
             "profile": {"sends_statistics", "organisation", "data", "preprocessing"},

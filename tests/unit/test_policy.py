@@ -164,6 +164,7 @@ A, B, C = "a" * 64, "b" * 64, "c" * 64
 LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the stricter combination
     "allowed_federations": (("x", "y"), ("y", "z"), ("y",)),
     "allowed_manifests": ((A, B), (B, C), (B,)),
+    "allowed_initial_adapters": ((A, B), (B, C), (B,)),
     "allowed_base_models": ((A,), (B,), ()),
     "allowed_tasks": (None, ("image-classification",), ("image-classification",)),
     "allowed_target_modules": (("query", "value"), ("attention.query", "key"), ("attention.query",)),

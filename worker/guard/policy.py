@@ -37,6 +37,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
     return SitePolicy(
         allowed_federations=_in_both(one.allowed_federations, other.allowed_federations),
         allowed_manifests=_in_both(one.allowed_manifests, other.allowed_manifests),
+        allowed_initial_adapters=_in_both(one.allowed_initial_adapters, other.allowed_initial_adapters),
         allowed_base_models=_in_both(one.allowed_base_models, other.allowed_base_models),
         allowed_tasks=_in_both(one.allowed_tasks, other.allowed_tasks),
         allowed_target_modules=_layers_in_both(one.allowed_target_modules, other.allowed_target_modules),
@@ -74,6 +75,8 @@ def check_handshake(policy: SitePolicy, welcome: HandshakeResult) -> None:
     _check_listed("federation", welcome.federation, policy.allowed_federations, "allowed_federations")
     if model.base_model_digest:
         check_base_model(policy, model.base_model_digest, f"the federation {welcome.federation}")
+    if digest := welcome.initial_adapter_digest:
+        _check_listed("a warm start from adapter", digest, policy.allowed_initial_adapters, "allowed_initial_adapters")
     _check_listed("task", model.task, policy.allowed_tasks, "allowed_tasks")
     for name in model.target_modules:
         _check_layer("target_modules", name, policy.allowed_target_modules)
@@ -156,6 +159,12 @@ def check_task(
         return
     if evaluates_only:
         raise PolicyRefused(f"site policy: round {task.round} asks for training; this worker is an evaluator")
+    if task.steps_changed and policy.privacy is not None and policy.allowed_manifests is not None:
+        # The privacy accounting assumes steps that do not depend on earlier results.
+        raise PolicyRefused(
+            f"site policy: round {task.round} asks for other steps or another batch size than the manifest that this "
+            "site has pinned for its privacy budget"
+        )
     if not 0 < task.plan.learning_rate <= policy.max_learning_rate:
         raise _refusal(task, "learning rate", task.plan.learning_rate, f"at most {policy.max_learning_rate}")
     steps = steps_of(task.plan, num_examples)

@@ -54,6 +54,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         software_version=answer.software_version,
         wants_statistics=answer.wants_statistics,
         wants_reports=answer.wants_reports,
+        initial_adapter_digest=answer.initial_adapter_digest,
     )
 
 
@@ -195,6 +196,8 @@ def task_of(task: pb.Task) -> Task:
         masked=_masked(task.masked) if task.HasField("masked") else None,
         max_change=task.max_change,
         deadline_seconds=task.deadline_seconds,
+        steps_changed=task.steps_changed,
+        discarded_rounds=tuple(task.discarded_rounds),
         max_count_bytes=task.evaluation.max_count_bytes,
     )
 

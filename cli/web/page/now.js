@@ -10,6 +10,7 @@ export function nowView(state) {
   return [
     verdict(glance, trouble),
     warnings(glance.warnings),
+    changesCard(glance),
     dataHint(state.findings),
     resultCards(glance.reports),
     rounds.length > 0 && curves(state),
@@ -29,11 +30,13 @@ function verdict(glance, isOld) {
     el("p", { class: isOld ? "badge" : `badge ${kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
     el("h1", {}, title),
     el("p", { class: "lead" }, said(capital(glance.explanation))),
+    glance.trend.next_step && el("p", { id: "trend" }, said(`${capital(glance.trend.sentence)}. Next step: ${glance.trend.next_step}.`)),
     el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
     facts([
       ["Time left", kind === "done" ? "none" : glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
       glance.deadline_seconds > 0 && [glance.exchanges_statistics ? "This exchange ends within" : "This round ends within", seconds(glance.deadline_seconds)],
       kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
+      glance.learning_rate > 0 && ["Learning rate", String(Number(glance.learning_rate.toPrecision(3)))],
       glance.best && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
       glance.gains && ["Gain over local-only training", `${glance.gains.mean < 0 ? "−" : "+"}${Math.abs(100 * glance.gains.mean).toFixed(1)} points${glance.gains.scope} on average; ${glance.gains.better} of ${counted(glance.gains.sites, "site")} better off, ${glance.gains.worse} worse off${glance.gains.silent ? `, ${glance.gains.silent} more did not report` : ""}`],
     ]),
@@ -42,6 +45,9 @@ function verdict(glance, isOld) {
 
 export const facts = (pairs) =>
   el("dl", { class: "facts" }, pairs.filter(Boolean).map(([name, value]) => el("div", {}, el("dt", {}, name), el("dd", {}, value))));
+
+export const changesCard = ({ changes }) =>
+  changes.length > 0 && el("section", { class: "card", id: "changes" }, el("h2", {}, "Changes and rollbacks"), el("ul", {}, changes.map((change) => el("li", {}, change))));
 
 function warnings(found) {
   if (!found.length) return null;
@@ -112,6 +118,7 @@ function about(glance) {
       ["Base model", el("bdi", {}, glance.base_model)],
       ["Task", glance.task.replaceAll("-", " ")],
       ["Method", `${glance.method}, global rank ${glance.global_rank}`],
+      glance.warm_start && ["Warm start", capital(glance.warm_start)],
       glance.head && ["Head", el("bdi", {}, capital(glance.head))],
       ["Adapter traffic", `${bytes(glance.bytes_received)} received, ${bytes(glance.bytes_sent)} sent`],
       ["Disk", `${bytes(glance.disk_bytes)} used, ${bytes(glance.disk_free_bytes)} free`],

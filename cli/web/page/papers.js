@@ -1,7 +1,7 @@
 // The adapter page, with downloads and loading code, and the printable participation record.
 
 import { el, said } from "./dom.js";
-import { facts } from "./now.js";
+import { changesCard, facts } from "./now.js";
 import { table } from "./lists.js";
 import { resultCards } from "./reports.js";
 import { bytes, capital, count, counted, NOTHING } from "./words.js";
@@ -17,7 +17,7 @@ export function adapterView({ glance, adapters }) {
   if (!glance.finished_rounds) {
     return el("section", { class: "card" }, el("h1", {}, "Adapter"), el("p", {}, "No adapter is available until the first round finishes."));
   }
-  const isBestNewest = glance.best && glance.best.round === glance.finished_rounds;
+  const isBestNewest = glance.best && glance.best.round === glance.adapter_round;
   return [
     adapter("h1", "Latest adapter", adapters.newest),
     glance.best && !isBestNewest && adapter("h2", "Best adapter so far", adapters.best),
@@ -61,6 +61,7 @@ export function recordView({ glance, sites, today }) {
           site.updates ? site.rank : NOTHING, count(site.examples), bytes(site.bytes), site.membership]),
       )),
     resultCards(glance.reports, { unfolds: true }),
+    changesCard(glance),
     agreement(glance, participants),
   ];
 }
@@ -87,6 +88,7 @@ function agreement(glance, sites) {
       ["Differential privacy", privacy(sites)],
       ["Connections", glance.security],
       ["Manifest, SHA-256", el("code", {}, glance.manifest_digest || NOTHING)],
+      glance.initial_digest && ["Warm start from adapter, SHA-256", el("code", {}, glance.initial_digest)],
       ["Latest adapter, SHA-256", el("code", {}, glance.adapter_digest || NOTHING)],
     ]),
     el("h3", {}, "Sent by each site"),

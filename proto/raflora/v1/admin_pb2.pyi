@@ -1,3 +1,4 @@
+from raflora.v1 import status_pb2 as _status_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -77,6 +78,45 @@ class SetClientRankResponse(_message.Message):
     EXPLANATION_FIELD_NUMBER: _ClassVar[int]
     explanation: str
     def __init__(self, explanation: _Optional[str] = ...) -> None: ...
+
+class SetTrainingRequest(_message.Message):
+    __slots__ = ("settings",)
+    class SettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    settings: _containers.ScalarMap[str, str]
+    def __init__(self, settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class SetTrainingResponse(_message.Message):
+    __slots__ = ("explanation", "change", "training")
+    EXPLANATION_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    explanation: str
+    change: _status_pb2.TrainingChange
+    training: _status_pb2.TrainingSettings
+    def __init__(self, explanation: _Optional[str] = ..., change: _Optional[_Union[_status_pb2.TrainingChange, _Mapping]] = ..., training: _Optional[_Union[_status_pb2.TrainingSettings, _Mapping]] = ...) -> None: ...
+
+class RollBackRequest(_message.Message):
+    __slots__ = ("round",)
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    def __init__(self, round: _Optional[int] = ...) -> None: ...
+
+class RollBackResponse(_message.Message):
+    __slots__ = ("explanation", "change", "training")
+    EXPLANATION_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    explanation: str
+    change: _status_pb2.TrainingChange
+    training: _status_pb2.TrainingSettings
+    def __init__(self, explanation: _Optional[str] = ..., change: _Optional[_Union[_status_pb2.TrainingChange, _Mapping]] = ..., training: _Optional[_Union[_status_pb2.TrainingSettings, _Mapping]] = ...) -> None: ...
 
 class RemoveSiteRequest(_message.Message):
     __slots__ = ("site", "preview")

@@ -65,6 +65,16 @@ class AdminServiceStub(object):
                 request_serializer=raflora_dot_v1_dot_admin__pb2.SetClientRankRequest.SerializeToString,
                 response_deserializer=raflora_dot_v1_dot_admin__pb2.SetClientRankResponse.FromString,
                 _registered_method=True)
+        self.SetTraining = channel.unary_unary(
+                '/raflora.v1.AdminService/SetTraining',
+                request_serializer=raflora_dot_v1_dot_admin__pb2.SetTrainingRequest.SerializeToString,
+                response_deserializer=raflora_dot_v1_dot_admin__pb2.SetTrainingResponse.FromString,
+                _registered_method=True)
+        self.RollBack = channel.unary_unary(
+                '/raflora.v1.AdminService/RollBack',
+                request_serializer=raflora_dot_v1_dot_admin__pb2.RollBackRequest.SerializeToString,
+                response_deserializer=raflora_dot_v1_dot_admin__pb2.RollBackResponse.FromString,
+                _registered_method=True)
         self.RemoveSite = channel.unary_unary(
                 '/raflora.v1.AdminService/RemoveSite',
                 request_serializer=raflora_dot_v1_dot_admin__pb2.RemoveSiteRequest.SerializeToString,
@@ -84,7 +94,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Resume(self, request, context):
-        """Resumes a paused federation.
+        """Resumes a paused federation, or ends the wait for invited sites before the first round.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -113,6 +123,20 @@ class AdminServiceServicer(object):
 
     def SetClientRank(self, request, context):
         """Grants a client a different rank, starting with the next round.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SetTraining(self, request, context):
+        """Changes training settings or the number of rounds, starting with the next round that opens.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RollBack(self, request, context):
+        """Makes the adapter of an earlier round the global adapter again, and ends the open round.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -158,6 +182,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.SetClientRank,
                     request_deserializer=raflora_dot_v1_dot_admin__pb2.SetClientRankRequest.FromString,
                     response_serializer=raflora_dot_v1_dot_admin__pb2.SetClientRankResponse.SerializeToString,
+            ),
+            'SetTraining': grpc.unary_unary_rpc_method_handler(
+                    servicer.SetTraining,
+                    request_deserializer=raflora_dot_v1_dot_admin__pb2.SetTrainingRequest.FromString,
+                    response_serializer=raflora_dot_v1_dot_admin__pb2.SetTrainingResponse.SerializeToString,
+            ),
+            'RollBack': grpc.unary_unary_rpc_method_handler(
+                    servicer.RollBack,
+                    request_deserializer=raflora_dot_v1_dot_admin__pb2.RollBackRequest.FromString,
+                    response_serializer=raflora_dot_v1_dot_admin__pb2.RollBackResponse.SerializeToString,
             ),
             'RemoveSite': grpc.unary_unary_rpc_method_handler(
                     servicer.RemoveSite,
@@ -328,6 +362,60 @@ class AdminService(object):
             '/raflora.v1.AdminService/SetClientRank',
             raflora_dot_v1_dot_admin__pb2.SetClientRankRequest.SerializeToString,
             raflora_dot_v1_dot_admin__pb2.SetClientRankResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SetTraining(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raflora.v1.AdminService/SetTraining',
+            raflora_dot_v1_dot_admin__pb2.SetTrainingRequest.SerializeToString,
+            raflora_dot_v1_dot_admin__pb2.SetTrainingResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RollBack(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raflora.v1.AdminService/RollBack',
+            raflora_dot_v1_dot_admin__pb2.RollBackRequest.SerializeToString,
+            raflora_dot_v1_dot_admin__pb2.RollBackResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -36,7 +36,7 @@ class AdminServiceStub:
     Pause: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PauseRequest, _admin_pb2.PauseResponse]
     """Stops new rounds from opening. The open round continues."""
     Resume: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResumeRequest, _admin_pb2.ResumeResponse]
-    """Resumes a paused federation."""
+    """Resumes a paused federation, or ends the wait for invited sites before the first round."""
     CloseRound: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CloseRoundRequest, _admin_pb2.CloseRoundResponse]
     """Closes the open round now, with the updates that have arrived."""
     AbortRound: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AbortRoundRequest, _admin_pb2.AbortRoundResponse]
@@ -45,6 +45,10 @@ class AdminServiceStub:
     """Excludes a client from the federation and drops its update from the open round."""
     SetClientRank: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetClientRankRequest, _admin_pb2.SetClientRankResponse]
     """Grants a client a different rank, starting with the next round."""
+    SetTraining: _grpc.UnaryUnaryMultiCallable[_admin_pb2.SetTrainingRequest, _admin_pb2.SetTrainingResponse]
+    """Changes training settings or the number of rounds, starting with the next round that opens."""
+    RollBack: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RollBackRequest, _admin_pb2.RollBackResponse]
+    """Makes the adapter of an earlier round the global adapter again, and ends the open round."""
     RemoveSite: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RemoveSiteRequest, _admin_pb2.RemoveSiteResponse]
     """Removes a site permanently. Deletes its data, except for what is part of a published adapter, and reports what
     remains.
@@ -58,7 +62,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     Pause: _aio.UnaryUnaryMultiCallable[_admin_pb2.PauseRequest, _admin_pb2.PauseResponse]  # type: ignore[assignment]
     """Stops new rounds from opening. The open round continues."""
     Resume: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResumeRequest, _admin_pb2.ResumeResponse]  # type: ignore[assignment]
-    """Resumes a paused federation."""
+    """Resumes a paused federation, or ends the wait for invited sites before the first round."""
     CloseRound: _aio.UnaryUnaryMultiCallable[_admin_pb2.CloseRoundRequest, _admin_pb2.CloseRoundResponse]  # type: ignore[assignment]
     """Closes the open round now, with the updates that have arrived."""
     AbortRound: _aio.UnaryUnaryMultiCallable[_admin_pb2.AbortRoundRequest, _admin_pb2.AbortRoundResponse]  # type: ignore[assignment]
@@ -67,6 +71,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Excludes a client from the federation and drops its update from the open round."""
     SetClientRank: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetClientRankRequest, _admin_pb2.SetClientRankResponse]  # type: ignore[assignment]
     """Grants a client a different rank, starting with the next round."""
+    SetTraining: _aio.UnaryUnaryMultiCallable[_admin_pb2.SetTrainingRequest, _admin_pb2.SetTrainingResponse]  # type: ignore[assignment]
+    """Changes training settings or the number of rounds, starting with the next round that opens."""
+    RollBack: _aio.UnaryUnaryMultiCallable[_admin_pb2.RollBackRequest, _admin_pb2.RollBackResponse]  # type: ignore[assignment]
+    """Makes the adapter of an earlier round the global adapter again, and ends the open round."""
     RemoveSite: _aio.UnaryUnaryMultiCallable[_admin_pb2.RemoveSiteRequest, _admin_pb2.RemoveSiteResponse]  # type: ignore[assignment]
     """Removes a site permanently. Deletes its data, except for what is part of a published adapter, and reports what
     remains.
@@ -89,7 +97,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ResumeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ResumeResponse, _abc.Awaitable[_admin_pb2.ResumeResponse]]:
-        """Resumes a paused federation."""
+        """Resumes a paused federation, or ends the wait for invited sites before the first round."""
 
     @_abc_1.abstractmethod
     def CloseRound(
@@ -122,6 +130,22 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.SetClientRankResponse, _abc.Awaitable[_admin_pb2.SetClientRankResponse]]:
         """Grants a client a different rank, starting with the next round."""
+
+    @_abc_1.abstractmethod
+    def SetTraining(
+        self,
+        request: _admin_pb2.SetTrainingRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.SetTrainingResponse, _abc.Awaitable[_admin_pb2.SetTrainingResponse]]:
+        """Changes training settings or the number of rounds, starting with the next round that opens."""
+
+    @_abc_1.abstractmethod
+    def RollBack(
+        self,
+        request: _admin_pb2.RollBackRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.RollBackResponse, _abc.Awaitable[_admin_pb2.RollBackResponse]]:
+        """Makes the adapter of an earlier round the global adapter again, and ends the open round."""
 
     @_abc_1.abstractmethod
     def RemoveSite(

@@ -123,7 +123,7 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -139,6 +139,7 @@ class HandshakeResponse(_message.Message):
     TRAINS_CORE_BESIDE_FIELD_NUMBER: _ClassVar[int]
     WANTS_STATISTICS_FIELD_NUMBER: _ClassVar[int]
     WANTS_REPORTS_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_ADAPTER_DIGEST_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     software_version: str
     federation: str
@@ -154,7 +155,8 @@ class HandshakeResponse(_message.Message):
     trains_core_beside: bool
     wants_statistics: bool
     wants_reports: bool
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ...) -> None: ...
+    initial_adapter_digest: str
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ...) -> None: ...
 
 class RankProfile(_message.Message):
     __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics")
@@ -352,7 +354,7 @@ class Result(_message.Message):
     def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change")
+    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -368,6 +370,8 @@ class Task(_message.Message):
     NUM_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MASKED_FIELD_NUMBER: _ClassVar[int]
     MAX_CHANGE_FIELD_NUMBER: _ClassVar[int]
+    STEPS_CHANGED_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     kind: TaskKind
     round: int
     attempt: int
@@ -383,7 +387,9 @@ class Task(_message.Message):
     num_rounds: int
     masked: MaskedTask
     max_change: float
-    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ...) -> None: ...
+    steps_changed: bool
+    discarded_rounds: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
     __slots__ = ("step", "min_organisations", "members")

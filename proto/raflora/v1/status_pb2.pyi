@@ -59,7 +59,7 @@ class WatchStatusResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[FederationStatus, _Mapping]] = ...) -> None: ...
 
 class FederationStatus(_message.Message):
-    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "exchanges_statistics", "reports", "sent_by_sites")
+    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round")
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +102,14 @@ class FederationStatus(_message.Message):
     EXCHANGES_STATISTICS_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
     SENT_BY_SITES_FIELD_NUMBER: _ClassVar[int]
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    ADAPTER_ROUND_FIELD_NUMBER: _ClassVar[int]
+    KEPT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    WARM_START_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_ROUND_FIELD_NUMBER: _ClassVar[int]
     federation: str
     software_version: str
     phase: Phase
@@ -144,7 +152,69 @@ class FederationStatus(_message.Message):
     exchanges_statistics: bool
     reports: _containers.RepeatedCompositeFieldContainer[MetricsReport]
     sent_by_sites: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ...) -> None: ...
+    training: TrainingSettings
+    learning_rate: float
+    verdict: Verdict
+    changes: _containers.RepeatedCompositeFieldContainer[TrainingChange]
+    adapter_round: int
+    kept_rounds: _containers.RepeatedScalarFieldContainer[int]
+    warm_start: WarmStart
+    initial_round: RoundSummary
+    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ...) -> None: ...
+
+class TrainingSettings(_message.Message):
+    __slots__ = ("round", "learning_rate", "num_rounds", "final_learning_rate", "decay", "local_steps", "local_epochs", "batch_size")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    NUM_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    FINAL_LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    DECAY_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
+    LOCAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    learning_rate: float
+    num_rounds: int
+    final_learning_rate: float
+    decay: str
+    local_steps: int
+    local_epochs: float
+    batch_size: int
+    def __init__(self, round: _Optional[int] = ..., learning_rate: _Optional[float] = ..., num_rounds: _Optional[int] = ..., final_learning_rate: _Optional[float] = ..., decay: _Optional[str] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ...) -> None: ...
+
+class Verdict(_message.Message):
+    __slots__ = ("trend", "sentence", "next_step")
+    TREND_FIELD_NUMBER: _ClassVar[int]
+    SENTENCE_FIELD_NUMBER: _ClassVar[int]
+    NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
+    trend: str
+    sentence: str
+    next_step: str
+    def __init__(self, trend: _Optional[str] = ..., sentence: _Optional[str] = ..., next_step: _Optional[str] = ...) -> None: ...
+
+class TrainingChange(_message.Message):
+    __slots__ = ("after_round", "sentence", "to_round", "automatic")
+    AFTER_ROUND_FIELD_NUMBER: _ClassVar[int]
+    SENTENCE_FIELD_NUMBER: _ClassVar[int]
+    TO_ROUND_FIELD_NUMBER: _ClassVar[int]
+    AUTOMATIC_FIELD_NUMBER: _ClassVar[int]
+    after_round: int
+    sentence: str
+    to_round: int
+    automatic: bool
+    def __init__(self, after_round: _Optional[int] = ..., sentence: _Optional[str] = ..., to_round: _Optional[int] = ..., automatic: bool = ...) -> None: ...
+
+class WarmStart(_message.Message):
+    __slots__ = ("digest", "lora_rank", "energy_lost", "sentence")
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    LORA_RANK_FIELD_NUMBER: _ClassVar[int]
+    ENERGY_LOST_FIELD_NUMBER: _ClassVar[int]
+    SENTENCE_FIELD_NUMBER: _ClassVar[int]
+    digest: str
+    lora_rank: int
+    energy_lost: float
+    sentence: str
+    def __init__(self, digest: _Optional[str] = ..., lora_rank: _Optional[int] = ..., energy_lost: _Optional[float] = ..., sentence: _Optional[str] = ...) -> None: ...
 
 class MetricsReport(_message.Message):
     __slots__ = ("round", "central", "sites", "reporting_sites", "omissions", "num_examples", "metrics", "baseline", "classes", "confusion", "majority_class", "positive_class", "of_entities", "is_reduced")
@@ -360,7 +430,7 @@ class CollapseForecast(_message.Message):
     def __init__(self, smallest_rank: _Optional[int] = ..., largest_rank: _Optional[int] = ..., factor: _Optional[float] = ..., half_life_rounds: _Optional[float] = ..., sentence: _Optional[str] = ...) -> None: ...
 
 class RoundSummary(_message.Message):
-    __slots__ = ("round", "attempts", "adapter_digest", "partitions", "rho", "effective_rank", "rank_99", "energy", "energy_lost", "contributions", "evaluations", "accuracy", "eval_loss", "bytes_sent", "bytes_received", "training_seconds", "aggregation_seconds", "evaluation_seconds", "learning_rate", "train_loss", "rank_levels", "federated_metrics", "central_metrics", "certificate", "furthest")
+    __slots__ = ("round", "attempts", "adapter_digest", "partitions", "rho", "effective_rank", "rank_99", "energy", "energy_lost", "contributions", "evaluations", "accuracy", "eval_loss", "bytes_sent", "bytes_received", "training_seconds", "aggregation_seconds", "evaluation_seconds", "learning_rate", "train_loss", "rank_levels", "federated_metrics", "central_metrics", "certificate", "furthest", "discarded")
     class FederatedMetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -400,6 +470,7 @@ class RoundSummary(_message.Message):
     CENTRAL_METRICS_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     FURTHEST_FIELD_NUMBER: _ClassVar[int]
+    DISCARDED_FIELD_NUMBER: _ClassVar[int]
     round: int
     attempts: int
     adapter_digest: str
@@ -425,7 +496,8 @@ class RoundSummary(_message.Message):
     central_metrics: _containers.ScalarMap[str, float]
     certificate: AggregationCertificate
     furthest: float
-    def __init__(self, round: _Optional[int] = ..., attempts: _Optional[int] = ..., adapter_digest: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[RankPartition, _Mapping]]] = ..., rho: _Optional[float] = ..., effective_rank: _Optional[float] = ..., rank_99: _Optional[int] = ..., energy: _Optional[float] = ..., energy_lost: _Optional[float] = ..., contributions: _Optional[_Iterable[_Union[Contribution, _Mapping]]] = ..., evaluations: _Optional[_Iterable[_Union[EvaluationSummary, _Mapping]]] = ..., accuracy: _Optional[float] = ..., eval_loss: _Optional[float] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., training_seconds: _Optional[float] = ..., aggregation_seconds: _Optional[float] = ..., evaluation_seconds: _Optional[float] = ..., learning_rate: _Optional[float] = ..., train_loss: _Optional[float] = ..., rank_levels: _Optional[_Iterable[_Union[RankLevelSummary, _Mapping]]] = ..., federated_metrics: _Optional[_Mapping[str, float]] = ..., central_metrics: _Optional[_Mapping[str, float]] = ..., certificate: _Optional[_Union[AggregationCertificate, _Mapping]] = ..., furthest: _Optional[float] = ...) -> None: ...
+    discarded: bool
+    def __init__(self, round: _Optional[int] = ..., attempts: _Optional[int] = ..., adapter_digest: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[RankPartition, _Mapping]]] = ..., rho: _Optional[float] = ..., effective_rank: _Optional[float] = ..., rank_99: _Optional[int] = ..., energy: _Optional[float] = ..., energy_lost: _Optional[float] = ..., contributions: _Optional[_Iterable[_Union[Contribution, _Mapping]]] = ..., evaluations: _Optional[_Iterable[_Union[EvaluationSummary, _Mapping]]] = ..., accuracy: _Optional[float] = ..., eval_loss: _Optional[float] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., training_seconds: _Optional[float] = ..., aggregation_seconds: _Optional[float] = ..., evaluation_seconds: _Optional[float] = ..., learning_rate: _Optional[float] = ..., train_loss: _Optional[float] = ..., rank_levels: _Optional[_Iterable[_Union[RankLevelSummary, _Mapping]]] = ..., federated_metrics: _Optional[_Mapping[str, float]] = ..., central_metrics: _Optional[_Mapping[str, float]] = ..., certificate: _Optional[_Union[AggregationCertificate, _Mapping]] = ..., furthest: _Optional[float] = ..., discarded: bool = ...) -> None: ...
 
 class AggregationCertificate(_message.Message):
     __slots__ = ("half_passes", "residual", "captured", "exact", "iterated", "dense")
@@ -534,12 +606,14 @@ class ListRoundsRequest(_message.Message):
     def __init__(self, page_size: _Optional[int] = ..., after_round: _Optional[int] = ...) -> None: ...
 
 class ListRoundsResponse(_message.Message):
-    __slots__ = ("rounds", "more")
+    __slots__ = ("rounds", "more", "initial_round")
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_ROUND_FIELD_NUMBER: _ClassVar[int]
     rounds: _containers.RepeatedCompositeFieldContainer[RoundSummary]
     more: bool
-    def __init__(self, rounds: _Optional[_Iterable[_Union[RoundSummary, _Mapping]]] = ..., more: bool = ...) -> None: ...
+    initial_round: RoundSummary
+    def __init__(self, rounds: _Optional[_Iterable[_Union[RoundSummary, _Mapping]]] = ..., more: bool = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ...) -> None: ...
 
 class ListClientsRequest(_message.Message):
     __slots__ = ("page_size", "after_client_id")
@@ -660,7 +734,7 @@ class FetchAdapterResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[AdapterHeader, _Mapping]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class AdapterHeader(_message.Message):
-    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs")
+    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs", "skipped_rounds")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -674,6 +748,7 @@ class AdapterHeader(_message.Message):
     LABELS_FIELD_NUMBER: _ClassVar[int]
     PREPROCESSING_FIELD_NUMBER: _ClassVar[int]
     PREPROCESSING_DIFFERS_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     digest: str
     size_bytes: int
     lora_rank: int
@@ -687,4 +762,5 @@ class AdapterHeader(_message.Message):
     labels: _containers.RepeatedScalarFieldContainer[str]
     preprocessing: _federation_pb2.Preprocessing
     preprocessing_differs: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ...) -> None: ...
+    skipped_rounds: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., skipped_rounds: _Optional[_Iterable[int]] = ...) -> None: ...

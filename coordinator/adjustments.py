@@ -1,0 +1,83 @@
+"""The operator's changes to a running federation: validates new settings, and finds the kept adapters."""
+
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, TypeVar
+
+from pydantic import ValidationError
+
+from raflora.common.errors import ConfigError, InvalidRequest, UnknownBlob
+from raflora.common.settings import Section
+from raflora.common.text.formatting import plain
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.federation.requests import ChangeTraining, RollBack
+from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.step import Transition
+from raflora.coordinator.initialization import CoordinatorContext
+from raflora.coordinator.manifest import ADJUSTABLE, training_of
+from raflora.coordinator.settings_checks import check_secure_aggregation
+
+NUM_ROUNDS = "rounds.num_rounds"
+KEYS = (*(f"training.{name}" for name in ADJUSTABLE), NUM_ROUNDS)
+_MAX_BATCH_SIZE = 1 << 16  # workers reject a larger one
+_MAX_STEPS = (1 << 32) - 1  # the most that a task can carry
+
+Settings = TypeVar("Settings", bound=Section)
+
+
+def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, str]) -> ChangeTraining:
+    """Parse and validate settings, given as text by their full keys. Raises InvalidRequest."""
+    if (unknown := sorted(given.keys() - set(KEYS))) or not given:
+        found = f"{plain(unknown[0], 80)} cannot be set while a federation runs" if given else "no setting is given"
+        raise InvalidRequest(f"{found}; expected one of {', '.join(KEYS)}")
+    initial = training_of(config.training)
+    current = {name: value for name, value in asdict(state.training or initial).items() if name in ADJUSTABLE}
+    wanted: dict[str, Any] = {key.removeprefix("training."): given[key] for key in KEYS[:-1] if key in given}
+    if "local_epochs" in wanted and current["local_steps"]:
+        wanted.setdefault("local_steps", 0)  # otherwise the epochs would have no effect
+    training = _validated("training", config.training, {**current, **wanted})
+    if training.batch_size > _MAX_BATCH_SIZE or training.local_steps > _MAX_STEPS:
+        raise InvalidRequest(
+            f"training: at most batch_size {_MAX_BATCH_SIZE} and local_steps {_MAX_STEPS} are possible"
+        )
+    if config.aggregation.masked:
+        try:
+            check_secure_aggregation(config.model_copy(update={"training": training}))
+        except ConfigError as error:
+            raise InvalidRequest(str(error)) from None
+    num_rounds = 0
+    if NUM_ROUNDS in given:
+        num_rounds = _validated("rounds", config.rounds, {"num_rounds": given[NUM_ROUNDS]}).num_rounds
+    return ChangeTraining(initial, {name: getattr(training, name) for name in wanted}, num_rounds)
+
+
+def kept_rounds(state: State, keep_rounds: int) -> list[int]:
+    """Return the rounds whose adapters are not deleted, in ascending order."""
+    required, records = state.required_blobs, (state.initial, *state.history)
+    return [r.number for r in records if r and (r.number > state.round - keep_rounds or r.adapter_digest in required)]
+
+
+async def roll_back(foundation: CoordinatorContext, number: int) -> Transition:
+    """Make a kept adapter the global one. Raises InvalidRequest if it is gone, or CorruptStore if it is damaged."""
+    state = foundation.engine.state
+    request, record = RollBack(training_of(foundation.known_manifest.training), number), state.record_of(number)
+    kept = kept_rounds(state, foundation.config.store.keep_rounds)
+    if record is not None and number in kept:
+        with foundation.pinned(record.adapter_digest):
+            try:
+                await foundation.in_store(foundation.blobs.verify, record.adapter_digest)
+            except UnknownBlob:  # store.keep_rounds was lower when the adapter was due for deletion
+                kept.remove(number)
+            else:
+                return await foundation.engine.submit(request)
+    why = "has not been published" if number > state.round else "is no longer kept (store.keep_rounds)"
+    others = f"the kept rounds are {', '.join(map(str, kept))}" if kept else "no round is kept yet"
+    raise InvalidRequest(f"the adapter of round {number} {why}; {others}")
+
+
+def _validated(name: str, section: Settings, values: Mapping[str, Any]) -> Settings:
+    try:
+        return section.model_validate({**section.model_dump(), **values})
+    except ValidationError as error:
+        first = error.errors(include_url=False)[0]
+        raise InvalidRequest(f"{name}.{first['loc'][0]} = {plain(str(first['input']), 80)}: {first['msg']}") from None

@@ -1,0 +1,88 @@
+"""Decisions that change a running federation: new training settings, new rules, and rollbacks.
+
+Round numbers never repeat. A rollback makes an earlier adapter the global one and marks the rounds after it as
+discarded, so the workers' result caches, secure aggregation records and privacy ledgers need not know about it.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from raflora.common.errors import InvalidRequest
+from raflora.coordinator.federation.events import RolledBack, RulesChanged, TrainingChanged
+from raflora.coordinator.federation.requests import NOTHING, ChangeRules, ChangeTraining, Decision, Outcome, RollBack
+from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.federation.schedule import Change, Training
+from raflora.coordinator.federation.state import State
+
+
+def next_round(state: State) -> int:
+    """Return the first round whose settings are not fixed yet."""
+    return state.round + 1 + (state.open is not None and state.open.kind is Kind.TRAIN)
+
+
+def change_training(state: State, request: ChangeTraining, _now: float) -> Decision:
+    """Change the training settings or the number of rounds. An open round keeps the settings that it opened with."""
+    current, before = state.training or request.initial, state.known_rules.num_rounds
+    num_rounds, number = request.num_rounds or before, next_round(state)
+    continued = current.continued(number, like=number, num_rounds=before)
+    training = replace(continued, **request.settings)
+    if "learning_rate" in request.settings:
+        training = replace(training, start_fraction=1.0)
+    if (training, num_rounds) == (continued, before):
+        return NOTHING
+    named = [f"training.{name} = {value}" for name, value in request.settings.items()]
+    named += [f"rounds.num_rounds = {num_rounds}"] * bool(request.num_rounds)
+    sentence = f"from round {number} on: {', '.join(named)}"
+    change = Change(state.round, sentence, training, num_rounds, state.configured_rounds)
+    return Outcome.ACCEPTED, (TrainingChanged(change),)
+
+
+def change_rules(state: State, request: ChangeRules, _now: float) -> Decision:
+    """Apply the rules that the coordinator was restarted with. An unedited number of rounds overrides no change."""
+    rules, before = request.rules, state.known_rules.num_rounds
+    is_edited = rules.num_rounds != state.configured_rounds
+    if not is_edited:
+        rules = replace(rules, num_rounds=before)
+    events = (RulesChanged(rules),) if rules != state.rules else ()
+    current = state.training or rules.training
+    if is_edited and current is not None and (state.changes or rules.continues_schedule):
+        number = next_round(state)
+        sentence = f"from round {number} on: rounds.num_rounds = {rules.num_rounds}"
+        training = current.continued(number, like=number, num_rounds=before)
+        change = Change(state.round, sentence, training, rules.num_rounds, rules.num_rounds)
+        return Outcome.ACCEPTED, (*events, TrainingChanged(change))
+    return (Outcome.ACCEPTED, events) if events else NOTHING
+
+
+def roll_back(state: State, request: RollBack, now: float) -> Decision:
+    """Go on from an earlier adapter, at the point of the schedule that followed it. The caller keeps its blob."""
+    if request.number == state.adapter_round:
+        return NOTHING
+    if state.record_of(request.number) is None:
+        raise InvalidRequest(f"round {request.number} has no adapter; the latest published round is {state.round}")
+    if state.exchange is not None:
+        raise InvalidRequest("head statistics are being exchanged; roll back once the next round has opened")
+    current = state.training or request.initial
+    training = current.continued(state.round + 1, like=request.number + 1, num_rounds=state.known_rules.num_rounds)
+    change = rollback_to(state, request.number, training)
+    return Outcome.ACCEPTED, (RolledBack(replace(change, sentence=f"the operator {change.sentence}"), now),)
+
+
+def rollback_to(state: State, number: int, training: Training) -> Change:
+    """Return the change that returns to a round's adapter.
+
+    A round is added for each discarded one, unless a site has a privacy budget, which has paid for those rounds.
+    """
+    kept, had = state.lineage_of(number), state.lineage_of(state.adapter_round)
+    is_private = any(client.profile.privacy is not None for client in state.enrolled_to_train)
+    added = 0 if is_private else max(0, len(had) - len(kept))
+    discarded = f", discarding {_rounds(had - kept)}" if had - kept else ""
+    target = f"the adapter of round {number}" if number else "the initial adapter"
+    sentence = f"returned to {target}{discarded}"
+    num_rounds = state.known_rules.num_rounds + added
+    return Change(state.round, sentence, training, num_rounds, state.configured_rounds, number)
+
+
+def _rounds(numbers: Iterable[int]) -> str:
+    first, *others = sorted(numbers)
+    return f"rounds {first} to {others[-1]}" if others else f"round {first}"

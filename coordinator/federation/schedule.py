@@ -1,0 +1,59 @@
+"""The training settings that may change while a federation runs, the learning rate schedule, and a record of changes.
+
+    rate(n) = learning_rate (final_fraction + (start_fraction - final_fraction) left(n))
+
+`left` falls from 1 in `first_round` to 0 in the last round. Every change restarts it at the fraction reached so far, so
+the rate never jumps unless the change asks for that.
+"""
+
+from dataclasses import dataclass, replace
+from math import cos, pi
+from typing import Literal
+
+
+@dataclass(frozen=True)
+class Training:
+    """The hyperparameters of local training. The first six are those of `[training]`."""
+
+    learning_rate: float
+    decay: Literal["linear", "cosine", "constant"]
+    final_fraction: float
+    local_steps: int
+    local_epochs: float
+    batch_size: int
+    first_round: int = 1  # the round in which the decay starts
+    start_fraction: float = 1.0  # of learning_rate, in that round
+
+    def fraction(self, number: int, num_rounds: int) -> float:
+        """Return the fraction of `learning_rate` at which a round trains."""
+        span = num_rounds - self.first_round
+        done = min(1.0, max(0, number - self.first_round) / span) if span > 0 else 0.0
+        match self.decay:
+            case "constant":
+                return self.start_fraction
+            case "linear":
+                left = 1.0 - done
+            case "cosine":
+                left = (1.0 + cos(pi * done)) / 2.0
+        return self.final_fraction + (self.start_fraction - self.final_fraction) * left
+
+    def rate(self, number: int, num_rounds: int) -> float:
+        """Return the learning rate of a round."""
+        return self.learning_rate * self.fraction(number, num_rounds)
+
+    def continued(self, first_round: int, *, like: int, num_rounds: int) -> "Training":
+        """Return the schedule that starts in `first_round` at the rate of round `like` out of `num_rounds`."""
+        return replace(self, first_round=first_round, start_fraction=self.fraction(like, num_rounds))
+
+
+@dataclass(frozen=True)
+class Change:
+    """A change to a running federation: new training settings, another number of rounds, or a rollback."""
+
+    after_round: int  # the latest published round when it was made
+    sentence: str
+    training: Training  # for every round that opens afterwards
+    num_rounds: int
+    configured_rounds: int  # rounds.num_rounds in the settings, which applies again only once it is edited
+    to_round: int | None = None  # for a rollback, the round whose adapter became the global adapter again
+    tries: int = 0  # the automatic rollbacks in a row, including this one; 0: an operator made the change

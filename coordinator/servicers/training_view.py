@@ -1,0 +1,67 @@
+"""The parts of the status that describe training: its settings, their changes, the warm start and the verdict."""
+
+from dataclasses import asdict
+
+from raflora.coordinator.adjustments import kept_rounds
+from raflora.coordinator.federation.changes import next_round
+from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.federation.schedule import Change
+from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.manifest import Manifest, WarmStart, training_of
+from raflora.coordinator.watching.verdict import verdict_of
+from raflora.v1 import status_pb2 as pb
+
+MAX_CHANGES = 100
+
+
+def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.FederationStatus:
+    """Return a status with only the fields on training, to be merged into the full one."""
+    rate = _current_rate(state, manifest)
+    return pb.FederationStatus(
+        training=training_settings(state, manifest),
+        learning_rate=rate,
+        verdict=pb.Verdict(**asdict(verdict_of(state, rate))),
+        changes=map(change_message, state.changes[-MAX_CHANGES:]),
+        adapter_round=state.adapter_round,
+        kept_rounds=kept_rounds(state, keep_rounds),
+        warm_start=_warm_start(manifest.warm_start) if manifest.warm_start else None,
+    )
+
+
+def training_settings(state: State, manifest: Manifest) -> pb.TrainingSettings:
+    """Describe the settings of the next round that opens."""
+    training, num_rounds = state.training or training_of(manifest.training), state.known_rules.num_rounds
+    number = next_round(state)
+    return pb.TrainingSettings(
+        round=number,
+        learning_rate=training.rate(number, num_rounds),
+        num_rounds=num_rounds,
+        final_learning_rate=training.rate(num_rounds, num_rounds),
+        decay=training.decay,
+        local_steps=training.local_steps,
+        local_epochs=training.local_epochs,
+        batch_size=training.batch_size,
+    )
+
+
+def change_message(change: Change) -> pb.TrainingChange:
+    """Encode a change of settings or a rollback."""
+    return pb.TrainingChange(
+        after_round=change.after_round, sentence=change.sentence, to_round=change.to_round, automatic=change.tries > 0
+    )
+
+
+def _current_rate(state: State, manifest: Manifest) -> float:
+    """Return the learning rate of the round that the status shows: the open one, the last one, or else the next."""
+    is_training = state.open is not None and state.open.kind is Kind.TRAIN
+    is_trained = state.history and state.phase in (Phase.EVALUATING, Phase.FINISHED)
+    shown = state.open if is_training else state.history[-1] if is_trained else None
+    if shown is None:
+        return training_settings(state, manifest).learning_rate
+    return manifest.learning_rate(shown.number, num_rounds=shown.num_rounds, training=shown.training)
+
+
+def _warm_start(start: WarmStart) -> pb.WarmStart:
+    return pb.WarmStart(
+        digest=start.digest, lora_rank=start.rank, energy_lost=start.energy_lost, sentence=start.sentence
+    )

@@ -1,0 +1,118 @@
+"""One verdict on how training is going, with the next step, as a pure function of the state.
+
+The verdict compares the latest evaluations of the metric that selects the best adapter with the earlier ones. It is
+advice: nothing acts on it.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from math import isnan, sqrt
+
+from raflora.common.telemetry.metric_names import LOSS
+from raflora.coordinator.federation.explain import has_paused_for_divergence
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force
+from raflora.coordinator.federation.state import RECENT_ROUNDS, Phase, State, StoppingRules
+from raflora.coordinator.merging import train_loss_of
+
+MIN_VALUES = 3
+_MAX_VALUES = 50  # the latest ones; a status is built often
+_MAX_WINDOW = 5
+_GAIN = 0.005  # an improvement of a share; of any other metric, twice this fraction of its value
+_DROP = 4  # a deterioration is this many times as large, and for a share also two standard errors
+
+
+class Trend(StrEnum):
+    """How training is going."""
+
+    UNKNOWN = "unknown"
+    IMPROVING = "improving"
+    PLATEAU = "plateau"
+    OVERFITTING = "overfitting"
+    UNSTABLE = "unstable"
+
+
+@dataclass(frozen=True)
+class Verdict:
+    """A trend, the observation behind it, and what the operator can do."""
+
+    trend: Trend
+    sentence: str
+    next_step: str = ""
+
+
+@dataclass(frozen=True)
+class _Point:
+    record: RoundRecord
+    value: float
+    merit: float  # the value, negated if lower is better
+
+
+def verdict_of(state: State, learning_rate: float) -> Verdict:
+    """Judge the rounds so far. `learning_rate` is that of the current round."""
+    lower = f"`raflora set training.learning_rate={learning_rate / 2:.2g}`"
+    if has_paused_for_divergence(state):
+        return Verdict(Trend.UNSTABLE, "unstable: training keeps diverging", f"run {lower}, then `raflora resume`")
+    rollback = next((change for change in reversed(state.changes) if change.tries), None)
+    if rollback is not None and state.round - rollback.after_round < RECENT_ROUNDS - 1:
+        advice = _more_rounds(state) if state.phase is Phase.FINISHED else "nothing, unless it diverges again"
+        return Verdict(Trend.UNSTABLE, "unstable: training diverged, and the coordinator rolled it back", advice)
+    rules = rules_in_force(state.known_rules.stopping, state.best)
+    points = _points(state.kept_history, rules)
+    if len(points) < MIN_VALUES:
+        return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated")
+    return _by_metric(state, points, rules, lower)
+
+
+def _by_metric(state: State, points: Sequence[_Point], rules: StoppingRules, lower: str) -> Verdict:
+    window, is_over = min(_MAX_WINDOW, max(2, len(points) // 4)), state.phase is Phase.FINISHED
+    recent, last, best = points[-window:], points[-1], max(points, key=lambda point: point.merit)
+    before = max(points[:-window], key=lambda point: point.merit)
+    gain, drop = _thresholds(best, rules)
+    export = "take the best adapter with `raflora export --best FOLDER`"
+    if last.merit < best.merit - drop:
+        course = _course(rules.metric, best, last)
+        is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
+        if is_lasting and _train_loss(last) < _train_loss(best):
+            sentence = f"overfitting: {course}, while the training loss fell"
+            return Verdict(Trend.OVERFITTING, sentence, export if is_over else f"{_stop(state)}, and {export}")
+        return Verdict(Trend.UNSTABLE, f"unstable: {course}", export if is_over else f"lower the rate with {lower}")
+    if max(point.merit for point in recent) > before.merit + gain and last.merit > before.merit:
+        sentence = f"still improving{' at the last round' * is_over}: {_course(rules.metric, before, last)}"
+        return Verdict(Trend.IMPROVING, sentence, _more_rounds(state) if is_over else "let it run")
+    sentence = f"plateau: {_course(rules.metric, before, last)}"
+    return Verdict(Trend.PLATEAU, sentence, export if is_over else f"let the learning rate decay, or {_stop(state)}")
+
+
+def _points(history: Sequence[RoundRecord], rules: StoppingRules) -> list[_Point]:
+    evaluated = [record for record in history if record.evaluations][-_MAX_VALUES:]
+    values = ((record, counted_value(record, rules)) for record in evaluated)
+    return [_Point(r, value, value if rules.is_larger_better else -value) for r, value in values if not isnan(value)]
+
+
+def _thresholds(best: _Point, rules: StoppingRules) -> tuple[float, float]:
+    """Return the smallest improvement and the smallest deterioration that count."""
+    is_share = rules.is_larger_better and 0.0 <= best.value <= 1.0 and rules.metric != LOSS
+    gain = max(rules.min_delta, _GAIN if is_share else 2 * _GAIN * abs(best.value))
+    examples = max(1, counted_examples(best.record, rules))
+    noise = 2 * sqrt(best.value * (1.0 - best.value) / examples) if is_share else 0.0
+    return gain, max(_DROP * gain, noise)
+
+
+def _train_loss(point: _Point) -> float:
+    loss = train_loss_of(point.record)
+    return float("nan") if loss is None else loss
+
+
+def _course(metric: str, first: _Point, last: _Point) -> str:
+    then, now = (f"{point.value:.3g} in round {point.record.number}" for point in (first, last))
+    return f"{metric} went from {then} to {now}"
+
+
+def _more_rounds(state: State) -> str:
+    return f"add rounds with `raflora set rounds.num_rounds={state.round + max(2, state.round // 2)}`"
+
+
+def _stop(state: State) -> str:
+    return f"stop with `raflora set rounds.num_rounds={state.round}`"
