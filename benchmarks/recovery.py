@@ -1,7 +1,8 @@
 """Measure automatic recovery: the settings of `raflora init`, at their learning rate and at multiples of it.
 
     python -m benchmarks.recovery                                     the demo's model and digits, 3 minutes
-    python -m benchmarks.recovery --data DIR --model sentence-transformers/all-MiniLM-L6-v2 --rounds 8
+    python -m benchmarks.recovery --data DIR --model sentence-transformers/all-MiniLM-L6-v2 --rounds 6
+    python -m benchmarks.recovery --replay runs/*                     would recovery have fired in these simulations?
 
 DIR holds train.jsonl, test.jsonl and labels.json of a text classification task. Each run is `raflora local` with three
 workers of ranks 4, 16 and 32, and nobody intervenes. All workers evaluate on the same test records.
@@ -14,9 +15,18 @@ import re
 import subprocess
 import sys
 import tempfile
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from raflora.common.telemetry.metric_names import LOSS
+from raflora.coordinator.federation.divergence import rollback_after_round
+from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
+from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.state import Recovery
+from raflora.coordinator.stores.journal import SqlJournal
+from raflora.coordinator.stores.replay import replay
 from raflora.simulation.data import digits
 
 RANKS = {"a": 4, "b": 16, "c": 32}
@@ -31,20 +41,30 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--times", type=float, nargs="+", default=[1.0, 30.0], help="multiples of the default rate")
     parser.add_argument("--set", action="append", default=[], help="a further coordinator setting, as KEY=VALUE")
+    parser.add_argument("--secure-aggregation", action="store_true")
+    parser.add_argument("--replay", type=Path, nargs="+", help="results folders of `raflora simulate`")
     given = parser.parse_args()
+    if given.replay:
+        journals = sorted(file for folder in given.replay for file in folder.glob("runs/**/journal.sqlite"))
+        found = {file: why for file in journals if (why := first_rollback(file))}
+        print(
+            *(f"{file.parent}: {why}" for file, why in found.items()), f"{len(found)} of {len(journals)} runs", sep="\n"
+        )
+        return
     for times in given.times:
         with tempfile.TemporaryDirectory() as folder:
             settings = (f"rounds.num_rounds={given.rounds}", f"training.learning_rate={times * 1e-3}", *given.set)
-            result = run(Path(folder), given.model, given.data, settings)
+            result = run(Path(folder), given.model, given.data, settings, is_masked=given.secure_aggregation)
         accuracy = 100 * result["federated_metrics"]["accuracy"]
         print(f"{times:g} times the default rate: accuracy {accuracy:.1f} % after round {result['last_round']}")
         print(*(f"  {change}\n" for change in result.get("changes", ())), sep="", end="", flush=True)
 
 
-def run(folder: Path, model: str, data: Path | None, settings: tuple[str, ...]) -> dict[str, Any]:
+def run(folder: Path, model: str, data: Path | None, settings: tuple[str, ...], *, is_masked: bool) -> dict[str, Any]:
     """Initialize and run a federation in `folder`, and return the output of `raflora local --format json`."""
     labels = _write_digits(folder) if data is None else _write_texts(folder, data)
-    _raflora("init", folder / "fed", "--name", "localhost", "--model", model, "--labels", ",".join(labels))
+    options = ["--model", model, "--labels", ",".join(labels), *["--secure-aggregation"] * is_masked]
+    _raflora("init", folder / "fed", "--name", "localhost", *options)
     file = folder / "fed" / "federation.toml"
     file.write_text(re.sub(r"\[server\.identity\].*?\n\n", "", file.read_text(), flags=re.DOTALL))
     for name, rank in RANKS.items():
@@ -60,6 +80,26 @@ def run(folder: Path, model: str, data: Path | None, settings: tuple[str, ...]) 
         _raflora("local", file, *workers, "--logs", folder / "logs", "--format", "json", *overrides)
     )
     return result
+
+
+def first_rollback(journal: Path) -> str:
+    """Return why a simulated run would first have been rolled back, with its own rate as the usual one, or "".
+
+    A simulation evaluates centrally, so every site is given that test loss.
+    """
+    name = json.loads((journal.parents[3] / "experiment.json").read_text())["name"]
+    with closing(SqlJournal(f"sqlite:///{journal}")) as opened:
+        state = replay(name, opened).state
+    history: list[RoundRecord] = []
+    for record in state.history:
+        results = sorted(json.loads(record.report_json)["accuracy"], key=lambda each: each["rank"])[-1:]
+        losses = [(site, 0, Evaluation(1, {LOSS: each["loss"]})) for each in results for site in state.clients]
+        history.append(replace(record, evaluations=tuple(losses)))
+        rules = replace(state.known_rules, recovery=Recovery(3), training=Training(1.0, "constant", 1.0, 0, 1.0, 1))
+        then = replace(state, rules=rules, history=tuple(history), round=record.number, open=None)
+        if (event := rollback_after_round(then, 0.0)) is not None:
+            return event.change.sentence.partition(",")[0]
+    return ""
 
 
 def _write_digits(folder: Path) -> list[str]:

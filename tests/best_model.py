@@ -7,7 +7,9 @@ from raflora.coordinator.federation.events import (
     Event,
     FederationReopened,
     FederationStopped,
+    RolledBack,
     RoundOpened,
+    evolve,
 )
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.state import Phase, State, StoppingRules
@@ -28,6 +30,8 @@ class BestModel:
                 assert event.kind is Kind.EVALUATE or not self._is_patience_over(state), "it should have stopped"
             case EvaluationClosed():
                 self._note_evaluation(state)
+            case RolledBack():
+                self._note_rollback(state, event)
             case FederationStopped(reason):
                 is_enough = state.round >= state.known_rules.num_rounds
                 assert is_enough if not reason else self._is_patience_over(state) and not is_enough
@@ -40,7 +44,7 @@ class BestModel:
         best = state.best
         assert (best and (best.round, best.value, best.evaluations_since)) == self.best
         if best is not None:
-            assert best.adapter_digest == state.history[best.round - 1].adapter_digest
+            assert best.adapter_digest == f"adapter-{best.round}"
             assert best.adapter_digest in state.required_blobs
         if state.stopped_early:
             assert state.phase is Phase.FINISHED
@@ -54,7 +58,7 @@ class BestModel:
             and part.evaluation.is_central == stopping.is_central
             and stopping.metric in part.evaluation.metrics
         ]
-        if not told:
+        if not told or not (state.round or state.known_rules.is_warm):
             return
         value = sum(each * examples for each, examples in told) / sum(examples for _, examples in told)
         sign = 1 if stopping.is_larger_better else -1
@@ -62,6 +66,20 @@ class BestModel:
             self.best, self._found_by = (state.round, value, 0), stopping
         else:
             self.best = (*self.best[:2], self.best[2] + 1)
+
+    def _note_rollback(self, state: State, event: RolledBack) -> None:
+        """A best adapter that is kept stays the best one. Otherwise only the rollback's target can take its place."""
+        if state.phase is Phase.EVALUATING:
+            self._note_evaluation(state)
+        after, before = evolve(state, event), self.best
+        best = after.best
+        self.best = best and (best.round, best.value, best.evaluations_since)
+        if before is not None and before[0] in {0, *after.lineage_of(after.adapter_round)}:
+            assert self.best is not None
+            assert self.best[:2] == before[:2]
+        elif best is not None:
+            assert best.round == event.change.to_round
+            self._found_by = state.known_rules.stopping
 
     def _asks_the_same(self, stopping: StoppingRules) -> bool:
         return replace(stopping, patience=0, min_delta=0) == replace(self._found_by, patience=0, min_delta=0)

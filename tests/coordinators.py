@@ -17,6 +17,7 @@ from typing import Any
 import grpc.aio
 import numpy as np
 
+from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
 from raflora.common.lora.core_matrix import core_spec, with_zero_cores
@@ -71,7 +72,9 @@ def config_of(folder: Path, **changes: Any) -> CoordinatorConfig:
 async def serving(config: CoordinatorConfig) -> AsyncIterator[str]:
     """Run a coordinator in this process and yield its address."""
     listening: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-    running = asyncio.create_task(run_coordinator(config, on_listening=listening.set_result))
+    running = asyncio.create_task(
+        run_coordinator(config, on_listening=listening.set_result, read_adapter=read_initial_adapter)
+    )
     await asyncio.wait({running, listening}, return_when=asyncio.FIRST_COMPLETED)
     try:
         if running.done():

@@ -201,6 +201,10 @@ def _show(story: RunRecord, screen: LocalScreen, untold: Mapping[str, str]) -> N
     if story.gains:
         screen.say(gains_table(story.gains), "Each site's personalized adapter is in home/ under its state_dir.")
     screen.say(*(Text(f"No comparison for {plain(site)}: {plain(why)}") for site, why in sorted(untold.items())))
+    _show_ending(story, screen)
+
+
+def _show_ending(story: RunRecord, screen: LocalScreen) -> None:
     screen.title("Energy per rank partition after the last round")
     ending = plain(story.ending.explanation)
     if story.rounds:

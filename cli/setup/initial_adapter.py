@@ -56,7 +56,7 @@ def read_folder(folder: Path) -> AdapterFolder:
         for words, ours in _OTHER_WORDS:
             message = message.replace(words, ours)
         raise ConfigError(message) from None
-    except (TypeError, ValueError, re.error) as error:
+    except (AttributeError, TypeError, ValueError, re.error) as error:
         raise ConfigError(f"{folder / CONFIG_FILE}: not a valid LoraConfig: {error}") from None
     with (folder / WEIGHTS_FILE).open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").hexdigest()

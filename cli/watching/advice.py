@@ -43,6 +43,5 @@ def count_unreported_gains(status: status_pb2.FederationStatus) -> int:
 
 def describe_change(change: status_pb2.TrainingChange) -> str:
     """Describe a change of settings or a rollback, with the round after which it was made."""
-    return (
-        f"{'Rollback' if change.HasField('to_round') else 'Change'} after round {change.after_round}: {change.sentence}"
-    )
+    kind = "Rollback" if change.HasField("to_round") else "Change"
+    return f"{kind} after round {change.after_round}: {change.sentence}"

@@ -67,7 +67,7 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
 
 def _by_metric(state: State, points: Sequence[_Point], rules: StoppingRules, lower: str) -> Verdict:
     window, is_over = min(_MAX_WINDOW, max(2, len(points) // 4)), state.phase is Phase.FINISHED
-    recent, last, best = points[-window:], points[-1], max(points, key=lambda point: point.merit)
+    last, best = points[-1], max(points, key=lambda point: point.merit)
     before = max(points[:-window], key=lambda point: point.merit)
     gain, drop = _thresholds(best, rules)
     export = "take the best adapter with `raflora export --best FOLDER`"
@@ -78,7 +78,7 @@ def _by_metric(state: State, points: Sequence[_Point], rules: StoppingRules, low
             sentence = f"overfitting: {course}, while the training loss fell"
             return Verdict(Trend.OVERFITTING, sentence, export if is_over else f"{_stop(state)}, and {export}")
         return Verdict(Trend.UNSTABLE, f"unstable: {course}", export if is_over else f"lower the rate with {lower}")
-    if max(point.merit for point in recent) > before.merit + gain and last.merit > before.merit:
+    if last.merit > before.merit + gain:
         sentence = f"still improving{' at the last round' * is_over}: {_course(rules.metric, before, last)}"
         return Verdict(Trend.IMPROVING, sentence, _more_rounds(state) if is_over else "let it run")
     sentence = f"plateau: {_course(rules.metric, before, last)}"

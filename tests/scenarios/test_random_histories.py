@@ -3,6 +3,7 @@
 The model is small: the acknowledgments, the highest lease and the highest round. In every history, the journal replays
 to the served state, nothing acknowledged is lost or counted twice, and a rejected request changes nothing.
 Evaluators join and leave among the clients. They never train, and the best adapter must match the model's.
+Settings change and rounds are rolled back, always to an adapter that a coordinator would still have.
 """
 
 from collections.abc import Iterable
@@ -18,10 +19,12 @@ from rounds import REPORT, RULES
 from raflora.common.errors import RafloraError
 from raflora.coordinator.federation.due import awaited, due
 from raflora.coordinator.federation.events import (
+    AdapterPublished,
     ClientRevoked,
     ClientWithdrawn,
     Event,
     MembershipChanged,
+    RolledBack,
     RoundAbandoned,
     RoundClosed,
     UpdateAccepted,
@@ -31,6 +34,7 @@ from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import (
     AbortRound,
     ChangeRules,
+    ChangeTraining,
     Claim,
     CloseRound,
     Evict,
@@ -38,6 +42,7 @@ from raflora.coordinator.federation.requests import (
     Initialize,
     Join,
     Leave,
+    NoteInvited,
     NoteSilence,
     Outcome,
     Pause,
@@ -45,6 +50,7 @@ from raflora.coordinator.federation.requests import (
     Request,
     Resume,
     Revoke,
+    RollBack,
     SetRank,
     SubmitEvaluation,
     SubmitUpdate,
@@ -52,10 +58,12 @@ from raflora.coordinator.federation.requests import (
     Withdraw,
 )
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
-from raflora.coordinator.federation.state import Membership, Phase, Profile, State, StoppingRules
+from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.state import Membership, Phase, Profile, Recovery, State, StoppingRules
 from raflora.coordinator.federation.step import pending, step
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
+from raflora.coordinator.watching.verdict import verdict_of
 
 CLIENTS = st.sampled_from(["ada", "bob", "cem", "dan", "eve"])
 SMALL = st.integers(0, 3)
@@ -74,7 +82,11 @@ TWISTS = st.sampled_from(
     )
 )
 # Sums of these are exact: the model may add them up in any order.
-METRICS = st.sampled_from([{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}])
+METRICS = st.sampled_from(
+    [{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}, {"eval_loss": 64.0}]
+)
+TRAINING = Training(1.0, "linear", 0.25, local_steps=0, local_epochs=1.0, batch_size=16)
+RECOVERIES = st.sampled_from([None, Recovery(1), Recovery(3, usual_learning_rate=0.125)])
 STOPPINGS = st.builds(
     StoppingRules,
     metric=st.sampled_from(["accuracy", "accuracy", "eval_loss", ""]),
@@ -94,6 +106,12 @@ RULE_SETS = st.builds(
     max_failures=st.integers(1, 2),
     max_attempts=st.integers(1, 3),
     stopping=STOPPINGS,
+    recovery=RECOVERIES,
+    training=st.just(TRAINING),
+    continues_schedule=st.booleans(),
+    is_warm=st.booleans(),
+    has_momentum=st.booleans(),
+    first_round_seconds=st.sampled_from([0.0, 100.0]),
 )
 
 
@@ -109,10 +127,14 @@ class Histories(RuleBasedStateMachine):
         self.acknowledged: dict[tuple[int, int, str], str] = {}  # round, attempt, client: digest
         self.highest_lease = self.highest_round = 0
         self.best = BestModel()
+        self.adapters = {"adapter-0": frozenset[int]()}  # those on disk, each with the rounds that are in it
+        self.deleted: set[str] = set()
 
     # ------------------------------------------------------------ one request
 
     def ask(self, request: Request) -> None:
+        if isinstance(request, RollBack) and f"adapter-{request.number}" in self.deleted:
+            return  # the service refuses it
         before, held = snapshot_of(self.state), self.lease_of(getattr(request, "client_id", ""))
         try:
             transition = step(self.state, request, self.now)
@@ -126,6 +148,8 @@ class Histories(RuleBasedStateMachine):
         self.journal += [entry_of(e, len(self.journal) + 1 + i, self.now) for i, e in enumerate(transition.events)]
         self.follow(transition.events)
         self.state = transition.state
+        # As with store.keep_rounds = 1, swept at once.
+        self.deleted |= self.adapters.keys() - self.state.required_blobs - {f"adapter-{self.state.round}"}
         assert all(command in pending(self.state) for command in transition.commands)
         if isinstance(request, SubmitUpdate) and transition.outcome is Outcome.ACCEPTED:
             assert transition.events[0] == UpdateAccepted(request.client_id, request.update)
@@ -145,7 +169,9 @@ class Histories(RuleBasedStateMachine):
             if isinstance(event, RoundClosed):
                 assert opened is not None
                 assert {c.client_id: c.update.digest for c in event.inputs} == self.held()
-            if isinstance(event, RoundAbandoned) and opened is not None:
+            if isinstance(event, AdapterPublished):
+                self.adapters[event.adapter_digest] = self.adapters[state.adapter_digest] | {state.round + 1}
+            if isinstance(event, RoundAbandoned | RolledBack) and opened is not None and opened.kind is Kind.TRAIN:
                 self.acknowledged = {k: d for k, d in self.acknowledged.items() if k[0] != opened.number}
             is_eviction = isinstance(event, MembershipChanged) and event.membership is Membership.EVICTED
             is_shut_out = is_eviction or isinstance(event, ClientRevoked | ClientWithdrawn)
@@ -184,6 +210,35 @@ class Histories(RuleBasedStateMachine):
         rules = self.state.known_rules
         stopping = replace(rules.stopping, patience=patience, is_central=is_central)
         self.ask(ChangeRules(replace(rules, stopping=stopping, num_rounds=max(1, rules.num_rounds + more_rounds))))
+
+    @rule(recovery=RECOVERIES)
+    def change_recovery(self, recovery: Recovery | None) -> None:
+        self.ask(
+            ChangeRules(replace(self.state.known_rules, recovery=recovery, num_rounds=self.state.configured_rounds))
+        )
+
+    @rule(settings=st.sampled_from([{}, {"learning_rate": 0.5}, {"decay": "cosine", "batch_size": 4}]), rounds=SMALL)
+    def change_training(self, settings: dict[str, object], rounds: int) -> None:
+        opened = self.state.open
+        self.ask(ChangeTraining(TRAINING, settings, rounds and self.state.round + rounds - 1))
+        if opened is not None and self.state.open is not None:
+            assert self.state.open.training == opened.training, "an open round keeps its settings"
+
+    @rule(back=st.integers(-1, 3))
+    def roll_back(self, back: int) -> None:
+        self.ask(RollBack(TRAINING, max(0, self.state.round - back)))
+
+    @rule()
+    def everybody_diverges(self) -> None:
+        for part in self.state.open.assignments if self.state.open else ():
+            if (opened := self.state.open) is not None:
+                name = part.client_id
+                self.ask(Claim(name, opened.kind, opened.number, opened.attempt, self.slice_of(name)))
+                self.ask(Fail(name, self.lease_of(name), "diverged: the loss is nan"))
+
+    @rule(names=st.sets(CLIENTS, max_size=2))
+    def note_invited(self, names: set[str]) -> None:
+        self.ask(NoteInvited(tuple(sorted(names))))
 
     @rule(client_id=CLIENTS, twist=TWISTS, kind=st.sampled_from(Kind), asks_again=st.booleans())
     def claim(self, client_id: str, twist: str, kind: Kind, asks_again: bool) -> None:
@@ -330,6 +385,16 @@ class Histories(RuleBasedStateMachine):
         check_tasks(self.state)
 
     @invariant()
+    def no_deleted_adapter_is_needed_and_discarded_rounds_are_in_none_that_is_used(self) -> None:
+        state = self.state
+        assert not state.required_blobs & self.deleted
+        assert state.adapter_digest == f"adapter-{state.adapter_round}"
+        kept = self.adapters[state.adapter_digest]
+        assert {record.number for record in state.kept_history} == kept
+        for digest in (state.earlier_digest, state.best.adapter_digest if state.best else ""):
+            assert self.adapters.get(digest, kept) <= kept
+
+    @invariant()
     def nothing_is_left_over_that_was_due(self) -> None:
         if self.state.rules is not None:
             # The clock may have advanced since the last request, but only a Tick or a request reads it.
@@ -338,6 +403,7 @@ class Histories(RuleBasedStateMachine):
     @invariant()
     def it_can_always_say_why(self) -> None:
         assert explain(self.state, self.now)
+        assert verdict_of(self.state, 1.0).sentence
         if self.state.open is not None:
             awaited(self.state, self.state.open)
 
@@ -370,7 +436,7 @@ class Histories(RuleBasedStateMachine):
 def _is_brought_by_time(event: Event) -> bool:
     return type(event).__name__ in {
         "RoundOpened", "RoundClosed", "RoundExtended", "RoundAbandoned", "EvaluationClosed", "FederationStopped",
-        "FederationReopened",
+        "FederationReopened", "InvitedAwaited",
     }  # fmt: skip
 
 
