@@ -13,6 +13,7 @@ from coordinators import NumpyClient, config_of, entries_of, observing, serving
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.v1 import admin_pb2
 from raflora.worker.config import WorkerConfig
 
 STORED = Path(__file__).parents[1] / "stored" / "state-11a0a0f.tar.gz"
@@ -63,3 +64,18 @@ async def test_as_founded_keeps_the_original_settings_when_the_current_ones_diff
     async with serving(config_of(tmp_path, **today, store__as_founded=True)) as address, observing(address) as observer:
         status = await observer.see()
         assert (status.round, status.whole_adapter, status.adapter_digest) == (2, False, FIRST_ADAPTER)
+
+
+async def test_a_federation_of_an_earlier_version_takes_a_new_rate_and_a_rollback(tmp_path: Path) -> None:
+    with tarfile.open(STORED) as stored:
+        stored.extractall(tmp_path, filter="data")
+    async with serving(config_of(tmp_path, rounds__num_rounds=3)) as address, observing(address) as observer:
+        clients = [NumpyClient(address, name, rank, 10 * n) for n, (name, rank) in enumerate(RANKS.items(), 1)]
+        await asyncio.gather(*(client.work() for client in clients))
+        await observer.admin.SetTraining(admin_pb2.SetTrainingRequest(settings={"training.learning_rate": "0.003"}))
+        await observer.admin.RollBack(admin_pb2.RollBackRequest(round=1))
+        assert (await observer.see()).adapter_digest == FIRST_ADAPTER
+        task = await clients[0].fetch_task()
+        for client in clients:
+            await client.rpc.close()
+    assert (task.round, task.num_rounds, task.plan.learning_rate) == (4, 5, 0.003)

@@ -11,7 +11,7 @@ from coordinators import Observer, observing, settings_of
 from releases import OLDER, TODAY, Release, release_of, running
 from tiny_models import save_bert
 
-from raflora.v1 import status_pb2
+from raflora.v1 import admin_pb2, status_pb2
 
 pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(300)]
 
@@ -134,3 +134,26 @@ async def test_a_worker_that_is_too_old_for_a_federation_is_told_so_and_its_oper
             for told in (str(ada.log) + str(ada.words), str((await observer.see()).warnings)):
                 assert "0.1.0) cannot" in told
                 assert "upgrade the worker" in told
+
+
+async def test_the_oldest_workers_evaluate_round_zero_and_follow_new_settings_and_a_rollback(
+    tmp_path: Path, settings: dict[str, Any]
+) -> None:
+    older = release_of(OLDER[0], tmp_path / "older")
+    settings["recovery"] = {"max_rollbacks": 3}
+    async with AsyncExitStack() as stack:
+        coordinator = await stack.enter_async_context(running(TODAY, "coordinator", tmp_path / "fed.toml", settings))
+        address = str((await coordinator.says("listening"))["address"])
+        sites = [await stack.enter_async_context(worker(older, tmp_path, name, address)) for name in SITES]
+        observer = await stack.enter_async_context(observing(address))
+        await until(observer, lambda status: status.clients_known > 0)
+        changes = {"rounds.num_rounds": "10000", "training.learning_rate": "5e-4", "training.batch_size": "2"}
+        await observer.admin.SetTraining(admin_pb2.SetTrainingRequest(settings=changes))
+        await until(observer, lambda status: status.last_round.round > 0)
+        answer = await observer.admin.RollBack(admin_pb2.RollBackRequest(round=0))
+        last = {"rounds.num_rounds": str(answer.change.after_round + 1)}
+        await observer.admin.SetTraining(admin_pb2.SetTrainingRequest(settings=last))
+        assert [await site.ends() for site in sites] == [0, 0], [site.log for site in sites]
+        status = await observer.see()
+    assert len(status.initial_round.evaluations) == len(status.last_round.contributions) == len(SITES)
+    assert status.adapter_round > answer.change.after_round
