@@ -373,13 +373,13 @@ class State:
 
     @property
     def earlier_digest(self) -> str:
-        """The adapter before the global one, if server momentum needs it. Empty for an untrained initial adapter."""
+        """The adapter before the global one, if server momentum needs it. The initial adapter is never used."""
         if not self.history or not self.known_rules.has_momentum:
             return ""
         if any(change.after_round == self.round and change.to_round is not None for change in self.changes):
-            return self.adapter_digest  # a rollback resets the momentum
-        earlier = self.record_of(self.start_of(self.round))
-        return earlier.adapter_digest if earlier is not None and (earlier.number or self.known_rules.is_warm) else ""
+            return ""  # a rollback resets the momentum
+        earlier = self.start_of(self.round)
+        return self.history[earlier - 1].adapter_digest if earlier else ""
 
     @property
     def required_blobs(self) -> frozenset[str]:

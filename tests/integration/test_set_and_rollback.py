@@ -100,11 +100,11 @@ async def test_an_edited_rate_in_the_file_names_the_command(tmp_path: Path) -> N
 async def test_the_first_round_after_a_rollback_has_no_momentum(tmp_path: Path) -> None:
     found = []
     for momentum in (0.0, 0.9):
-        config = config_of(tmp_path / str(momentum), aggregation__momentum=momentum)
+        config = config_of(tmp_path / str(momentum), aggregation__momentum=momentum, rounds__num_rounds=3)
         async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
-            await train(clients, 2)
+            await train(clients, 3)
             await observer.finished()
-            await observer.admin.RollBack(admin_pb2.RollBackRequest(round=1))
+            await observer.admin.RollBack(admin_pb2.RollBackRequest(round=2))
             await train(clients, 1)
             factors = global_adapter(config, (await observer.finished()).adapter_digest).modules["encoder.0.query"]
         found.append(factors.lora_B @ factors.lora_A)

@@ -173,9 +173,8 @@ def test_a_round_without_an_adapter_is_refused(number: int) -> None:
 
 def test_momentum_restarts_after_a_rollback_and_never_reads_a_discarded_adapter() -> None:
     state = after(*rounds(3), RollBack(FALLING, 1), start=started(num_rounds=9, has_momentum=True))
-    assert state.earlier_digest == state.adapter_digest
+    assert state.earlier_digest == ""
     assert after(*rounds(1), start=state).earlier_digest == "adapter-1"
-    assert after(*rounds(1), start=started(has_momentum=True, is_warm=True)).earlier_digest == "adapter-0"
 
 
 def test_a_discarded_adapter_is_not_the_best_one() -> None:
