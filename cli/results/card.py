@@ -129,6 +129,8 @@ def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
         "Labels": _listed(origin.labels),
         "Aggregation method": escaped(origin.method),
         "Round": f"{origin.round} of {origin.num_rounds}",
+        "Warm start from adapter (SHA-256)": _digest(origin.initial_adapter_digest),
+        "Changes during training": ". ".join(escaped(one[:1].upper() + one[1:]) for one in origin.changes),
         "Global rank": str(origin.global_rank),
         "Exported rank": _rank_of(edition),
         "LoRA scaling": "" if edition.place.merged else repr(edition.scaling),

@@ -104,7 +104,9 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
         return
     trains_core = past.federation.load.order.trains_core
     newest = ReceivedAdapter(task.adapter, task.remainder, task.lora_rank, task.scaling, trains_core)
-    plans, spared = dict(past.plans), past.spared
+    # A discarded round's learning rate may be the reason for the rollback, so local training must not repeat it.
+    kept = {number: plan for number, plan in past.plans.items() if number not in task.discarded_rounds}
+    plans, spared = kept if kept or steps else dict(past.plans), past.spared
     if steps:
         now = held_out(past.settings.data)
         spared = now if spared in (None, now) else ""
