@@ -59,6 +59,17 @@ def test_the_same_scan_looks_the_same_however_it_is_stored(tmp_path, pixels, fie
     assert seen(saved(tmp_path / "a.dcm", pixels, **fields)) == WINDOWED
 
 
+def test_an_enhanced_image_has_its_rescale_and_window_in_functional_groups(tmp_path):
+    def item(**fields):
+        found = Dataset()
+        found.update(fields)
+        return [found]
+
+    shared, own = item(PixelValueTransformationSequence=item(**RESCALE)), item(FrameVOILUTSequence=item(**WINDOW))
+    name = saved(tmp_path / "a.dcm", SharedFunctionalGroupsSequence=shared, PerFrameFunctionalGroupsSequence=own)
+    assert seen(name) == WINDOWED
+
+
 def test_monochrome1_is_inverted(tmp_path):
     assert seen(saved(tmp_path / "a.dcm", kind="MONOCHROME1", **RESCALE, **WINDOW)) == [255, 255, 127, 0, 0]
     assert seen(saved(tmp_path / "b.dcm", np.array([[0, 55]], np.uint8), "MONOCHROME1")) == [255, 200]

@@ -45,7 +45,8 @@ def test_the_previous_change_is_added_within_the_row_space_of_the_aggregate(rank
 
 
 @pytest.mark.parametrize(
-    ("num_examples", "expected"), [([7], 0.0), ([5] * 3, 0.0), ([5] * 12, 0.5), ([10_000, 1, 1, 1], 0.0), ([5] * 1000, 0.7)]
+    ("num_examples", "expected"),
+    [([7], 0.0), ([5] * 3, 0.0), ([5] * 12, 0.5), ([10_000, 1, 1, 1], 0.0), ([5] * 1000, 0.7)],
 )
 def test_the_automatic_coefficient_follows_the_effective_number_of_sites(num_examples, expected):
     assert coefficient_of("auto", num_examples) == pytest.approx(expected, abs=1e-3)

@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 from zipfile import ZipFile
 
+import structlog
+
 from raflora.worker.readers.csv_rows import HEADER_SEARCH_RECORDS, header_in, repeats_header
 from raflora.worker.readers.names import Columns, normalize_name, split_sheet
 from raflora.worker.readers.rows import DataError, NumberText, Row
@@ -17,6 +19,8 @@ MAX_UNPACKED_BYTES = 1 << 30  # a workbook's texts are all held in memory
 _MAX_ROWS = 1 << 20  # Excel's own limit
 _TOTALS = ("total", "totals", "grand total", "sum")  # how a last row of sums is labeled
 _OLD_OR_ENCRYPTED = b"\xd0\xcf\x11\xe0"
+
+log = structlog.get_logger()
 
 
 def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
@@ -33,6 +37,7 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
         names = columns.named(tuple(map(str.strip, header)))
         for (number, found), following in pairwise(chain(beginning[place + 1 :], rows, [(0, [])])):
             if not following[0] and _is_total(found):
+                log.info("skipped a last row of totals", file=str(source), row=number)
                 return
             where, cells = f"{source}, row {number}", _fitted(found, width)
             if any(map(str.strip, cells)) and not (cells[0] in header and repeats_header(cells, header, where)):

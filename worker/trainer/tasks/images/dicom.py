@@ -28,6 +28,8 @@ _DESCRIPTION = (
     *("WindowCenter", "WindowWidth", "VOILUTFunction", "VOILUTSequence"),
     *(f"{color}PaletteColorLookupTable{part}" for color in ("Red", "Green", "Blue") for part in ("Descriptor", "Data")),
 )
+# An enhanced CT or MR image keeps its rescale and window here.
+_GROUPS = ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence")
 _INVERTED, _GRAY, _PALETTE = "MONOCHROME1", "MONOCHROME2", "PALETTE COLOR"
 
 
@@ -82,11 +84,14 @@ def _dataset(file: BinaryIO, where: str, *, with_pixels: bool = True) -> Any:
         raise DataError(f"{where} is a DICOM file of more than {MAX_BYTES >> 20} MiB; export a single, smaller image")
     _check_compression(file, where)
     file.seek(0)
-    data = dcmread(file, stop_before_pixels=not with_pixels, specific_tags=[*_DESCRIPTION, "PixelData"])
+    data = dcmread(file, stop_before_pixels=not with_pixels, specific_tags=[*_DESCRIPTION, *_GROUPS, "PixelData"])
     if int(data.get("NumberOfFrames") or 1) > 1:
         raise DataError(f"{where} is a DICOM file with several frames; export each frame that you need as its own file")
     if data.Rows * data.Columns > MAX_PIXELS:
         raise DataError(f"{where} is a DICOM image of more than {MAX_PIXELS:,} pixels; export a smaller one")
+    for group in (groups[0] for name in _GROUPS if (groups := data.get(name))):
+        for name in ("PixelValueTransformationSequence", "FrameVOILUTSequence"):
+            data.update(group[name][0] if group.get(name) else {})
     return data
 
 
