@@ -14,6 +14,9 @@ With `full_loss`, MAX_SLOPE and all steps, AdamW's too, are also multiplied by m
 class always gains from moving every input toward that class. With steps of a fixed size it would never yield to the
 sites that this harms, and the model would end up predicting one class.
 
+T5's weights are 7 to 20 times larger than those of its queries, which include the attention's scale. The queries
+dominate the slope, so the other layers take longer steps than it allows.
+
 The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not used: it computes in
 bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
 """
@@ -32,6 +35,7 @@ from raflora.worker.trainer.model.core_with_slice import core_parameters
 MOMENTUM = 0.8  # lower than Muon's usual 0.95, because a round may have only a few steps
 MIN_SLOPE, MAX_SLOPE = 1.0, 4.0
 _SLOPE_DECAY = 0.95  # per step; the slope is a decaying maximum, so that one easy batch does not get a large step
+_T5_FACTOR = 16.0
 _ITERATIONS = 5
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
 
@@ -43,7 +47,7 @@ def muon_for_cores(trainer: Any, model: torch.nn.Module, plan: TrainingPlan, ful
     if not cores:
         yield
         return
-    muon, training_step = _Muon(cores, plan.muon_step, full_loss), trainer.training_step
+    muon, training_step = _Muon(cores, plan.muon_step, full_loss, _layer_factors(model, cores)), trainer.training_step
     replaced = vars(trainer).get("training_step")
 
     def recording_step(*given: Any, **named: Any) -> Any:
@@ -74,11 +78,19 @@ def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:
     return result
 
 
+def _layer_factors(model: torch.nn.Module, cores: list[torch.Tensor]) -> list[float]:
+    """Return the relative step size of each core. It follows the names, since weights may be quantized or sharded."""
+    is_t5 = hasattr(getattr(model, "config", None), "d_kv")
+    queries = {id(parameter) for name, parameter in model.named_parameters() if ".q." in name}
+    return [_T5_FACTOR if is_t5 and id(core) not in queries else 1.0 for core in cores]
+
+
 class _Muon(TrainerCallback):
     """A callback that steps the cores and removes their gradients, so that any optimizer of the Trainer skips them."""
 
-    def __init__(self, cores: list[torch.Tensor], step_size: float, full_loss: float) -> None:
+    def __init__(self, cores: list[torch.Tensor], step_size: float, full_loss: float, factors: list[float]) -> None:
         self._cores = cores
+        self._factors = cores[0].new_tensor(factors)[:, None, None]
         self._step_size = step_size
         self._full_loss = full_loss
         self._velocity = cores[0].new_zeros(len(cores), *cores[0].shape)
@@ -106,7 +118,7 @@ class _Muon(TrainerCallback):
         for group in given["optimizer"].param_groups if unfitted < 1 else ():
             group["lr"] *= unfitted  # the scheduler sets it again after the step
         share = torch.minimum(unfitted * MAX_SLOPE / self._slope.clamp(min=1e-20), self._slope / MIN_SLOPE).clamp(max=1)
-        directions *= is_finite * size * unfitted * share / CORE_STEP
+        directions *= self._factors * is_finite * size * unfitted * share / CORE_STEP
         for core, step in zip(self._cores, directions, strict=True):
             core.detach().sub_(step.to(core.device))
             core.grad = None
