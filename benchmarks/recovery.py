@@ -15,12 +15,14 @@ import re
 import subprocess
 import sys
 import tempfile
+import tomllib
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import MISSING, fields, replace
 from pathlib import Path
 from typing import Any
 
 from raflora.common.telemetry.metric_names import LOSS
+from raflora.coordinator.defaults import default_sections
 from raflora.coordinator.federation.divergence import rollback_after_round
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
 from raflora.coordinator.federation.schedule import Training
@@ -46,6 +48,7 @@ def main() -> None:
     given = parser.parse_args()
     if given.replay:
         journals = sorted(file for folder in given.replay for file in folder.glob("runs/**/journal.sqlite"))
+        journals = [file for file in journals if (file.parent / "finished").exists()]
         found = {file: why for file in journals if (why := first_rollback(file))}
         print(
             *(f"{file.parent}: {why}" for file, why in found.items()), f"{len(found)} of {len(journals)} runs", sep="\n"
@@ -83,19 +86,24 @@ def run(folder: Path, model: str, data: Path | None, settings: tuple[str, ...], 
 
 
 def first_rollback(journal: Path) -> str:
-    """Return why a simulated run would first have been rolled back, with its own rate as the usual one, or "".
+    """Return why a simulated run would first have been rolled back under the [recovery] of `raflora init`, or "".
 
-    A simulation evaluates centrally, so every site is given that test loss.
+    A simulation evaluates centrally, so every site is given that test loss. It neither evaluates round 0 nor measures
+    how far a round changes the layers, so the rules that need these cannot fire.
     """
     name = json.loads((journal.parents[3] / "experiment.json").read_text())["name"]
+    settings = json.loads((journal.parent / "settings.json").read_text())
+    training = Training(**{f.name: settings["training"][f.name] for f in fields(Training) if f.default is MISSING})
+    defaults = default_sections("core" if settings["method"]["name"] == "core" else "raflora")
+    recovery = Recovery(3, tomllib.loads(defaults["training"])["learning_rate"], clips_updates=True)
     with closing(SqlJournal(f"sqlite:///{journal}")) as opened:
         state = replay(name, opened).state
+    rules = replace(state.known_rules, recovery=recovery, training=training, evaluate_every=0)
     history: list[RoundRecord] = []
     for record in state.history:
         results = sorted(json.loads(record.report_json)["accuracy"], key=lambda each: each["rank"])[-1:]
         losses = [(site, 0, Evaluation(1, {LOSS: each["loss"]})) for each in results for site in state.clients]
-        history.append(replace(record, evaluations=tuple(losses)))
-        rules = replace(state.known_rules, recovery=Recovery(3), training=Training(1.0, "constant", 1.0, 0, 1.0, 1))
+        history.append(replace(record, evaluations=tuple(losses), training=training))
         then = replace(state, rules=rules, history=tuple(history), round=record.number, open=None)
         if (event := rollback_after_round(then, 0.0)) is not None:
             return event.change.sentence.partition(",")[0]

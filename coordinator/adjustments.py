@@ -1,12 +1,13 @@
 """The operator's changes to a running federation: validates new settings, and finds the kept adapters."""
 
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import asdict
 from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
-from raflora.common.errors import ConfigError, InvalidRequest, UnknownBlob
+from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest, UnknownBlob
 from raflora.common.settings import Section
 from raflora.common.text.formatting import plain
 from raflora.coordinator.config import CoordinatorConfig
@@ -60,16 +61,24 @@ def kept_rounds(state: State, keep_rounds: int) -> list[int]:
 async def roll_back(foundation: CoordinatorContext, number: int) -> Transition:
     """Make a kept adapter the global one. Raises InvalidRequest if it is gone, or CorruptStore if it is damaged."""
     state = foundation.engine.state
-    request, record = RollBack(training_of(foundation.known_manifest.training), number), state.record_of(number)
     kept = kept_rounds(state, foundation.config.store.keep_rounds)
-    if record is not None and number in kept:
-        with foundation.pinned(record.adapter_digest):
+    wanted = {number, *state.lineage_of(number)} if number in kept else set()  # any of them may become the best one
+    digests = {each: record.adapter_digest for each in kept if each in wanted and (record := state.record_of(each))}
+    with ExitStack() as pins:
+        for digest in digests.values():
+            pins.enter_context(foundation.pinned(digest))
+        for each, digest in digests.items():
             try:
-                await foundation.in_store(foundation.blobs.verify, record.adapter_digest)
+                await foundation.in_store(foundation.blobs.verify, digest)
             except UnknownBlob:  # store.keep_rounds was lower when the adapter was due for deletion
-                kept.remove(number)
-            else:
-                return await foundation.engine.submit(request)
+                kept.remove(each)
+            except CorruptStore:
+                if each == number:
+                    raise
+                kept.remove(each)
+        if number in kept:
+            initial = training_of(foundation.known_manifest.training)
+            return await foundation.engine.submit(RollBack(initial, number, tuple(sorted(wanted.intersection(kept)))))
     why = "has not been published" if number > state.round else "is no longer kept (store.keep_rounds)"
     others = f"the kept rounds are {', '.join(map(str, kept))}" if kept else "no round is kept yet"
     raise InvalidRequest(f"the adapter of round {number} {why}; {others}")

@@ -391,7 +391,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,
         is_warm=isinstance(source, Manifest) and source.warm_start is not None,
-        recovery=Recovery(tries, usual) if tries else None,
+        recovery=Recovery(tries, usual, source.aggregation.max_change is not None) if tries else None,
         training=training_of(source.training) if tries or rounds.continue_schedule else None,
         has_momentum=bool(source.aggregation.momentum),
         exchanges_statistics=exchanges,

@@ -23,6 +23,7 @@ from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
+from raflora.coordinator.restored_head import restore_head
 from raflora.coordinator.slices import published_form, read_global_adapter
 
 _MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
@@ -150,8 +151,9 @@ class Publisher:
         foundation, engine = self._foundation, self._foundation.engine
         if command not in pending(engine.state):  # aborted while waiting for storage
             return
+        compute = compute_head if command.inputs else restore_head
         try:
-            head = await foundation.on_disk(compute_head, command, foundation.known_manifest, foundation.blobs)
+            head = await foundation.on_disk(compute, command, foundation.known_manifest, foundation.blobs)
         except (StorageFailed, TooBusy):
             raise
         except (RafloraError, OSError, MemoryError) as error:

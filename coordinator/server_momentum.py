@@ -18,7 +18,7 @@ def momentum_of(
     Round 1's change is not repeated: it is what all sites agree on, so averaging does not shorten it.
     """
     beta = coefficient_of(manifest.aggregation.momentum, [each.update.num_examples for each in command.inputs])
-    if not beta or command.number < 3 or not command.earlier_digest:
+    if not beta or not command.earlier_digest:
         return None
     return Momentum(beta, adapter_of(command.earlier_digest))
 

@@ -68,17 +68,18 @@ class BestModel:
             self.best = (*self.best[:2], self.best[2] + 1)
 
     def _note_rollback(self, state: State, event: RolledBack) -> None:
-        """A best adapter that is kept stays the best one. Otherwise only the rollback's target can take its place."""
+        """A best adapter that is not discarded gives way only to a round that the rollback restores."""
         if state.phase is Phase.EVALUATING:
             self._note_evaluation(state)
         after, before = evolve(state, event), self.best
         best = after.best
         self.best = best and (best.round, best.value, best.evaluations_since)
-        if before is not None and before[0] in {0, *after.lineage_of(after.adapter_round)}:
+        lineage = {0, *after.lineage_of(after.adapter_round)}
+        if before is not None and before[0] in lineage:
             assert self.best is not None
-            assert self.best[:2] == before[:2]
-        elif best is not None:
-            assert best.round == event.change.to_round
+            assert self.best[:2] == before[:2] or state.history[self.best[0] - 1].is_discarded
+        if best is not None and (before is None or best.round != before[0]):
+            assert best.round in lineage
             self._found_by = state.known_rules.stopping
 
     def _asks_the_same(self, stopping: StoppingRules) -> bool:

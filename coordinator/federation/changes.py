@@ -8,9 +8,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import RolledBack, RulesChanged, TrainingChanged
 from raflora.coordinator.federation.requests import NOTHING, ChangeRules, ChangeTraining, Decision, Outcome, RollBack
-from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Change, Training
 from raflora.coordinator.federation.state import State
 
@@ -58,28 +59,51 @@ def roll_back(state: State, request: RollBack, now: float) -> Decision:
     """Go on from an earlier adapter, at the point of the schedule that followed it. The caller keeps its blob."""
     if request.number == state.adapter_round:
         return NOTHING
-    if state.record_of(request.number) is None:
+    if (target := state.record_of(request.number)) is None:
         raise InvalidRequest(f"round {request.number} has no adapter; the latest published round is {state.round}")
     if state.exchange is not None:
         raise InvalidRequest("head statistics are being exchanged; roll back once the next round has opened")
-    current = state.training or request.initial
-    training = current.continued(state.round + 1, like=request.number + 1, num_rounds=state.known_rules.num_rounds)
-    change = rollback_to(state, request.number, training)
-    return Outcome.ACCEPTED, (RolledBack(replace(change, sentence=f"the operator {change.sentence}"), now),)
+    change = rollback_to(state, request.number, _training_after(state, target, request.initial))
+    event = RolledBack(replace(change, sentence=f"the operator {change.sentence}"), now, kept=request.kept)
+    return Outcome.ACCEPTED, (paused_if_unmasking(state, event),)
+
+
+def _training_after(state: State, target: RoundRecord, initial: Training) -> Training:
+    """Return the current settings at the rate that followed `target`, or at a rate that has been chosen since."""
+    current, then = state.training or initial, target.training or initial
+    fraction = then.fraction(target.number + 1, target.num_rounds or state.configured_rounds)
+    if current.learning_rate != then.learning_rate:
+        for change in reversed(state.changes):  # back to the change that chose the current rate
+            if change.training.learning_rate != current.learning_rate:
+                break
+            fraction = change.training.start_fraction
+    return replace(current, first_round=state.round + 1, start_fraction=fraction)
+
+
+def paused_if_unmasking(state: State, event: RolledBack) -> RolledBack:
+    """Make a rollback pause the federation if it ends a round whose unmasking has begun, as `abandon_attempt` does."""
+    if state.open is None or state.open.step is not MaskedStep.OPEN:
+        return event
+    sentence = (
+        f"{event.change.sentence}; unmasking of round {state.open.number} had begun, so resume only with the same sites"
+    )
+    return replace(event, change=replace(event.change, sentence=sentence), is_pausing=True)
 
 
 def rollback_to(state: State, number: int, training: Training) -> Change:
     """Return the change that returns to a round's adapter.
 
-    A round is added for each discarded one, unless a site has a privacy budget, which has paid for those rounds.
+    A round is added for each discarded one and removed for each restored one, unless a site has a privacy budget, which
+    has paid for those rounds.
     """
     kept, had = state.lineage_of(number), state.lineage_of(state.adapter_round)
     is_private = any(client.profile.privacy is not None for client in state.enrolled_to_train)
-    added = 0 if is_private else max(0, len(had) - len(kept))
+    added = 0 if is_private else len(had) - len(kept)
     discarded = f", discarding {_rounds(had - kept)}" if had - kept else ""
     target = f"the adapter of round {number}" if number else "the initial adapter"
     sentence = f"returned to {target}{discarded}"
-    num_rounds = state.known_rules.num_rounds + added
+    before = state.known_rules.num_rounds
+    num_rounds = max(before + added, min(before, state.round))
     return Change(state.round, sentence, training, num_rounds, state.configured_rounds, number)
 
 

@@ -1,7 +1,8 @@
 """Automatic recovery: the signs of divergence, the last good adapter, and the lower learning rate.
 
 A round has diverged if most sites get values that are not finite, or a loss far above their own loss in a recent round.
-Each organization has one vote, whatever it reports, and a single one decides only if it is alone in the federation.
+Each organization has one vote, whatever it reports, and a single one decides only if no other could vote.
+The size of the aggregate takes no vote, so it counts only if updates are clipped.
 
 With clipped gradients and normalized steps, a rate that is far too high often makes no loss explode. It erases what the
 base model knew in one round, and the loss then falls slowly from the level of guessing. Far above the usual rate,
@@ -11,12 +12,12 @@ docs/decisions/0038-rollback.md has the measurements.
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from raflora.common.errors import NotFinite, OutOfBounds
 from raflora.common.telemetry.metric_names import LOSS
-from raflora.coordinator.federation.changes import rollback_to
+from raflora.coordinator.federation.changes import paused_if_unmasking, rollback_to
 from raflora.coordinator.federation.events import RolledBack
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, RoundRecord
@@ -26,8 +27,6 @@ HIGH_RATE = 3.0  # the multiple of the usual learning rate above which the milde
 MAX_CHANGE = 0.5  # per round; a layer whose weights preserve the size of its input has 1 on this scale
 MAX_HALVINGS = 5  # per rollback
 _NOT_FINITE = tuple(f"{reason}:" for reason in ("diverged", NotFinite.reason, OutOfBounds.reason))
-
-Losses = Callable[[RoundRecord], Mapping[str, float]]  # a round's losses by client ID
 
 
 @dataclass(frozen=True)
@@ -48,18 +47,22 @@ MODERATE = Rise(1.25, 0.1)
 
 def rollback_after_round(state: State, now: float) -> RolledBack | None:
     """Return the rollback that the latest round calls for, or None."""
-    if state.known_rules.recovery is None or len(recent := state.recovery_points) < 2:
+    recovering = state.known_rules.recovery
+    if recovering is None or len(recent := state.recovery_points) < 2:
         return None
     *earlier, latest = recent
     rise = MODERATE if is_rate_high(state, latest) else EXPLOSION
-    if rise is MODERATE and (change := json.loads(latest.report_json).get("change", 0.0)) > MAX_CHANGE:
+    has_limit = rise is MODERATE and recovering.clips_updates
+    if has_limit and (change := json.loads(latest.report_json).get("change", 0.0)) > MAX_CHANGE:
         why = f"round {latest.number} changed the weights by {change:.2g} times the size of typical pretrained weights"
         return recovery(state, why, earlier[-1].number, now)
     evaluated = [record for record in earlier if record.evaluations][-RECENT_ROUNDS:]
-    if good := _before_rise(state, evaluated, latest, _test_losses, rise):
+    if good := _before_rise(state, evaluated, latest, Kind.EVALUATE, rise):
         return recovery(state, f"the test loss of most sites jumped in round {latest.number}", good.number, now)
+    if state.is_evaluation_due or _test_losses(latest):
+        return None  # a training loss also jumps in runs that improve, so it counts only where no test loss does
     trained = [record for record in earlier[-RECENT_ROUNDS:] if record.number]
-    if good := _before_rise(state, trained, latest, _train_losses, rise):
+    if good := _before_rise(state, trained, latest, Kind.TRAIN, rise):
         # A training loss vouches only for the adapter that the round started from.
         start = good if good.evaluations else earlier[max(0, earlier.index(good) - 1)]
         return recovery(state, f"the training loss of most sites jumped in round {latest.number}", start.number, now)
@@ -68,9 +71,9 @@ def rollback_after_round(state: State, now: float) -> RolledBack | None:
 
 def rollback_in_round(state: State, opened: OpenRound, now: float) -> RolledBack | None:
     """Return the rollback that is due because most of the open round's sites got values that are not finite."""
-    if opened.kind is Kind.STATISTICS or not has_divergent_site(state, opened):
+    if not opened.number or not has_divergent_site(state, opened):  # no rate affects round 0 or head statistics
         return None
-    if not _is_majority(state, {each.client_id: _has_diverged(each) for each in opened.assignments}):
+    if not _is_majority(state, opened.kind, {each.client_id: _has_diverged(each) for each in opened.assignments}):
         return None
     return recovery(state, f"most sites got values that are not finite in round {opened.number}", None, now)
 
@@ -109,7 +112,7 @@ def recovery(state: State, why: str, to_round: int | None, now: float) -> Rolled
         )
     change = rollback_to(state, _last_working(state) if to_round is None else to_round, training)
     sentence = f"{why}, so the coordinator {change.sentence}; {outcome}"
-    return RolledBack(replace(change, sentence=sentence, tries=tries), now, is_pausing)
+    return paused_if_unmasking(state, RolledBack(replace(change, sentence=sentence, tries=tries), now, is_pausing))
 
 
 def _halvings(rate: float, usual: float | None) -> int:
@@ -124,14 +127,17 @@ def _last_working(state: State) -> int:
 
 
 def _before_rise(
-    state: State, earlier: Sequence[RoundRecord], latest: RoundRecord, losses: Losses, rise: Rise
+    state: State, earlier: Sequence[RoundRecord], latest: RoundRecord, kind: Kind, rise: Rise
 ) -> RoundRecord | None:
     """If the loss has risen since one of the earlier rounds, return the last of them before it began to rise."""
+    losses = _train_losses if kind is Kind.TRAIN else _test_losses
 
     def has_risen(since: Sequence[RoundRecord], record: RoundRecord, by: Rise) -> bool:
         now = losses(record)
         return any(
-            _is_majority(state, {c: by.is_reached(before=then[c], after=now[c]) for c in then.keys() & now.keys()})
+            _is_majority(
+                state, kind, {c: by.is_reached(before=then[c], after=now[c]) for c in then.keys() & now.keys()}
+            )
             for then in map(losses, since)
         )
 
@@ -140,15 +146,16 @@ def _before_rise(
     return [record for index, record in enumerate(earlier) if not has_risen(earlier[:index], record, MODERATE)][-1]
 
 
-def _is_majority(state: State, votes: Mapping[str, bool]) -> bool:
-    """Return whether more than half of the voting organizations agree, and more than one if there are several."""
+def _is_majority(state: State, kind: Kind, votes: Mapping[str, bool]) -> bool:
+    """Return whether more than half of the voting organizations agree, and more than one if several take such tasks."""
     ballots: dict[str, list[bool]] = defaultdict(list)
     for client_id, vote in votes.items():
         ballots[state.clients[client_id].profile.organisation or client_id].append(vote)
     agreeing = sum(2 * sum(own) > len(own) for own in ballots.values())
     if 2 * agreeing <= len(ballots):
         return False
-    members = {c.profile.organisation or c.client_id for c in state.clients.values() if not c.is_shut_out}
+    able = (c for c in state.clients.values() if kind is Kind.EVALUATE or not c.profile.evaluates_only)
+    members = {c.profile.organisation or c.client_id for c in able if not c.is_shut_out}
     return agreeing > 1 or len(members) == 1
 
 

@@ -262,6 +262,7 @@ class RolledBack:
     change: Change
     at: float
     is_pausing: bool = False
+    kept: tuple[int, ...] = ()  # rounds whose adapters are stored, in addition to `State.required_blobs`
 
 
 @dataclass(frozen=True)
@@ -509,7 +510,7 @@ def _published(state: State, event: AdapterPublished) -> State:
 
 
 def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State:
-    head = replace(state.head or Head(), ended_at=event.ended_at)
+    head = replace(state.head or Head(), ended_at=event.ended_at, is_outdated=False)
     if state.open is not None:
         head = head.after(state.open)
     if isinstance(event, ExchangeFailed):
@@ -554,6 +555,8 @@ def _changed(state: State, change: Change) -> State:
 
 
 def _rolled_back(state: State, event: RolledBack) -> State:
+    required = state.required_blobs
+    stored = {0, *event.kept, *(record.number for record in state.history if record.adapter_digest in required)}
     if state.phase is Phase.EVALUATING:
         state = _evaluated(state, EvaluationClosed(event.at))
     before, state = state.adapter_round, _changed(state, event.change)
@@ -563,9 +566,9 @@ def _rolled_back(state: State, event: RolledBack) -> State:
             state,
             adapter_digest=target.adapter_digest,
             history=tuple(replace(record, is_discarded=record.number not in kept) for record in state.history),
-            head=state.head and replace(state.head, adapter_digest=""),
+            head=state.head and state.head.back_at(target.number),
         )
-        state = replace(state, best=best_after_rollback(state, target))
+        state = replace(state, best=best_after_rollback(state, {target.number, *stored}, before))
     state = replace(state, oldest_target=state.adapter_round, stopped_early="", last_abandoned="")
     if event.is_pausing:
         state = replace(state, is_paused=True, pause_reason=event.change.sentence)

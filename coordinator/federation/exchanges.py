@@ -2,12 +2,20 @@
 
 An exchange is an open round of kind STATISTICS between two training rounds. Its round number is 0, and its attempt
 counts the exchanges. Whatever happens in it, it ends at a deadline at the latest and never pauses the federation.
+After a rollback, an exchange without clients computes the head of the existing sum for the restored adapter.
 """
 
 from collections.abc import Iterable
 
 from raflora.common.secure_aggregation.roster import MaskedStep, largest_roster, threshold_of
-from raflora.coordinator.federation.events import Event, ExchangeFailed, HeadComputed, RoundExtended, RoundOpened
+from raflora.coordinator.federation.events import (
+    Event,
+    ExchangeFailed,
+    HeadComputed,
+    RoundClosed,
+    RoundExtended,
+    RoundOpened,
+)
 from raflora.coordinator.federation.head import Asked, Head
 from raflora.coordinator.federation.masked_rounds import after_step
 from raflora.coordinator.federation.requests import Decision, Outcome, PublishHead
@@ -21,6 +29,8 @@ MAX_IN_A_ROW = 3  # exchanges between two rounds, so that a stream of new client
 def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFailed | None:
     """Return the event that must precede the training round that could open now, or None."""
     rules, head = state.known_rules, state.head or Head()
+    if head.is_outdated:
+        return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, ())
     if not rules.exchanges_statistics or head.is_trained or state.attempt:
         return None
     if state.freezes_head and head.after_round == state.round and head.in_a_row >= MAX_IN_A_ROW:
@@ -36,6 +46,8 @@ def due_in_exchange(
     state: State, opened: OpenRound, now: float, *, is_awaiting: bool, had_no_room: bool
 ) -> Event | None:
     """Return the next event of the open exchange, or None. `is_awaiting`: an active client has yet to answer."""
+    if state.head is not None and state.head.is_outdated:
+        return RoundClosed((), now)
     rules, is_late = state.known_rules, now >= opened.deadline_at
     shortfall = _shortfall_of_step(state, opened)
     if not shortfall and (not is_awaiting or opened.step is MaskedStep.OPEN):

@@ -62,7 +62,9 @@ def has_paused_for_divergence(state: State) -> bool:
     latest = state.changes[-1] if state.changes else None
     if state.pause_reason.startswith(DIVERGED):
         return latest is None or latest.after_round < state.round
-    return latest is not None and state.pause_reason == latest.sentence
+    recovering = state.rules.recovery if state.rules else None
+    allowed = recovering.max_rollbacks if recovering else 0  # an earlier try pauses only if unmasking had begun
+    return latest is not None and latest.tries > allowed and state.pause_reason == latest.sentence
 
 
 def _at_the_end(state: State) -> str:

@@ -34,6 +34,12 @@ class Head:
     after_round: int = 0  # the latest published round when the latest exchange opened
     in_a_row: int = 0  # exchanges opened after that round
     ended_at: float = 0.0  # of the latest exchange
+    is_outdated: bool = False  # a rollback restored an adapter whose head may lack some of the counted statistics
+
+    def back_at(self, number: int) -> "Head":
+        """Return a copy for the time after a rollback to this round. The sum keeps all statistics."""
+        is_older = self.after_round >= max(1, number)  # round 0 has the head that was computed before round 1
+        return replace(self, adapter_digest="", is_outdated=is_older and bool(self.statistics_digest))
 
     def asking(self, opened: OpenRound, after_round: int) -> "Head":
         """Return a copy that records an exchange that has just opened."""

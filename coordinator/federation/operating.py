@@ -70,7 +70,8 @@ def abort_round(state: State, request: AbortRound, now: float) -> Decision:
         return Outcome.ACCEPTED, (EvaluationClosed.of(state, now),)
     if opened.kind is Kind.STATISTICS:
         return Outcome.ACCEPTED, (exchange_failed(state, request.reason, now),)
-    if request.has_diverged and state.known_rules.recovery is not None:
+    recovering = state.known_rules.recovery
+    if request.has_diverged and recovering is not None and recovering.clips_updates:
         why = f"the aggregate of round {opened.number} was too large or not finite"
         return Outcome.ACCEPTED, (recovery(state, why, None, now),)
     return Outcome.ACCEPTED, (abandon_attempt(state.known_rules, opened, request.reason),)

@@ -206,6 +206,7 @@ class RollBack:
 
     initial: Training  # the settings in the manifest
     number: int
+    kept: tuple[int, ...] = ()  # the rounds whose adapters the caller keeps, so that one of them can become the best
 
 
 @dataclass(frozen=True)

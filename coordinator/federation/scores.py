@@ -111,13 +111,19 @@ def best_after(
     )
 
 
-def best_after_rollback(state: State, target: RoundRecord) -> Best | None:
-    """Return the best adapter once `target` is the global one. A discarded best adapter gives way to `target`."""
-    best, rules = state.best, state.known_rules
-    if best is not None and (not best.round or not state.history[best.round - 1].is_discarded):
-        since = sum(record.number > best.round and bool(record.evaluations) for record in state.kept_history)
-        return replace(best, evaluations_since=min(since, best.evaluations_since))
-    return best_after(None, target, rules.stopping) if target.number or rules.is_warm else None
+def best_after_rollback(state: State, stored: Set[int], before: int) -> Best | None:
+    """Return the best of the `stored` rounds that are not discarded. `before` had the global adapter until now."""
+    best, rules, records = state.best, state.known_rules, state.kept_history
+    if best is not None and best.round and state.history[best.round - 1].is_discarded:
+        best = None
+    candidates = stored if best is None else stored - {0} - state.lineage_of(before)  # it has beaten those
+    for record in (state.initial if rules.is_warm else None, *records):
+        if record is not None and record.number in candidates:
+            best = best_after(best, record, rules.stopping, state.history)
+    if best is None:
+        return None
+    since = sum(record.number > best.round and bool(record.evaluations) for record in records)
+    return replace(best, evaluations_since=min(since, best.evaluations_since))
 
 
 def reason_to_stop(best: Best | None, stopping: StoppingRules) -> str:

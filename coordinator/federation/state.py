@@ -89,6 +89,7 @@ class Recovery:
 
     max_rollbacks: int  # in a row, after which the federation pauses
     usual_learning_rate: float | None = None
+    clips_updates: bool = False  # aggregation.max_change is set; otherwise one site can move the aggregate at will
 
 
 @dataclass(frozen=True)

@@ -47,6 +47,7 @@ _OMITTED_DEFAULTS = (
     ',"initial":null',
     ',"oldest_target":null',
     ',"invited":null',
+    ',"is_outdated":false',  # of a head
 )
 
 

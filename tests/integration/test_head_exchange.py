@@ -32,6 +32,7 @@ from raflora.common.version import PROTOCOL
 from raflora.coordinator.aggregation.closed_form_head import with_closed_form_head
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.blobs import FileBlobs
+from raflora.v1 import admin_pb2
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.guard import egress
@@ -121,6 +122,23 @@ async def test_the_head_is_frozen_for_an_older_worker_and_recomputed_for_a_late_
     assert "round 1/2  preparing  collecting head statistics before round 1: 0 of 1 sites" in screen.get()
     assert "Head: computed from the statistics of 2 sites and frozen; every class has records" in screen.get()
     assert build_overview(between, ())["head"] == between.head
+
+
+async def test_a_rollback_keeps_a_late_joiner_in_the_head(tmp_path: Path) -> None:
+    config = federation(tmp_path, rounds__min_clients=1)
+    async with serving(config) as address, observing(address) as observer:
+        ada = await offering(address, "ada")
+        await send(ada, await ada.fetch_task())
+        first = await ada.fetch_task()
+        bob = await offering(address, "bob")
+        await ada.do(first)
+        await send(bob, await bob.fetch_task())
+        await asyncio.gather(ada.work(), bob.work())
+        await observer.admin.RollBack(admin_pb2.RollBackRequest(round=1))
+        await asyncio.gather(ada.work(), bob.work())
+        await asyncio.gather(ada.rpc.close(), bob.rpc.close())
+    assert [record.number for record in stored(config).kept_history] == [1, 3]
+    assert_same_head(final_head(config, SPEC), head_of([statistics_of(name, WIDE) for name in ("ada", "bob")], WIDE))
 
 
 async def test_bad_statistics_are_refused_and_too_few_records_leave_the_head_to_training(tmp_path: Path) -> None:

@@ -121,7 +121,7 @@ async def test_real_workers_follow_changes_under_secure_aggregation_as_far_as_th
             await observer.finished()
         assert await raflora("set", "training.local_steps=1", "--coordinator", address) == 3
         assert "secure aggregation needs at least" in capsys.readouterr().err
-        changes = {"training.learning_rate": "0.75", "training.batch_size": "4"}
+        changes = {"training.learning_rate": "0.75", "training.batch_size": "4", "rounds.num_rounds": "3"}
         await observer.admin.SetTraining(admin_pb2.SetTrainingRequest(settings=changes))
         for number in (1, 2):  # this trainer ignores the seed, and no site puts the same update into a second sum
             await observer.admin.RollBack(admin_pb2.RollBackRequest(round=number))

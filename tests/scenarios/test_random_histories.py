@@ -86,7 +86,7 @@ METRICS = st.sampled_from(
     [{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}, {"eval_loss": 64.0}]
 )
 TRAINING = Training(1.0, "linear", 0.25, local_steps=0, local_epochs=1.0, batch_size=16)
-RECOVERIES = st.sampled_from([None, Recovery(1), Recovery(3, usual_learning_rate=0.125)])
+RECOVERIES = st.sampled_from([None, Recovery(1), Recovery(3, usual_learning_rate=0.125, clips_updates=True)])
 STOPPINGS = st.builds(
     StoppingRules,
     metric=st.sampled_from(["accuracy", "accuracy", "eval_loss", ""]),

@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from rounds import (
     ADA,
@@ -15,6 +16,7 @@ from rounds import (
     At,
     after,
     claims,
+    does_step,
     evaluates,
     fails,
     founded,
@@ -29,6 +31,7 @@ from rounds import (
 )
 
 from raflora.common.errors import InvalidRequest
+from raflora.coordinator.aggregation.clipping import ChangeRule, Changes, clip
 from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import (
@@ -83,10 +86,10 @@ def scored(*losses: float, accuracy: float = 0.5) -> tuple[Act, ...]:
     return tuple(acts)
 
 
-def recovering(usual: float | None = None, **rules: object) -> State:
+def recovering(usual: float | None = None, *, clips: bool = True, **rules: object) -> State:
     """A federation with automatic recovery, in which round 0 has the loss 1 and round 1 is open."""
     rules = {"num_rounds": 20, "evaluate_every": 1, "max_failures": 1, "training": FLAT, **rules}
-    state = started(recovery=Recovery(3, usual), **rules)
+    state = started(recovery=Recovery(3, usual, clips), **rules)
     return after(*scored(1.0), start=state) if rules["evaluate_every"] else state
 
 
@@ -152,6 +155,44 @@ def test_a_rollback_keeps_the_history_and_repeats_the_schedule_under_new_numbers
 def test_a_rollback_can_be_undone() -> None:
     state = after(*rounds(3), RollBack(FALLING, 1), *rounds(1), RollBack(FALLING, 3), start=started(num_rounds=9))
     assert (state.adapter_digest, [r.number for r in state.kept_history]) == ("adapter-3", [1, 2, 3])
+
+
+def test_undoing_a_rollback_restores_the_number_of_rounds_and_the_rate() -> None:
+    before = state = after(*rounds(10), start=started(num_rounds=12))
+    for _ in range(2):
+        state = after(RollBack(FALLING, 7), RollBack(FALLING, 10), start=state)
+        assert (state.known_rules.num_rounds, rate(state)) == (12, pytest.approx(rate(before)))
+
+
+def test_a_rollback_takes_the_rate_that_followed_its_target_unless_one_was_set_since() -> None:
+    state = after(*rounds(4), sets(10), start=started(num_rounds=4))
+    assert rate(after(RollBack(FALLING, 1), start=state)) == pytest.approx(0.7)
+    assert rate(after(sets(learning_rate=0.5), *rounds(3), sets(12), RollBack(FALLING, 1), start=state)) == 0.5
+
+
+@pytest.mark.parametrize("end", [RollBack(FALLING, 0), AbortRound(1, "too large", has_diverged=True)])
+@pytest.mark.parametrize(("steps", "is_paused"), [(2, False), (3, True), (4, True)])
+def test_a_rollback_pauses_once_unmasking_has_begun(end: Act, steps: int, is_paused: bool) -> None:
+    state = recovering(masks_updates=True, evaluate_every=0, quorum=3)
+    state = after(*does_step() * 4, Publish(1, 1, "adapter-1", "{}"), *does_step() * steps, start=state)
+    state = after(replace(end, number=2) if isinstance(end, AbortRound) else end, start=state)
+    assert (len(state.changes), state.is_paused, state.open is None) == (1, is_paused, is_paused)
+    assert ("unmasking of round 2 had begun" in explain(state, 0.0)) == is_paused
+    assert "keeps diverging" not in verdict_of(state, 1.0).sentence
+
+
+def test_the_best_adapter_after_a_rollback_is_the_best_stored_one_of_the_lineage() -> None:
+    state = started(num_rounds=9, evaluate_every=1, stopping=StoppingRules("accuracy"))
+    for accuracy in (0.9, 0.5, 0.95):
+        state = after(*trained(1.0), *scored(1.0, accuracy=accuracy), start=state)
+
+    def best(*acts: Act) -> tuple[int, int] | None:
+        found = after(*acts, start=state).best
+        return found and (found.round, found.evaluations_since)
+
+    assert best(RollBack(FALLING, 2, (1, 2))) == (1, 1)
+    assert best(RollBack(FALLING, 2, (2,))) == (2, 0), "the adapter of round 1 is deleted"
+    assert best(RollBack(FALLING, 2, (1, 2)), RollBack(FALLING, 3, (1, 2, 3))) == (3, 0)
 
 
 def test_an_aggregate_that_was_under_way_is_not_published() -> None:
@@ -254,6 +295,46 @@ def test_far_above_the_usual_rate_milder_signs_count_and_the_rate_drops_to_the_u
     state = after(*acts, start=recovering(usual=1 / 30))
     assert (state.adapter_digest, rate(state)) == ("adapter-0", 1 / 32)
     assert after(*acts, start=recovering(usual=0.5)).changes == ()
+
+
+def test_without_clipping_the_size_of_the_aggregate_causes_no_rollback() -> None:
+    state = recovering(usual=1 / 30, clips=False)
+    assert after(*trained(1.0, change=0.6), start=state).changes == ()
+    aborted = after(*trained(1.0)[:-1], AbortRound(1, "too large", has_diverged=True), start=state)
+    assert (aborted.changes, opened(aborted).attempt, rate(aborted)) == ((), 2, 1.0)
+
+
+@pytest.mark.parametrize("sites", [1, 2, 3])
+def test_clipping_keeps_one_site_from_moving_the_aggregate(sites: int) -> None:
+    moved = np.array([1e6, 0.5, 0.5][:sites])  # in one step at the learning rate 1
+    changes = Changes(EVERYBODY[:sites], (1,) * sites, (1,) * sites, moved[:, None] ** 2, np.zeros(sites), (1, 0))
+    kept, _ = clip(ChangeRule(4.0, 1.0), changes)
+    assert list(kept.factors) == [ADA]
+    assert moved[0] * kept.factors[ADA][0] < 1.01
+
+
+def test_an_evaluator_has_no_vote_on_training() -> None:
+    state = founded(min_clients=1, quorum=1.0, max_failures=1, training=FLAT, recovery=Recovery(3), evaluate_every=0)
+    evaluator = Join(BOB, f"key-of-{BOB}", Profile(2, 10, evaluates_only=True))
+    assert rate(after(evaluator, joins(ADA), claims(ADA), fails(ADA, NOT_FINITE), start=state)) == 0.5
+
+
+def test_a_training_loss_does_not_count_against_an_evaluated_round() -> None:
+    rounds = ((0.05, 0.1), (0.04, 0.1), (0.7, 0.05))
+    acts = (act for train, test in rounds for act in (*trained(train), *scored(test)))
+    assert after(*acts, start=recovering()).changes == ()
+
+
+def test_the_training_loss_decides_once_an_evaluation_has_given_no_loss() -> None:
+    state = after(*trained(0.05), *scored(0.1), *trained(9.0), start=recovering())
+    assert (opened(state).kind, state.changes) == (Kind.EVALUATE, ())
+    assert after(*(act for c in EVERYBODY for act in (claims(c), evaluates(c))), start=state).adapter_round == 1
+
+
+def test_round_0_is_never_rolled_back() -> None:
+    state = started(evaluate_every=1, max_failures=1, training=FLAT, recovery=Recovery(3))
+    state = after(*(act for c in EVERYBODY for act in (claims(c), fails(c, NOT_FINITE))), start=state)
+    assert (state.changes, opened(state).number, rate(state)) == ((), 1, 1.0)
 
 
 def test_a_divergence_in_the_last_round_adds_a_round() -> None:

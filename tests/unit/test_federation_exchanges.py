@@ -34,8 +34,9 @@ from rounds import (
 from raflora.common.errors import InvalidRequest
 from raflora.coordinator.federation.events import ClientJoined, FederationFounded
 from raflora.coordinator.federation.explain import explain, explain_head
-from raflora.coordinator.federation.requests import AbortRound, CloseRound, Join, Leave, Outcome, PublishHead
+from raflora.coordinator.federation.requests import AbortRound, CloseRound, Join, Leave, Outcome, PublishHead, RollBack
 from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import SumStatistics, pending
 from raflora.coordinator.stores.event_codec import entry_of, snapshot_of, state_of
@@ -148,6 +149,19 @@ def test_a_late_joiner_is_asked_alone_and_the_published_adapter_keeps_its_digest
     assert state_of(snapshot_of(state)) == state
     state = after(*one_round(*EVERYBODY, DAN), start=state)
     assert (state.start_digest, {"head-2", "sum-2"} & state.required_blobs) == ("adapter-2", {"sum-2"})
+
+
+@pytest.mark.parametrize(("target", "is_outdated"), [(1, True), (2, False)])
+def test_a_rollback_keeps_a_late_joiner_in_the_head(target: int, is_outdated: bool) -> None:
+    late = offers(DAN), *one_round(), *sends(DAN), computes, *one_round(*EVERYBODY, DAN) * 2
+    state = after(*late, RollBack(Training(1.0, "constant", 1.0, 0, 1.0, 1), target), start=with_head())
+    if is_outdated:
+        assert pending(state) == (SumStatistics(0, 3, "adapter-1", (), statistics_digest="sum-2"),)
+        assert explain(state, 0.0)
+        assert state_of(snapshot_of(state)) == state
+        state = after(computes, start=state)
+    assert (opened(state).kind, opened(state).number) == (Kind.TRAIN, 4)
+    assert state.start_digest == ("head-3" if is_outdated else "adapter-2")
 
 
 def test_statistics_count_once_even_after_leaving_and_joining_again() -> None:
