@@ -48,11 +48,9 @@ def main() -> None:
     given = parser.parse_args()
     if given.replay:
         journals = sorted(file for folder in given.replay for file in folder.glob("runs/**/journal.sqlite"))
-        journals = [file for file in journals if (file.parent / "finished").exists()]
-        found = {file: why for file in journals if (why := first_rollback(file))}
-        print(
-            *(f"{file.parent}: {why}" for file, why in found.items()), f"{len(found)} of {len(journals)} runs", sep="\n"
-        )
+        results = {file: first_rollback(file) for file in journals if (file.parent / "finished").exists()}
+        found = [f"{file.parent}: {why}" for file, why in results.items() if why]
+        print(*found, f"{len(found)} of {sum(why is not None for why in results.values())} federated runs", sep="\n")
         return
     for times in given.times:
         with tempfile.TemporaryDirectory() as folder:
@@ -85,11 +83,11 @@ def run(folder: Path, model: str, data: Path | None, settings: tuple[str, ...], 
     return result
 
 
-def first_rollback(journal: Path) -> str:
+def first_rollback(journal: Path) -> str | None:
     """Return why a simulated run would first have been rolled back under the [recovery] of `raflora init`, or "".
 
     A simulation evaluates centrally, so every site is given that test loss. It neither evaluates round 0 nor measures
-    how far a round changes the layers, so the rules that need these cannot fire.
+    how far a round changes the layers, so the rules that need these cannot fire. A baseline gives None.
     """
     name = json.loads((journal.parents[3] / "experiment.json").read_text())["name"]
     settings = json.loads((journal.parent / "settings.json").read_text())
@@ -98,6 +96,8 @@ def first_rollback(journal: Path) -> str:
     recovery = Recovery(3, tomllib.loads(defaults["training"])["learning_rate"], clips_updates=True)
     with closing(SqlJournal(f"sqlite:///{journal}")) as opened:
         state = replay(name, opened).state
+    if not state.history:
+        return None
     rules = replace(state.known_rules, recovery=recovery, training=training, evaluate_every=0)
     history: list[RoundRecord] = []
     for record in state.history:
