@@ -23,7 +23,13 @@ from raflora.worker.guard.policy import check_masked_task, check_size, check_tas
 from raflora.worker.lease import Lease
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Progress, Task, TaskKind, Update
 from raflora.worker.personalization import history
-from raflora.worker.privacy.disclosure import reported_examples, reported_metrics, reported_progress, reported_speed
+from raflora.worker.privacy.disclosure import (
+    reported_evaluation,
+    reported_examples,
+    reported_metrics,
+    reported_progress,
+    reported_speed,
+)
 from raflora.worker.privacy.ledger import FILE as LEDGER
 from raflora.worker.privacy.ledger import spend
 from raflora.worker.result_cache import TrainingResult, blob_of, load_result, save_result, work_digest
@@ -272,7 +278,8 @@ class Assignment:
         metrics = _finite(evaluated.metrics)
         self._context.course.done(task, metrics, {"examples": float(evaluated.num_examples)})
         self._context.meter.done(task)
-        metrics, num_examples = reported_metrics(policy, metrics), reported_examples(policy, evaluated.num_examples)
+        metrics = reported_evaluation(policy, metrics, evaluated.num_examples)
+        num_examples = reported_examples(policy, evaluated.num_examples)
         counts = await asyncio.to_thread(release_of, self._terms.class_counts, request.counting, evaluated.counts)
         blob, words = Blob(task.adapter.digest, len(counts.content)), counts.status and f"class counts: {counts.status}"
         await self._record_egress("evaluation", blob, num_examples, metrics, words, report=counts.logged)

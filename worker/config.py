@@ -307,7 +307,8 @@ class SitePolicy(Section):
     withheld. Above 1, the federation's metrics are approximate."""
     min_class_records: int = Field(default=MIN_CLASS_RECORDS, ge=1)
     """Minimum number of records of a class in head statistics, class counts and the data summary. Smaller classes are
-    left out, except from a secure aggregation sum."""
+    left out, except from a secure aggregation sum. With fewer test records than this or `min_cell_size`, a regression
+    site does not send the mean and the standard deviation of its targets."""
     require_offline: bool = False
     """Refuse to start unless `model.offline` is true."""
     privacy: PrivacyPolicy | None = None

@@ -77,6 +77,9 @@ def predict(
     if options.config is not None:
         site = site_settings_of(options.config, ())
         site_data = site.data.model_dump(mode="json", exclude_defaults=True)
+        # A column that the site chose remains its choice even if it has the default name.
+        written = site.data.model_dump(mode="json", exclude_unset=True, exclude_none=True)
+        site_data |= {key: name for key, name in written.items() if key.endswith("_column")}
         if base.model is None and not is_merged(adapter):
             base = replace(base, model=site.model.path or None, revision=base.revision or site.model.revision)
     export = with_columns_of(file, read_export(adapter, site_data | given))

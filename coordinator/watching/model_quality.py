@@ -50,7 +50,8 @@ def _shortfall(report_json: str) -> str:
     if estimate is None or beats_baseline(estimate["low"], baseline):
         return ""
     if report["of_entities"]:
-        return "it finds no entity"
+        has_label_sets = "micro_f1" in report["metrics"]
+        return "it predicts almost no label correctly" if has_label_sets else "it finds no entity"
     value, low, high, chance = (f"{100 * share:.1f}" for share in (*estimate.values(), baseline))
     coverage = class_coverage([one["support"] for one in report["classes"]], is_reduced=report["is_reduced"])
     figure = f"{value} % {coverage}".rstrip()

@@ -1,5 +1,8 @@
 """Label sets, numbers and recordings as people write them, and the arithmetic of their heads and metrics."""
 
+import json
+from dataclasses import asdict, replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +21,18 @@ from raflora.common.lora.target_range import in_standard_units, in_target_units,
 from raflora.common.reports.counting import count_label_sets
 from raflora.common.reports.counts import CountLimits, add_counts, decode_counts, encode_counts
 from raflora.common.reports.report import report_of
-from raflora.worker.config import DataConfig
+from raflora.common.reports.sums import combined_metrics
+from raflora.coordinator.watching.model_quality import _shortfall
+from raflora.worker.config import DataConfig, PrivacyPolicy, SitePolicy
+from raflora.worker.personalization.pipeline import Gain, Kept
+from raflora.worker.personalization.scheduler import gain_fractions
+from raflora.worker.privacy.disclosure import reported_evaluation
 from raflora.worker.readers.rows import DataError, NumberText, Row
 from raflora.worker.trainer.tasks.audio import read_audio
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
+from raflora.worker.trainer.tasks.columns.checks import Table, filled_records
+from raflora.worker.trainer.tasks.columns.detection import detect_columns, usual_settings
+from raflora.worker.trainer.tasks.regression import regression_metrics
+from raflora.worker.trainer.tasks.speech import SpeechToText
 from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader
 
 CODES = ("I10", "E11", "pain, chest")
@@ -158,3 +169,94 @@ def test_an_unusable_recording_is_named(name: str, said: str, tmp_path: Path) ->
     (tmp_path / "text.wav").write_text("not sound")
     with pytest.raises(DataError, match=f"line 2: '{name}' in column 'audio' {said}"):
         read_audio(Row("line 2", tmp_path, {"audio": name}), "audio", 16000)
+
+
+def test_the_task_names_of_an_earlier_release_remain() -> None:
+    old = import_module("raflora.cli.joining.understood")
+    assert (old.TEXTS, old.PICTURES) == ("sequence-classification", "image-classification")
+
+
+def test_two_columns_with_usual_names_need_a_choice() -> None:
+    rows = [Row("line 2", Path(), {"source": "pubmed", "text": "a long report", "summary": "a report"})]
+    flags = "--set data.prompt_column=source or --set data.prompt_column=text"
+    with pytest.raises(ConfigError, match=flags):
+        usual_settings(Table("seq2seq", (), rows, DataConfig()))
+    with pytest.raises(ConfigError, match=flags):
+        detect_columns("seq2seq", (), rows)
+    assert usual_settings(Table("seq2seq", (), rows, DataConfig(prompt_column="text"))) == {
+        "response_column": "summary"
+    }
+    assert detect_columns("seq2seq", (), rows, {"prompt_column": "text"}).given == "text"
+
+
+def test_predictions_are_scored_against_the_column_with_the_targets_name() -> None:
+    table = Table("regression", ["los=0..30"], [Row("line 2", Path(), {"label": "1", "los": "3,5"})], DataConfig())
+    assert usual_settings(table) == {"label_column": "los", "decimal_separator": ","}
+    assert usual_settings(replace(table, config=DataConfig(label_column="label"))) == {}
+
+
+def test_word_errors_count_punctuation_only_in_numbers() -> None:
+    differing = [("2.5 mg", "25 mg"), ("1/2", "12"), ("is -3", "is 3"), (".5", "5")]
+    same = [("Chest-pain.", "chest pain"), ("COVID-19", "covid 19"), ("\u22123", "-3"), ("It's 2.5.", "its 2.5")]
+    errors = SpeechToText().compare(*zip(*differing, *same, strict=True))[:, 0]
+    assert errors.tolist() == [1] * len(differing) + [0] * len(same)
+
+
+def test_rounded_metrics_have_no_moments_and_still_give_the_pooled_rmse() -> None:
+    policy, true = SitePolicy(privacy=PrivacyPolicy(epsilon=8, metrics="rounded")), np.arange(1040.0, 1050)
+    sent = [reported_evaluation(policy, regression_metrics(true + 9 * off, true + 10 * off), 10) for off in (1, 7)]
+    assert sent[0].keys() == {"mae", "rmse", "r2"}
+    assert combined_metrics([(10, own) for own in sent]) == pytest.approx({"rmse": 5})
+
+
+@pytest.mark.parametrize(
+    ("settings", "count", "is_sent"),
+    [({}, 2, False), ({}, 3, True), ({"min_class_records": 2}, 2, True)]
+    + [({key: 10}, 9, False) for key in ("min_class_records", "min_cell_size")],
+)
+def test_the_policy_decides_how_few_targets_have_moments(settings: dict[str, Any], count: int, is_sent: bool) -> None:
+    metrics = regression_metrics(np.arange(float(count)), np.ones(count))
+    sent = reported_evaluation(SitePolicy(**settings), metrics, count)
+    assert sent.keys() - {"mae", "rmse"} == ({"target_mean", "target_sd", "r2"} if is_sent else set())
+
+
+@pytest.mark.parametrize(
+    ("splits", "said"),
+    [
+        ([("1.250", "980"), ("3,5", "1.250")], "'1.250' was read with a decimal point"),
+        ([("3,5", "2.5", "12.500")], "'12.500' has two possible values"),
+        ([("3,5", "2.5"), ("12.500",)], "'12.500' has two possible values"),
+    ],
+)
+def test_contradicting_separators_are_refused(splits: list[tuple[str, ...]], said: str) -> None:
+    reader = NumberReader(["y=0..2000"], DataConfig())
+    for cells in splits[:-1]:
+        reader.look_at(rows_of(*cells))
+    with pytest.raises(DataError, match=said):
+        reader.look_at(rows_of(*splits[-1]))
+
+
+@pytest.mark.parametrize("cell", ["NA", "n/a", "NULL", "null"])
+def test_missing_labels_are_not_an_empty_label_set(cell: str) -> None:
+    reader, rows = LabelSetReader(CODES, DataConfig()), rows_of(cell, "", "I10")
+    assert list(map(reader.is_given, rows)) == [False, True, True]
+    with pytest.raises(DataError, match="marks a missing value"):
+        reader.value(rows[0])
+    assert filled_records(Table("multi-label-classification", CODES, rows, DataConfig(skip_empty=True))) == rows[1:]
+    assert LabelSetReader((cell, "I10"), DataConfig()).indices(rows[0]) == {0}
+
+
+def test_a_list_of_marks_is_not_read_as_numeric_labels() -> None:
+    with pytest.raises(DataError, match="names a label twice"):
+        LabelSetReader(("0", "1", "2"), DataConfig()).value(rows_of([0, 0, 1])[0])
+
+
+def test_a_gain_with_a_negative_score_is_not_sent() -> None:
+    gain = Gain("", next(iter(Kept)), 10, alone=0.0, together=0.5, home=1.0, give_or_take=0.1)
+    assert gain_fractions(gain) == {"alone": 0.0, "together": 0.5, "home": 1.0, "give_or_take": 0.1}
+    assert gain_fractions(replace(gain, alone=-0.4)) == {}
+
+
+def test_the_baseline_warning_speaks_of_labels() -> None:
+    report = report_of(count_label_sets(np.full((8, 2), 0.1), [[1, 0], [0, 1]] * 4))
+    assert _shortfall(json.dumps(asdict(report))) == "it predicts almost no label correctly"

@@ -26,10 +26,19 @@ from raflora.worker.privacy.disclosure import reported_metrics
 from raflora.worker.supervision.custom_script import JoinedScript, fetch_result
 from raflora.worker.trainer_protocol import Loaded
 
+_ROUNDOFF = 1e-9  # by which a mean of scores may miss 0 or 1
 _QUIET_SECONDS = 2.0  # time without a task after which the GPU counts as idle
 _FETCH_SECONDS = 300.0  # timeout for fetching the final adapter; the coordinator may exit when the federation ends
 
 log = structlog.get_logger()
+
+
+def gain_fractions(gain: Gain) -> dict[str, float]:
+    """Return the gain as the fractions that a coordinator accepts, or nothing if a score, such as R², is not one."""
+    scores = {"alone": gain.alone, "together": gain.together, "home": gain.home}
+    if not all(-_ROUNDOFF <= score <= 1 + _ROUNDOFF for score in scores.values()):
+        return {}
+    return {name: min(1.0, max(0.0, value)) for name, value in {**scores, "give_or_take": gain.give_or_take}.items()}
 
 
 class PersonalizationScheduler:
@@ -120,9 +129,7 @@ class PersonalizationScheduler:
     async def _report_gain(self, gain: Gain) -> None:
         """Report the gain to the coordinator if the policy allows it. Tries once, as the coordinator may be gone."""
         policy = self._worker.config.policy
-        names = ("alone", "together", "home", "give_or_take")
-        # R² and word accuracy can be negative, but a coordinator accepts only fractions.
-        shares = reported_metrics(policy, {name: min(1.0, max(0.0, getattr(gain, name))) for name in names})
+        shares = reported_metrics(policy, gain_fractions(gain))
         if not (policy.may_send_gain and shares and gain.num_records):
             return
         # Without a custom script, only a result stored by an earlier release has no metric.

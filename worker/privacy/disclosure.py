@@ -6,6 +6,7 @@ Every outgoing value that depends on the number of records passes through this m
 from collections.abc import Mapping
 from dataclasses import replace
 
+from raflora.common.reports.sums import TARGET_MEAN, TARGET_SD
 from raflora.worker.config import SitePolicy
 from raflora.worker.messages import PrivacyClaim, Progress, Task, TaskKind
 from raflora.worker.privacy.budget import delta_of
@@ -48,6 +49,16 @@ def reported_metrics(policy: SitePolicy, metrics: Mapping[str, float]) -> Mappin
     if policy.privacy is None or policy.privacy.metrics == "exact":
         return metrics
     return {name: _rounded(value) for name, value in metrics.items()}
+
+
+def reported_evaluation(policy: SitePolicy, metrics: Mapping[str, float], num_examples: int) -> Mapping[str, float]:
+    """Return an evaluation's metrics to report. The targets' moments are sent exactly or not at all."""
+    moments, withheld = {TARGET_MEAN, TARGET_SD}, set[str]()
+    if moments <= metrics.keys() and num_examples < max(policy.min_class_records, policy.min_cell_size):
+        withheld = {*moments, "r2"}  # R² and the RMSE together give the standard deviation
+    elif policy.privacy is not None and policy.privacy.metrics == "rounded":
+        withheld = moments  # the means' rounding errors would count as variance between the sites
+    return reported_metrics(policy, {name: value for name, value in metrics.items() if name not in withheld})
 
 
 def _rounded(value: float) -> float:

@@ -8,7 +8,7 @@ import torch
 from sklearn.metrics import mean_absolute_error, r2_score, root_mean_squared_error
 from transformers import EvalPrediction
 
-from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, Numbers
+from raflora.common.lora.head_statistics import Numbers
 from raflora.common.lora.target_range import target_range
 from raflora.common.reports.sums import TARGET_MEAN, TARGET_SD
 from raflora.worker.trainer.measuring.record_scores import RecordScores, linearized
@@ -20,9 +20,8 @@ from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 def regression_metrics(true: Numbers, predicted: Numbers) -> dict[str, float]:
     """Return MAE, RMSE and, if it is defined, R², with the moments from which it follows for several sites."""
     found = {"mae": mean_absolute_error(true, predicted), "rmse": root_mean_squared_error(true, predicted)}
-    if len(true) >= MIN_CLASS_RECORDS:  # the moments of fewer targets would reveal them
-        found |= {TARGET_MEAN: true.mean(), TARGET_SD: true.std()}
-        found |= {"r2": r2_score(true, predicted)} if np.ptp(true) else {}
+    found |= {TARGET_MEAN: true.mean(), TARGET_SD: true.std()}  # the site's policy decides whether they are sent
+    found |= {"r2": r2_score(true, predicted)} if np.ptp(true) else {}
     return {name: float(value) for name, value in found.items()}
 
 

@@ -1,5 +1,6 @@
 """Speech to text with Whisper. The federation's only label is the code of the spoken language."""
 
+import re
 import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
@@ -18,6 +19,9 @@ from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExa
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints
 from raflora.worker.trainer.tasks.seq2seq import REFERENCE, Seq2Seq, Seq2SeqCollator
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
+
+# Characters that change a number's value: those between digits, a minus sign, and a leading decimal point.
+_IN_NUMBER = re.compile(r"(?<=\d)\S(?=\d)|(?<![\w-])-(?=\.?\d)|(?<![\w.])\.(?=\d)")
 
 
 class SpeechToText(Seq2Seq):
@@ -48,7 +52,7 @@ class SpeechToText(Seq2Seq):
         return row.text(config.text_column).strip()
 
     def compare(self, references: Sequence[str], outputs: Sequence[str]) -> Numbers:
-        """Return each record's word errors and reference words. Case and punctuation are ignored."""
+        """Return each record's word errors and reference words. Case and punctuation outside numbers are ignored."""
         import jiwer  # noqa: PLC0415 # an extra, which `audio` has asked for
 
         found = (jiwer.process_words(_plain(a), _plain(b)) for a, b in zip(references, outputs, strict=True))
@@ -105,5 +109,11 @@ class _Recordings:
 
 
 def _plain(text: str) -> str:
-    kept = (char for char in unicodedata.normalize("NFKC", text) if not unicodedata.category(char).startswith("P"))
+    text = unicodedata.normalize("NFKC", text).replace("\u2212", "-").replace("\u2044", "/")  # minus, fraction slash
+    text = "".join("-" if unicodedata.category(char) == "Pd" else char for char in text)
+    in_numbers = {match.start() for match in _IN_NUMBER.finditer(text)}
+    kept = (
+        char if place in in_numbers or not unicodedata.category(char).startswith("P") else " " if char == "-" else ""
+        for place, char in enumerate(text)
+    )
     return " ".join("".join(kept).lower().split())

@@ -3,7 +3,7 @@
 import math
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any, Protocol
@@ -20,6 +20,10 @@ from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 
 _DELIMITERS = (r"[;|\n]", r"[;|\n,]", r"[;|,\s]")  # tried in this order, because a name may contain a comma or a space
 _SPACED_GROUP = re.compile(r"(?<=[0-9])[ '\u2019\u00a0\u202f\u2009](?=[0-9]{3}(?![0-9]))")
+_ASK_SEPARATOR = (
+    """say which character starts the decimals: --set 'data.decimal_separator=","' or """
+    """--set 'data.decimal_separator="."'"""
+)
 _MAX_STANDARD_UNITS = 42.0  # ten times the range's width beyond either end; a larger value is in another unit
 
 log = structlog.get_logger()
@@ -99,7 +103,14 @@ class LabelSetReader(TargetReader):
         """See TargetReader."""
         if self._config.one_hot:
             return bool(class_columns(tuple(row.values), self._labels.names))
-        return self._config.label_column in row.values
+        return self._config.label_column in row.values and not self.is_missing(row)
+
+    def is_missing(self, row: Row) -> bool:
+        """Return whether the record's labels are unknown: its cell holds a word such as NA, which names no label."""
+        cell = unwrapped(row.values.get(self._config.label_column))
+        return (
+            isinstance(cell, str) and bool(cell.strip()) and is_null(cell, may_lack=True) and not self._is_label(cell)
+        )
 
     def shown(self, row: Row) -> str:
         """See TargetReader."""
@@ -120,6 +131,11 @@ class LabelSetReader(TargetReader):
             return {index for index, is_marked in marks.items() if is_marked}
         if column not in row.values:
             raise DataError(f"{row.where}: column {column!r} {row.why_missing(column)}")
+        if self.is_missing(row):
+            raise DataError(
+                f"{row.where}: column {column!r} holds {row.values[column]!r}, which marks a missing value; leave the "
+                "cell empty if no label applies, or skip such records with --set data.skip_empty=true"
+            )
         parts = self._parts(row.values[column])
         # Only names count: as indices, [0, 1] could be two labels or a mark for each label.
         found = [self._labels.named_by(part, may_be_place=False) for part in parts]
@@ -127,6 +143,11 @@ class LabelSetReader(TargetReader):
             raise DataError(
                 f"{row.where}: column {column!r} holds {parts[found.index(None)]!r:.60}, which is none of the "
                 f"federation's labels ({', '.join(names):.200}); list label names, separated by ; or |"
+            )
+        if len(set(found)) < len(found):
+            raise DataError(
+                f"{row.where}: column {column!r} holds {row.values[column]!r:.60}, which names a label twice; list "
+                "each label that applies once, or give each label its own column of 0 and 1"
             )
         return {index for index in found if index is not None}
 
@@ -148,7 +169,9 @@ class LabelSetReader(TargetReader):
     def _is_label(self, cell: Any) -> bool:
         if isinstance(cell, str) and "," in cell and readings_of(cell):  # 2,0 lists two codes; it is not the code 2
             return cell.strip() in self._labels.names
-        return not is_null(cell) and self._labels.named_by(cell, may_be_place=False) is not None
+        if is_null(cell):
+            return cell in self._labels.names  # a label may be called "NULL"
+        return self._labels.named_by(cell, may_be_place=False) is not None
 
 
 class NumberReader(TargetReader):
@@ -157,6 +180,7 @@ class NumberReader(TargetReader):
     def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
         self._range, self._column = target_range(labels), config.label_column
         self._separator: str | None = config.decimal_separator
+        self._seen = set[str]()  # the cells of earlier splits, as long as they do not settle the separator
 
     def value(self, row: Row) -> list[float]:
         """See TargetReader."""
@@ -177,8 +201,17 @@ class NumberReader(TargetReader):
         return f"{self.number(row):.10g}"
 
     def look_at(self, rows: Sequence[Row]) -> None:
-        """See TargetReader."""
-        self._separator = self._separator or separator_in(rows, self._column)
+        """See TargetReader. Raises DataError if a cell's value is unclear, or differs from that in an earlier split."""
+        if self._separator is not None:
+            return
+        cells = self._seen | number_texts(rows, self._column)
+        separator = separator_in(cells, self._column)
+        if separator == "," and (read := _first_ambiguous(self._seen)):
+            raise DataError(
+                f"column {self._column!r}: {read!r} was read with a decimal point, but later records have decimal "
+                f"commas; {_ASK_SEPARATOR}"
+            )
+        self._separator, self._seen = separator, set() if separator else cells
 
     def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
         """See TargetReader."""
@@ -198,18 +231,32 @@ class NumberReader(TargetReader):
         if self._separator is not None and self._separator not in found:
             raise DataError(f"{where}, but the column's decimal separator is {self._separator!r}")
         if self._separator is None and len(set(found.values())) > 1 and "," in cell:
-            raise DataError(
-                f"{where}, which may mean {found[',']:g} or {found['.']:g}; say which character starts the decimals: "
-                """--set 'data.decimal_separator=","' or --set 'data.decimal_separator="."'"""
-            )
+            raise DataError(f"{where}, which may mean {found[',']:g} or {found['.']:g}; {_ASK_SEPARATOR}")
         return found[self._separator or next(iter(found))]
 
 
-def separator_in(rows: Sequence[Row], column: str) -> str | None:
-    """Return the decimal separator of the cells that can be read in only one way, if there are any and they agree."""
-    cells = {cell for row in rows if isinstance(cell := row.values.get(column), str)}
-    clear = {next(iter(found)) for found in map(readings_of, cells) if len(found) == 1}
-    return clear.pop() if len(clear) == 1 else None
+def number_texts(rows: Sequence[Row], column: str) -> set[str]:
+    """Return the column's cells whose value may depend on the decimal separator."""
+    cells = (unwrapped(row.values.get(column)) for row in rows)
+    return {cell for cell in cells if isinstance(cell, str) and not isinstance(cell, NumberText)}
+
+
+def separator_in(cells: Collection[str], column: str) -> str | None:
+    """Return the decimal separator of the cells that can be read in only one way, if there are any and they agree.
+
+    Raises DataError if they disagree and another cell can be read in two ways.
+    """
+    clear = {next(iter(found)): cell for cell in sorted(cells) if len(found := readings_of(cell)) == 1}
+    if len(clear) > 1 and (unclear := _first_ambiguous(cells)):
+        raise DataError(
+            f"column {column!r} holds both {clear[',']!r:.60} and {clear['.']!r:.60}, so {unclear!r} has two possible "
+            "values; write all of its numbers with the same decimal separator"
+        )
+    return next(iter(clear)) if len(clear) == 1 else None
+
+
+def _first_ambiguous(cells: Collection[str]) -> str:
+    return min((cell for cell in cells if len(set(readings_of(cell).values())) > 1), default="")
 
 
 def readings_of(cell: Any) -> Mapping[str, float]:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import filterfalse
 
 from raflora.common.tasks import Input, Target, TaskSpec, task_spec
 from raflora.worker.config import DataConfig
@@ -32,6 +33,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
     columns_not_read,
     format_of,
 )
+from raflora.worker.trainer.tasks.targets import LabelSetReader
 
 TEXTS, IMAGES, CAUSAL_LM = "sequence-classification", "image-classification", "causal-lm"
 ENTITIES, FEATURES = "token-classification", "feature-classification"
@@ -160,8 +162,11 @@ def filled_records(table: Table) -> list[Row]:
     """
     config, classes = table.config, Labels(table.labels)
     required = [name for name in table.required if name in table.names]
+    rows = table.rows
     if table.spec.target is Target.LABEL_SET:  # a record may have no label
         required = [name for name in required if name != config.label_column]
+        if config.skip_empty and not config.one_hot:  # if no record is left, reading the first one reports why
+            rows = list(filterfalse(LabelSetReader(table.labels, config).is_missing, rows)) or rows
     skips_unmarked = config.skip_empty and config.one_hot and table.has_classes
 
     def empty_column(row: Row) -> str | None:
@@ -173,11 +178,9 @@ def filled_records(table: Table) -> list[Row]:
         return None
 
     kept = [
-        row
-        for row in table.rows
-        if empty_column(row) is None and not (skips_unmarked and is_unmarked(row, table.labels))
+        row for row in rows if empty_column(row) is None and not (skips_unmarked and is_unmarked(row, table.labels))
     ]
-    if len(kept) == len(table.rows) or (kept and config.skip_empty):
+    if len(kept) == len(rows) or (kept and config.skip_empty):
         return kept
     row, name = next(((row, name) for row in table.rows if (name := empty_column(row))), (table.rows[0], ""))
     if not name:

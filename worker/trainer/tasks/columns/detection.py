@@ -15,7 +15,7 @@ from raflora.common.tasks import Input, Target
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import normalize_name, numbered
 from raflora.worker.readers.rows import DataError, Row, is_null
-from raflora.worker.trainer.tasks.columns import contents
+from raflora.worker.trainer.tasks.columns import checks, contents
 from raflora.worker.trainer.tasks.columns.checks import (
     CAUSAL_LM,
     Table,
@@ -27,8 +27,9 @@ from raflora.worker.trainer.tasks.columns.checks import (
 from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, indicator_columns
 from raflora.worker.trainer.tasks.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
-from raflora.worker.trainer.tasks.targets import LabelSetReader, readings_of, separator_in, target_reader
+from raflora.worker.trainer.tasks.targets import LabelSetReader, number_texts, readings_of, separator_in, target_reader
 
+TEXTS, IMAGES = checks.TEXTS, checks.IMAGES  # earlier releases offered these names here
 _SAMPLE = 1000  # records from which settings are suggested
 _NEEDED = {"text_column", "text_pair_column", "label_column", "prompt_column", "context_column", "response_column"}
 _NEEDED |= {"audio_column", "chosen_column", "rejected_column"}
@@ -97,21 +98,28 @@ def suggested_settings(table: Table) -> str:
 
 
 def usual_settings(table: Table) -> Mapping[str, Any]:
-    """Return the settings for records to predict, which may lack a target, as far as the columns' names give them."""
+    """Return the settings for records to predict, which may lack a target, as far as the columns' names give them.
+
+    Raises ConfigError if several columns could be meant, and DataError if the target's decimal separator is unclear.
+    """
     spec, config = table.spec, table.config
-    found: dict[str, Any] = {key: _first_named(usual, table.names) for key, usual in spec.columns.items()}
+    chosen = {key: name for key, name in config if key in _NEEDED & config.model_fields_set and name}
+    free = _free_columns(table, chosen)
+    found: dict[str, Any] = {
+        key: chosen.get(key) or _only_named(key, usual, free) for key, usual in spec.columns.items()
+    }
     if spec.target is Target.NUMBER:
-        found["label_column"] = _first_named((normalize_name(target_range(table.labels).name), "target"), table.names)
-        column = config.label_column if config.label_column in table.names else found["label_column"]
-        found["decimal_separator"] = separator_in(table.rows, column)
+        column = found["label_column"] = chosen.get("label_column") or _named_as_target(table, free)
+        found["decimal_separator"] = config.decimal_separator or separator_in(number_texts(table.rows, column), column)
     if spec.target is Target.PREFERENCE and table.rows:  # a prompt may be a conversation, or be part of the response
         column = found["prompt_column"] or found["chosen_column"]
-        found["messages_column"] = column if isinstance(table.rows[0].values.get(column), list) else ""
+        if config.messages_column not in table.names and isinstance(table.rows[0].values.get(column), list):
+            found["messages_column"] = column
     if spec.target is Target.LABEL_SET and config.label_column not in table.names:
         with suppress(ConfigError):
             found["label_column"] = _label_set_column(table, table.names)
             found["one_hot"] = not found["label_column"]
-    return {key: value for key, value in found.items() if value and getattr(config, key) not in table.names}
+    return {key: value for key, value in found.items() if value and value != getattr(config, key)}
 
 
 def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
@@ -122,9 +130,13 @@ def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
             raise ConfigError(f"data.{key}: there is no column {chosen[key]!r}; the columns are {', '.join(names)}")
 
 
-def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
+def _free_columns(table: Table, chosen: Mapping[str, str]) -> list[str]:
     taken = {*map(normalize_name, (*table.config.ignore_columns, *chosen.values()))}
-    free = [name for name in table.names if normalize_name(name) not in taken]
+    return [name for name in table.names if normalize_name(name) not in taken]
+
+
+def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
+    free = _free_columns(table, chosen)
     if table.task == CAUSAL_LM:
         return _language_columns(table, chosen, free)
     if table.spec.columns:
@@ -150,13 +162,26 @@ def _first_named(words: Iterable[str], names: Iterable[str]) -> str:
     return next((by_name[word] for word in words if word in by_name), "")
 
 
+def _only_named(key: str, usual: Sequence[str], names: Sequence[str]) -> str:
+    """Return the column with one of the usual names for `key`, or "". Raises ConfigError if there are several."""
+    found = [name for name in names if normalize_name(name) in usual]
+    if len(found) > 1:
+        flags = " or ".join(setting(key, name) for name in found)
+        raise ConfigError(f"data.{key}: more than one column could be meant; use {flags}")
+    return found[0] if found else ""
+
+
+def _named_as_target(table: Table, names: Sequence[str]) -> str:
+    return _first_named((normalize_name(target_range(table.labels).name), "label", "target"), names)
+
+
 def _named_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
     """Find the columns that the task's description lists, by their usual names or else as the only ones that fit."""
     found, keys = dict[str, str](), list(table.spec.columns)
     for key, usual in table.spec.columns.items():
         is_audio = key == Input.AUDIO.value
         left = [n for n in free if n not in found.values() and contents.holds_media(table.rows, n) == is_audio]
-        name = chosen.get(key) or _first_named(usual, left)
+        name = chosen.get(key) or _only_named(key, usual, left)
         others = {each for other, names in table.spec.columns.items() if other != key for each in names}
         fitting = [n for n in left if normalize_name(n) not in others]
         fitting = [n for n in fitting if is_audio or contents.holds_text(table.rows, n, has_classes=False)]
@@ -192,7 +217,7 @@ def _label_set_column(table: Table, names: Sequence[str]) -> str:
 def _number_column(table: Table, names: Sequence[str]) -> str:
     """Return the column with the target's name or a usual one. Any other number could be anything."""
     target = target_range(table.labels).name
-    if name := _first_named((normalize_name(target), "label", "target"), names):
+    if name := _named_as_target(table, names):
         return name
     numeric = [n for n in names if any(readings_of(row.values[n]) for row in contents.filled_rows(table.rows, n))]
     flags = " or ".join(setting("label_column", name) for name in numeric or ["NAME"])
