@@ -24,8 +24,9 @@ from raflora.common.reports.report import report_of
 from raflora.common.reports.sums import combined_metrics
 from raflora.coordinator.watching.model_quality import _shortfall
 from raflora.worker.config import DataConfig, PrivacyPolicy, SitePolicy
-from raflora.worker.personalization.pipeline import Gain, Kept
+from raflora.worker.personalization.pipeline import Gain
 from raflora.worker.personalization.scheduler import gain_fractions
+from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.privacy.disclosure import reported_evaluation
 from raflora.worker.readers.rows import DataError, NumberText, Row
 from raflora.worker.trainer.tasks.audio import read_audio
@@ -252,7 +253,7 @@ def test_a_list_of_marks_is_not_read_as_numeric_labels() -> None:
 
 
 def test_a_gain_with_a_negative_score_is_not_sent() -> None:
-    gain = Gain("", next(iter(Kept)), 10, alone=0.0, together=0.5, home=1.0, give_or_take=0.1)
+    gain = Gain("", Kept.ALONE, 10, alone=0.0, together=0.5, home=1.0, give_or_take=0.1)
     assert gain_fractions(gain) == {"alone": 0.0, "together": 0.5, "home": 1.0, "give_or_take": 0.1}
     assert gain_fractions(replace(gain, alone=-0.4)) == {}
 
