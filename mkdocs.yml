@@ -72,6 +72,7 @@ nav:
       - Train:
           - Data and models: how-to/data-and-models.md
           - Language models: how-to/language-models.md
+          - Multi-label, regression, seq2seq, speech and DPO: how-to/tasks.md
           - Warm start: how-to/warm-start.md
           - how-to/ranks.md
           - Supported devices: how-to/devices.md
