@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from tiny_models import DISTILBERT_ORDER, random_adapter, remainder_above, save_distilbert
-from transformers import Trainer, TrainingArguments, default_data_collator
+from transformers import BertConfig, T5Config, Trainer, TrainingArguments, default_data_collator
 
 from raflora.common.lora import core_matrix
 from raflora.common.lora.adapter import (
@@ -163,3 +163,13 @@ def test_clipping_allows_muon_s_larger_steps_only_to_the_cores(tensor, is_clippe
     rule = ChangeRule(4.0, 0.01, core_scale=5.0, by_factors=True)
     report = aggregate_adapters(previous, updates, MethodOptions("raflora"), rule=rule).report
     assert bool(report.clipping.clipped) == is_clipped
+
+
+def test_only_the_large_weights_of_t5_take_longer_steps():
+    names = ("q", "v")
+    attention = torch.nn.ModuleDict({name: torch.nn.Linear(2, 2) for name in names})
+    both, cores = torch.nn.ModuleDict({"attention": attention}), [attention[name].weight for name in names]
+    both.config = BertConfig()
+    assert muon._layer_factors(both, cores) == [1.0, 1.0]
+    both.config = T5Config()
+    assert muon._layer_factors(both, cores) == [1.0, 16.0]
