@@ -173,3 +173,22 @@ def test_only_the_large_weights_of_t5_take_longer_steps():
     assert muon._layer_factors(both, cores) == [1.0, 1.0]
     both.config = T5Config()
     assert muon._layer_factors(both, cores) == [1.0, 16.0]
+
+
+def test_a_regression_does_not_overshoot_a_small_error(tmp_path):
+    order = replace(DISTILBERT_ORDER, task="regression", labels=("dose=0..4",))
+    model = load_model(ModelConfig(path=str(save_distilbert(tmp_path)), device="cpu", offline=True), order)
+    whole = random_adapter(model.spec, 6)
+    whole = Adapter(whole.modules, {**whole.tensors, "classifier.weight": 100 * whole.tensors["classifier.weight"]})
+    own = slice_adapter(whole, 2, scaling=1.0)
+    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), core_beside=True)
+
+    def predicted():
+        with torch.no_grad():
+            return model.live.eval()(input_ids=torch.tensor(TOKENS)).logits
+
+    targets = predicted() + 0.01
+    examples = [{"input_ids": ids, "labels": each} for ids, each in zip(TOKENS, targets.tolist(), strict=True)]
+    plan = replace(FROZEN, muon_step=0.3, max_grad_norm=1.0)
+    train(model, examples, plan, collator=default_data_collator, memory_batch=None, report=lambda *_: None)
+    assert (predicted() - targets).square().mean() < 0.01**2

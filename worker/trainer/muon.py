@@ -14,6 +14,10 @@ With `full_loss`, MAX_SLOPE and all steps, AdamW's too, are also multiplied by m
 class always gains from moving every input toward that class. With steps of a fixed size it would never yield to the
 sites that this harms, and the model would end up predicting one class.
 
+A squared error grows without bound when a step overshoots, and a ridge head leaves little of it. With
+`is_squared_error`, all steps are therefore shortened until the fall that the slope predicts is at most the loss, as
+with a Polyak step.
+
 T5's weights are 7 to 20 times larger than those of its queries, which include the attention's scale. The queries
 dominate the slope, so the other layers take longer steps than it allows.
 
@@ -41,14 +45,16 @@ _COEFFICIENTS = 3.4445, -4.7750, 2.0315
 
 
 @contextmanager
-def muon_for_cores(trainer: Any, model: torch.nn.Module, plan: TrainingPlan, full_loss: float = 0.0) -> Iterator[None]:
+def muon_for_cores(
+    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, full_loss: float = 0.0, *, is_squared_error: bool = False
+) -> Iterator[None]:
     """Within the context, make the Trainer step the model's core matrices with Muon, if the plan says so."""
     cores = core_parameters(model) if plan.muon_step else []
     if not cores:
         yield
         return
-    muon, training_step = _Muon(cores, plan.muon_step, full_loss, _layer_factors(model, cores)), trainer.training_step
-    replaced = vars(trainer).get("training_step")
+    muon = _Muon(cores, plan.muon_step, full_loss, _layer_factors(model, cores), is_squared_error)
+    training_step, replaced = trainer.training_step, vars(trainer).get("training_step")
 
     def recording_step(*given: Any, **named: Any) -> Any:
         # No callback sees the gradients before they are clipped, which would hide the slope.
@@ -88,11 +94,19 @@ def _layer_factors(model: torch.nn.Module, cores: list[torch.Tensor]) -> list[fl
 class _Muon(TrainerCallback):
     """A callback that steps the cores and removes their gradients, so that any optimizer of the Trainer skips them."""
 
-    def __init__(self, cores: list[torch.Tensor], step_size: float, full_loss: float, factors: list[float]) -> None:
+    def __init__(
+        self,
+        cores: list[torch.Tensor],
+        step_size: float,
+        full_loss: float,
+        factors: list[float],
+        is_squared_error: bool,
+    ) -> None:
         self._cores = cores
         self._factors = cores[0].new_tensor(factors)[:, None, None]
         self._step_size = step_size
         self._full_loss = full_loss
+        self._is_squared_error = is_squared_error
         self._velocity = cores[0].new_zeros(len(cores), *cores[0].shape)
         self._gradients = torch.zeros_like(self._velocity)
         self._slope = cores[0].new_zeros(())
@@ -114,19 +128,21 @@ class _Muon(TrainerCallback):
         self._slope = torch.maximum(_SLOPE_DECAY * self._slope, (gradients * directions).sum())
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
         size = self._step_size * warmed_up * muon_step_factor(state.max_steps)
-        unfitted = self._unfitted()
-        for group in given["optimizer"].param_groups if unfitted < 1 else ():
-            group["lr"] *= unfitted  # the scheduler sets it again after the step
+        self._note_loss()
+        unfitted = min(1.0, self._loss / self._full_loss) if self._full_loss else 1.0
         share = torch.minimum(unfitted * MAX_SLOPE / self._slope.clamp(min=1e-20), self._slope / MIN_SLOPE).clamp(max=1)
-        directions *= self._factors * is_finite * size * unfitted * share / CORE_STEP
+        kept = unfitted
+        if self._is_squared_error:
+            kept *= min(1.0, self._loss / max(float(size * share * self._slope), 1e-20))
+        for group in given["optimizer"].param_groups if kept < 1 else ():
+            group["lr"] *= kept  # the scheduler sets it again after the step
+        directions *= self._factors * is_finite * size * kept * share / CORE_STEP
         for core, step in zip(self._cores, directions, strict=True):
             core.detach().sub_(step.to(core.device))
             core.grad = None
 
-    def _unfitted(self) -> float:
-        """Return min(1, loss / full_loss), and forget this step's losses."""
+    def _note_loss(self) -> None:
+        """Fold this step's losses into the decaying maximum, if it is needed. Reading them waits for the GPU."""
         losses, self._losses = self._losses, []
-        if not self._full_loss:
-            return 1.0
-        self._loss = max(_SLOPE_DECAY * self._loss, float(torch.stack(losses).sum()))
-        return min(1.0, self._loss / self._full_loss)
+        if self._full_loss or self._is_squared_error:
+            self._loss = max(_SLOPE_DECAY * self._loss, float(torch.stack(losses).sum()))

@@ -25,6 +25,7 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
@@ -147,7 +148,12 @@ def train(
     started = time.monotonic()
     # A run with its own decay is personalization, which should learn the site's class mix.
     adjusted = adjusted_logits(model, examples, class_counts) if plan.freezes_head and not decays else nullcontext(0.0)
-    with frozen_by_plan(model, plan), adjusted as full_loss, muon_for_cores(trainer, model.live, plan, full_loss):
+    is_squared_error = task_spec(model.task.name).target is Target.NUMBER
+    with (
+        frozen_by_plan(model, plan),
+        adjusted as full_loss,
+        muon_for_cores(trainer, model.live, plan, full_loss, is_squared_error=is_squared_error),
+    ):
         result = _run(trainer, tensor_cores(model.device)(trainer.train))
     seconds = time.monotonic() - started
     check_finite(trainer.model)
