@@ -9,6 +9,7 @@ from raflora.cli.support.formatting import plain
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
+from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.report_offer import offer_by_settings, offers_preprocessing
@@ -34,7 +35,8 @@ async def data_lines(config: WorkerConfig, welcome: HandshakeResult) -> list[str
         )
     except TaskFailed as error:
         return [f"not counted: {plain(str(error))}"]
-    return [plain(line) for line in _counts(found.summary, class_names(welcome.model.task, welcome.model.labels))]
+    task = welcome.model.task
+    return [plain(line) for line in _counts(found.summary, class_names(task, welcome.model.labels), task)]
 
 
 def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
@@ -76,13 +78,17 @@ def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str
     return [f"policy.may_send_{what}={str(does).lower()}" for what, does in sends.items() if does is not None]
 
 
-def _counts(summary: DataSummary, names: Sequence[str]) -> Iterator[str]:
+def _counts(summary: DataSummary, names: Sequence[str], task: str) -> Iterator[str]:
     records = summary.num_records
     empty = f", {count_and_share(summary.num_empty, records)} empty" if summary.lengths else ""
     yield f"{records:,} records, {count_and_share(summary.num_duplicates, records)} duplicates{empty}"
     for split, counts in (("training", summary.class_counts), ("test", summary.test_class_counts)):
         if counts:
-            listed = [f"{name} {count_and_share(n, sum(counts))}" for name, n in zip(names, counts, strict=True)]
+            total = sum(counts)
+            if task_spec(task).target is Target.LABEL_SET:  # the summary does not hold the number of test records
+                total = records if split == "training" else 0
+            pairs = zip(names, counts, strict=True)
+            listed = [f"{name} {count_and_share(n, total) if total else format(n, ',')}" for name, n in pairs]
             yield f"{split}: {_first(listed)}"
     if summary.lengths:
         bins = zip(length_names(LENGTH_EDGES), summary.lengths, strict=True)

@@ -2,7 +2,7 @@
 
 import json
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -17,12 +17,14 @@ from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
-from raflora.common.tasks import Target, task_spec
+from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.personalization.history import read_history
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.columns.checks import Table
+from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
 from raflora.worker.trainer.tasks.columns.detection import usual_settings
 from raflora.worker.trainer.tasks.data import columns_of
 
@@ -139,12 +141,31 @@ def with_columns_of(file: Path, export: Export) -> Export:
     An export does not record the sites' column names, so they are looked up by their usual names, as for a join.
     """
     config, origin, spec = export.config, export.origin, task_spec(export.origin.task)
-    if spec.target in (Target.CLASS, Target.TAGS) or kind_of(file) not in FILE_KINDS or not file.is_file():
+    has_text = spec.input is Input.TEXT and spec.target is not Target.TAGS
+    has_usual_names = spec.target not in (Target.CLASS, Target.TAGS)
+    if not (has_text or has_usual_names) or kind_of(file) not in FILE_KINDS or not file.is_file():
         return export
     rows = list(islice(read_rows(file, columns_of(config)), _SAMPLE_ROWS))
-    found = usual_settings(Table(origin.task, origin.labels, rows, config))
+    found = usual_settings(Table(origin.task, origin.labels, rows, config)) if has_usual_names else {}
     unset = {key: value for key, value in found.items() if key not in config.model_fields_set}
-    return replace(export, config=config.model_copy(update=unset))
+    export = replace(export, config=config.model_copy(update=unset))
+    return _with_only_text(rows, export) if has_text else export
+
+
+def _with_only_text(rows: Sequence[Row], export: Export) -> Export:
+    """Return the export with the only column of free text as its input, if the default column is absent."""
+    config, names = export.config, column_names(rows)
+    if "text_column" in config.model_fields_set or config.text_column in names:
+        return export
+    taken = (config.label_column, config.text_pair_column, config.context_column)
+    texts = [name for name in names if name not in taken and holds_text(rows, name)]
+    if len(texts) != 1:
+        return export
+    note = (
+        f"there is no column {config.text_column!r}, so the text is read from {texts[0]!r}, the only column with free "
+        "text; to choose another, pass --set data.text_column=NAME"
+    )
+    return replace(export, config=config.model_copy(update={"text_column": texts[0]}), notes=(*export.notes, note))
 
 
 def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max_new_tokens: int | None) -> "Inference":

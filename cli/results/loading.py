@@ -57,14 +57,21 @@ def _decoding_lines(origin: Origin) -> Iterator[str]:
     """Yield what a user must know to read the model's output, where it is not a class or a continued text."""
     spec = task_spec(origin.task)
     if spec.target is Target.LABEL_SET:
-        yield "# model(**inputs).logits.sigmoid() holds each label's probability; a label applies above 0.5"
+        yield f"# model(**{_inputs(origin)}).logits.sigmoid() holds each label's probability; a label applies above 0.5"
     if spec.target is Target.NUMBER:
-        yield "# model(**inputs).logits[:, 0] is the prediction, in the target's own units"
+        yield f"# model(**{_inputs(origin)}).logits[:, 0] is the prediction, in the target's own units"
     if spec.input is Input.AUDIO:
         yield "def encode(samples): return processor(samples, sampling_rate=16000, return_tensors='pt')  # mono, 16 kHz"
         yield "is_multilingual = getattr(model.generation_config, 'is_multilingual', False)"
         yield f"options = dict(language={plain(origin.labels[0])!r}, task='transcribe') if is_multilingual else {{}}"
         yield "# processor.batch_decode(model.generate(**encode(samples), **options), skip_special_tokens=True)"
+
+
+def _inputs(origin: Origin) -> str:
+    """Return the call that prepares one record. An export that does not record its preprocessing has no `encode`."""
+    spec, used = task_spec(origin.task), origin.preprocessing
+    record = "image" if spec.input is Input.IMAGE else "text, text_pair" if used and used.text_pair else "text"
+    return f"encode({record})" if used else f"{_variable_of(spec.processor)}({record}, return_tensors='pt')"
 
 
 def _stop_token_lines(origin: Origin) -> Iterator[str]:

@@ -40,6 +40,7 @@ _PRIVATE = 0o600
 _STATE = "state"
 _DEFAULT_NAME = "federation"
 _MAX_NAME_CHARS = 40
+_WARM_RATE = "# A third of the usual rate, because the adapter is already trained.\nlearning_rate = {rate}"
 
 _SETTINGS = """\
 name = {name}
@@ -165,15 +166,18 @@ def _settings(place: Mapping[str, str], sections: ModelSections, updates: Update
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
     defaults = default_sections(updates.method, masked=updates.masked, narrowest_layer=sections.narrowest, task=task)
-    if "initial" in chosen["adapter"]:  # a warm start never computes its head
-        defaults["adapter"] = re.sub(r"(?m)^head = .*\n", "", defaults["adapter"])
+    usual_rate = tomllib.loads(defaults["training"])["learning_rate"]
+    if "initial" in chosen["adapter"]:
+        defaults["adapter"] = re.sub(r"(?m)^head = .*\n", "", defaults["adapter"])  # a warm start never computes it
+        warm_rate = _WARM_RATE.format(rate=f"{usual_rate / 3:.0e}".replace("e-0", "e-"))
+        defaults["training"] = re.sub(r"(?m)^learning_rate = \S+", warm_rate, defaults["training"])
     return _SETTINGS.format(
         **place,
         **defaults,
         model=sections.text,
         evaluation=evaluation_section(task),
         fewest=MIN_ORGANISATIONS if updates.masked else 2,
-        usual_rate=tomllib.loads(defaults["training"])["learning_rate"],
+        usual_rate=usual_rate,
     )
 
 

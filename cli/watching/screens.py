@@ -179,10 +179,9 @@ def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
     name, value = headline(summary)
     loss = eval_loss(summary)
     balanced = summary.federated_metrics.get("balanced_accuracy")
-    has_only_loss = value == NOTHING and loss != NOTHING  # language models have no accuracy, so omit it
     return Text.assemble(
         (f"round {summary.round:>{width}}/{num_rounds}", "bold"),
-        *([] if has_only_loss else [(f"  {name} ", "dim"), (value, "bold green")]),
+        *([] if value == NOTHING else [(f"  {name} ", "dim"), (value, "bold green")]),
         *([("  balanced ", "dim"), (percent(balanced), "bold green")] if balanced is not None else []),
         ("  loss ", "dim"),
         loss,

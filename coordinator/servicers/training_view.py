@@ -16,14 +16,15 @@ MAX_CHANGES = 100
 
 def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.FederationStatus:
     """Return a status with only the fields on training, to be merged into the full one."""
-    rate = _current_rate(state, manifest)
+    rate, kept = _current_rate(state, manifest), kept_rounds(state, keep_rounds)
     return pb.FederationStatus(
         training=training_settings(state, manifest),
         learning_rate=rate,
         verdict=pb.Verdict(**asdict(verdict_of(state, rate))),
         changes=map(change_message, state.changes[-MAX_CHANGES:]),
         adapter_round=state.adapter_round,
-        kept_rounds=kept_rounds(state, keep_rounds),
+        kept_rounds=kept,
+        discarded_kept_rounds=[number for number in kept if number and state.history[number - 1].is_discarded],
         warm_start=_warm_start(manifest.warm_start) if manifest.warm_start else None,
     )
 

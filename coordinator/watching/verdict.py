@@ -12,6 +12,7 @@ from math import isnan, sqrt
 from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force
 from raflora.coordinator.federation.state import RECENT_ROUNDS, Phase, State, StoppingRules
 from raflora.coordinator.merging import train_loss_of
@@ -21,6 +22,7 @@ _MAX_VALUES = 50  # the latest ones; a status is built often
 _MAX_WINDOW = 5
 _GAIN = 0.005  # an improvement of a share; of any other metric, twice this fraction of its value
 _DROP = 4  # a deterioration is this many times as large, and for a share also two standard errors
+_EXPORT = "take the best adapter with `raflora export --best FOLDER`"
 
 
 class Trend(StrEnum):
@@ -54,35 +56,52 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     lower = f"`raflora set training.learning_rate={learning_rate / 2:.2g}`"
     if has_paused_for_divergence(state):
         return Verdict(Trend.UNSTABLE, "unstable: training keeps diverging", f"run {lower}, then `raflora resume`")
-    rollback = next((change for change in reversed(state.changes) if change.tries), None)
-    if rollback is not None and state.round - rollback.after_round < RECENT_ROUNDS - 1:
-        advice = _more_rounds(state) if state.phase is Phase.FINISHED else "nothing, unless it diverges again"
-        return Verdict(Trend.UNSTABLE, "unstable: training diverged, and the coordinator rolled it back", advice)
     rules = rules_in_force(state.known_rules.stopping, state.best)
     points = _points(state.kept_history, rules)
+    # Round 0 can be the best adapter only in a warm start.
+    initial = _points([state.initial], rules) if state.initial and state.known_rules.is_warm else []
+    fallen = _fall(state, [*initial, *points], rules, lower) if points else None
+    rollback = _recent_automatic_rollback(state)
+    if rollback is not None and (fallen is None or points[-1].record.number <= rollback.after_round):
+        advice = _more_rounds(state) if state.phase is Phase.FINISHED else "nothing, unless it diverges again"
+        return Verdict(Trend.UNSTABLE, "unstable: training diverged, and the coordinator rolled it back", advice)
+    if fallen is not None:
+        return fallen
     if len(points) < MIN_VALUES:
         return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated")
-    return _by_metric(state, points, rules, lower)
+    return _progress(state, points, rules)
 
 
-def _by_metric(state: State, points: Sequence[_Point], rules: StoppingRules, lower: str) -> Verdict:
+def _recent_automatic_rollback(state: State) -> Change | None:
+    """Return the latest rollback, if it is recent and the coordinator made it."""
+    last = next((change for change in reversed(state.changes) if change.tries or change.to_round is not None), None)
+    return last if last is not None and last.tries and state.round - last.after_round < RECENT_ROUNDS - 1 else None
+
+
+def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: str) -> Verdict | None:
+    """Return the verdict if the latest score is clearly below the best one."""
+    last, best = points[-1], max(points, key=lambda point: point.merit)
+    gain, drop = _thresholds(best, rules)
+    if last.merit >= best.merit - drop:
+        return None
+    course, is_over = _course(rules.metric, best, last), state.phase is Phase.FINISHED
+    is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
+    if is_lasting and _train_loss(last) < _train_loss(best):
+        sentence = f"overfitting: {course}, while the training loss fell"
+        return Verdict(Trend.OVERFITTING, sentence, _EXPORT if is_over else f"{_stop(state)}, and {_EXPORT}")
+    return Verdict(Trend.UNSTABLE, f"unstable: {course}", _EXPORT if is_over else f"lower the rate with {lower}")
+
+
+def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> Verdict:
     window, is_over = min(_MAX_WINDOW, max(2, len(points) // 4)), state.phase is Phase.FINISHED
     last, best = points[-1], max(points, key=lambda point: point.merit)
     before = max(points[:-window], key=lambda point: point.merit)
-    gain, drop = _thresholds(best, rules)
-    export = "take the best adapter with `raflora export --best FOLDER`"
-    if last.merit < best.merit - drop:
-        course = _course(rules.metric, best, last)
-        is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
-        if is_lasting and _train_loss(last) < _train_loss(best):
-            sentence = f"overfitting: {course}, while the training loss fell"
-            return Verdict(Trend.OVERFITTING, sentence, export if is_over else f"{_stop(state)}, and {export}")
-        return Verdict(Trend.UNSTABLE, f"unstable: {course}", export if is_over else f"lower the rate with {lower}")
+    gain, _ = _thresholds(best, rules)
     if last.merit > before.merit + gain:
         sentence = f"still improving{' at the last round' * is_over}: {_course(rules.metric, before, last)}"
         return Verdict(Trend.IMPROVING, sentence, _more_rounds(state) if is_over else "let it run")
     sentence = f"plateau: {_course(rules.metric, before, last)}"
-    return Verdict(Trend.PLATEAU, sentence, export if is_over else f"let the learning rate decay, or {_stop(state)}")
+    return Verdict(Trend.PLATEAU, sentence, _EXPORT if is_over else f"let the learning rate decay, or {_stop(state)}")
 
 
 def _points(history: Sequence[RoundRecord], rules: StoppingRules) -> list[_Point]:

@@ -5,6 +5,7 @@ import json
 import random
 import tracemalloc
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import count, islice
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from transformers import AutoTokenizer
 
 import raflora
 from raflora.cli.main import main
+from raflora.cli.prediction.loading import read_export, with_columns_of
 from raflora.common.errors import ConfigError
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.readers.rows import DataError, Row
@@ -220,3 +222,20 @@ def test_a_tally_does_not_keep_the_scores_of_a_million_records() -> None:
     assert counts is not None
     assert counts.total == 1_000_000
     assert peak < scores.nbytes * 1000 / 2
+
+
+@pytest.mark.parametrize(("task", "labels"), [(TEXTS, MOODS), ("regression", ("length_of_stay=0..30",))])
+def test_the_only_column_with_free_text_replaces_an_absent_default_column(
+    task: str, labels: Sequence[str], texts: tuple[Path, Any], tmp_path: Path, capsys: Capture
+) -> None:
+    source = tmp_path / "in.csv"
+    source.write_text("note;length_of_stay\nSevere asthma, age 34;15,3\nSevere asthma, age 65;15,3\n")
+    export = read_export(texts[0] / "adapter", {})
+    export = replace(export, origin=replace(export.origin, task=task, labels=tuple(labels)))
+    assert with_columns_of(source, export).config.text_column == "note"
+    command = ["predict", str(texts[0] / "adapter"), str(source), "--out", str(tmp_path / "out.csv")]
+    assert main(command) == 0
+    assert "the text is read from 'note'" in capsys.readouterr().err
+    assert main([*command, "--set", "data.text_column=text"]) == 2
+    source.write_text("note,remark\na very good film,a very bad book\n")
+    assert main(command) == 2

@@ -65,6 +65,7 @@ def initial_folder(tmp_path: Path, base: Path, adapter: Path, labels: str = LABE
     assert main(["init", str(tmp_path / "fed"), "--from-adapter", str(adapter), "--labels", labels]) == 0
     config = load_settings(CoordinatorConfig, tmp_path / "fed" / "federation.toml")
     assert config.adapter.head == "trained"
+    assert (config.training.learning_rate, config.recovery.usual_learning_rate) == (3e-4, 1e-3)
     manifest = Manifest.of(config, _spec_of(config, str(base)), BASE_MODEL)
     start, saved = warm_adapter(read_initial_adapter(adapter), manifest)[0], config.adapter.modules_to_save
     write_peft_folder(tmp_path / "0", start, scaling=1.0, base_model="", task=config.model.task, modules_to_save=saved)

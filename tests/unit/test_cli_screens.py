@@ -18,6 +18,7 @@ from raflora.cli.watching.screens import (
     state_line,
     status_screen,
 )
+from raflora.cli.watching.training_screen import training_lines
 from raflora.v1 import status_pb2
 
 
@@ -138,6 +139,13 @@ def test_a_worker_granted_less_than_its_maximum_rank_shows_both() -> None:
     assert "rank 4 of 16" in str(joined_line(granted))
 
 
+def test_discarded_rounds_are_marked_among_the_kept_ones() -> None:
+    status = status_pb2.FederationStatus(
+        training=status_pb2.TrainingSettings(), last_round=summary(2), kept_rounds=[0, 1, 2], discarded_kept_rounds=[1]
+    )
+    assert str(list(training_lines(status))[-1]).endswith(": 0, 1 (discarded), 2")
+
+
 def test_a_round_is_one_line() -> None:
     assert str(round_line(summary(3), num_rounds=20)) == (
         "round  3/20  accuracy 50.0 %  loss 0.750  rho 0.900  effective rank 3.2  up 1.5 KiB  down 3.0 MiB  in 13.0 s"
@@ -147,7 +155,7 @@ def test_a_round_is_one_line() -> None:
 def test_a_round_without_an_evaluation_has_no_accuracy() -> None:
     unmeasured = summary(3)
     del unmeasured.evaluations[:]
-    assert "accuracy -  loss -" in str(round_line(unmeasured, num_rounds=9))
+    assert "round 3/9  loss -  " in str(round_line(unmeasured, num_rounds=9))
 
 
 def test_the_table_of_rounds_names_contributors_by_partition() -> None:

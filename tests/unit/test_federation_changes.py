@@ -355,6 +355,7 @@ def test_recovery_that_is_enabled_later_returns_to_no_adapter_that_may_be_delete
     ("accuracies", "train_losses", "trend", "advice"),
     [
         ([0.5, 0.6], [2, 1], Trend.UNKNOWN, ""),
+        ([0.9, 0.5], [2, 1], Trend.UNSTABLE, "export --best"),
         ([0.5, 0.6, 0.7, 0.8], [4, 3, 2, 1], Trend.IMPROVING, "`raflora set rounds.num_rounds=6`"),
         ([0.5, 0.8, 0.79, 0.802], [4, 3, 2, 1], Trend.PLATEAU, "export --best"),
         ([0.5, 0.9, 0.7, 0.6], [4, 3, 2, 1], Trend.OVERFITTING, "export --best"),
@@ -369,6 +370,21 @@ def test_the_verdict(accuracies: list[float], train_losses: list[float], trend: 
     verdict = verdict_of(state, 0.1)
     assert verdict.trend is trend
     assert advice in verdict.next_step
+
+
+@pytest.mark.parametrize(("num_rounds", "advice"), [(1, "export --best"), (5, "learning_rate=0.05")])
+def test_a_fall_below_round_0_of_a_warm_start_is_unstable_at_once(num_rounds: int, advice: str) -> None:
+    state = started(num_rounds=num_rounds, evaluate_every=1, stopping=StoppingRules("accuracy"), is_warm=True)
+    state = after(*scored(1.0, accuracy=0.845), *trained(1.0), *scored(1.0, accuracy=0.3), start=state)
+    verdict = verdict_of(state, 0.1)
+    assert verdict.sentence == "unstable: accuracy went from 0.845 in round 0 to 0.3 in round 1"
+    assert advice in verdict.next_step
+
+
+def test_the_verdict_forgets_an_automatic_rollback_that_the_operator_has_undone() -> None:
+    state = with_losses(recovering(), [9.0])
+    assert "rolled it back" in verdict_of(state, 0.1).sentence
+    assert "rolled it back" not in verdict_of(after(RollBack(FLAT, 1), start=state), 0.1).sentence
 
 
 # ---------------------------------------------------------------- the first round
