@@ -125,7 +125,7 @@ def test_with_muon_a_large_site_does_not_count_twice(optimizer: str, share: floa
     # One step of full length against 256 steps of a quarter: weights of 16 / 1 and 4096 / 64.
     merged = aggregate_adapters(previous, [update("small", 16, 1.0), update("large", 4096, 0.0)], SQRT_SHARE).adapter
     assert np.linalg.norm(merged.modules["q"].lora_B) == pytest.approx(4 * share, rel=1e-4)
-    assert merged.tensors["head"] == pytest.approx(1 / 129)
+    assert merged.tensors["head"] == pytest.approx(1 / 257)
 
 
 def test_before_training_a_core_matrix_uses_the_fixed_directions() -> None:
