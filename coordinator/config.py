@@ -163,7 +163,7 @@ class AdapterConfig(Section):
     kept and trained, whatever `head` says. The folder is read only until the federation is initialized. Unset: training
     starts from the base model."""
     initial_digest: str = Field(default="", pattern="^([0-9a-f]{64})?$")
-    """SHA-256 that `adapter_model.safetensors` in `adapter.initial` must have. `raflora init` writes it for a warm start.
+    """SHA-256 that `adapter_model.safetensors` in `adapter.initial` must have. `raflora init` writes it.
     Empty: any."""
 
     @property
