@@ -950,7 +950,11 @@ SPLIT = {
     "worker.supervision.supervisor": ("worker.supervision.process",),
     "worker.trainer.model": ("worker.trainer.model.adapter",),
     "worker.trainer.process": ("worker.trainer.progress",),
-    "worker.trainer.tasks": ("worker.trainer.tasks.kinds", "worker.trainer.tasks.images.reading"),
+    "worker.trainer.tasks": (
+        "worker.trainer.tasks.kinds",
+        "worker.trainer.tasks.images.reading",
+        "worker.trainer.tasks.labels",
+    ),
     "worker.trainer.tasks.data": ("worker.readers.csv_rows", "worker.readers.reading", "common.text.text_files"),
     "worker.trainer.tasks.language.conversations": ("worker.trainer.tasks.language.turns",),
 }
