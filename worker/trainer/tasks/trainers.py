@@ -4,6 +4,7 @@ The gradient of a batch does not depend on the number of micro-batches. This mod
 """
 
 import random
+from abc import abstractmethod
 from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any
@@ -173,9 +174,9 @@ class ExampleLossTrainer(ExactTrainer):
     """An ExactTrainer for a loss that the task defines for each example. DP-SGD uses the same definition."""
 
     @staticmethod
+    @abstractmethod
     def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
         """Return each example's loss, and the predictions from which the metrics are computed."""
-        raise NotImplementedError
 
     def mean_loss(self, model: Any, inputs: Any) -> Any:
         """See ExactTrainer."""
