@@ -144,11 +144,13 @@ async def test_the_oldest_workers_evaluate_round_zero_and_follow_new_settings_an
     async with AsyncExitStack() as stack:
         coordinator = await stack.enter_async_context(running(TODAY, "coordinator", tmp_path / "fed.toml", settings))
         address = str((await coordinator.says("listening"))["address"])
-        sites = [await stack.enter_async_context(worker(older, tmp_path, name, address)) for name in SITES]
         observer = await stack.enter_async_context(observing(address))
+        # Bob starts after the change. Together, the sites can finish both configured rounds between two status updates.
+        sites = [await stack.enter_async_context(worker(older, tmp_path, "ada", address))]
         await until(observer, lambda status: status.clients_known > 0)
         changes = {"rounds.num_rounds": "10000", "training.learning_rate": "5e-4", "training.batch_size": "2"}
         await observer.admin.SetTraining(admin_pb2.SetTrainingRequest(settings=changes))
+        sites.append(await stack.enter_async_context(worker(older, tmp_path, "bob", address)))
         await until(observer, lambda status: status.last_round.round > 0)
         answer = await observer.admin.RollBack(admin_pb2.RollBackRequest(round=0))
         last = {"rounds.num_rounds": str(answer.change.after_round + 1)}
