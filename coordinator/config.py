@@ -370,6 +370,9 @@ class TrainingConfig(Section):
     core_optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
     `muon`."""
+    drift_correction: bool = False
+    """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It applies only with `muon`.
+    Each site keeps two copies of the adapter on disk. `raflora init` turns it on for `causal-lm`."""
 
 
 class RecoveryConfig(Section):

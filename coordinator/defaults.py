@@ -11,6 +11,8 @@ from typing import Any, Literal
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.common.telemetry.metric_names import POOLED
 
+_CORRECTED_TASKS = ("causal-lm",)  # below a closed-form head, drift correction gains nothing
+
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
 download = "whole"                # each site downloads the full adapter and trains only its rank slice
@@ -40,7 +42,7 @@ _MOMENTUM = """\
 momentum = "auto"                 # server momentum, chosen from the number of sites
 """
 _TRAINING = """\
-learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
+learning_rate = {rate}              # decays linearly to {final:.0f} % of this value over the rounds
 local_epochs = 1
 """
 _ADAMW = """\
@@ -49,6 +51,9 @@ batch_size = 32
 _MUON = """\
 batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
+"""
+_DRIFT = """\
+drift_correction = true           # keeps non-IID sites close to the global adapter while they train
 """
 _GENERATION = """\
 method = "generation"             # the model writes a text for each test record
@@ -65,7 +70,7 @@ def default_sections(
     The width of the narrowest layer limits the global rank; 0 means that the width is unknown.
     """
     has_head = task_spec(task).has_head
-    masks, learning_rate, optimizer = _MASKED if masked else "", "1e-3", _ADAMW
+    masks, learning_rate, optimizer, final = _MASKED if masked else "", "1e-3", _ADAMW, 0.1
     if method == "core":
         ranks, max_rank, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
         learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
@@ -75,11 +80,14 @@ def default_sections(
     else:
         ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
         optimizer = _MUON.format(batch_size=8 if has_head or task in ("", CUSTOM) else 4)  # a text has many targets
+        if task in _CORRECTED_TASKS:
+            final = 0.3
+            optimizer += f"{_DRIFT}final_fraction = {final}\n"
     head = _HEAD if method != "core" and (has_head or not task) else ""
     return {
         "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
-        "training": _TRAINING.format(rate=learning_rate) + optimizer,
+        "training": _TRAINING.format(rate=learning_rate, final=100 * final) + optimizer,
     }
 
 

@@ -80,6 +80,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("adapter", "core"): False,
     ("adapter", "head"): "trained",
     ("training", "core_optimizer"): "adamw",
+    ("training", "drift_correction"): False,
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
@@ -204,6 +205,11 @@ class Manifest:
         """Muon's step size as a multiple of the learning rate, or 0 if Muon is not used."""
         return MUON_STEP if self.adapter.core and self.training.core_optimizer == "muon" else 0.0
 
+    @property
+    def corrects_drift(self) -> bool:
+        """Whether the sites correct the drift of their core matrices."""
+        return bool(self.muon_ratio) and self.training.drift_correction
+
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
@@ -317,7 +323,7 @@ class Manifest:
         hardly be learned. Dividing its weight by the distance corrects that, as in FedNova (arXiv 2007.07481).
         """
         steps = max(1, self.steps(num_examples, training))
-        return steps * muon_step_factor(steps) if self.muon_ratio else 1.0
+        return steps * muon_step_factor(steps, corrects_drift=self.corrects_drift) if self.muon_ratio else 1.0
 
     def plan(
         self,
@@ -352,6 +358,7 @@ class Manifest:
             freezes_head=bool(head.statistics_digest),
             muon_step=min(self.muon_ratio * rate, MAX_MUON_STEP),
             skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
+            corrects_drift=self.corrects_drift,
         )
 
     @property

@@ -29,7 +29,8 @@ from raflora.common.lora.codec import (
     read_module,
     read_tensor,
 )
-from raflora.common.lora.core_matrix import CORE_STEP, name_of_core
+from raflora.common.lora.core_matrix import CORE_STEP, muon_step_factor, name_of_core
+from raflora.common.lora.drift import SLICE_RATE
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.report import RoundReport
@@ -270,6 +271,8 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     learning_rate *= state.head.skew_factor if state.head else 1.0
     # An orthogonal step of a core has a root mean square of 1 / sqrt(rank), where AdamW's is at most CORE_STEP.
     of_muon = manifest.muon_ratio / sqrt(manifest.adapter.global_rank) / CORE_STEP
+    if manifest.corrects_drift:  # the slices define the usual change, and they take shorter steps
+        of_muon *= muon_step_factor(1, corrects_drift=True) / SLICE_RATE
     rule = ChangeRule(
         times, learning_rate, core_scale=max(1.0, of_muon), by_factors=bool(of_muon) or state.freezes_head
     )

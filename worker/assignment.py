@@ -17,6 +17,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress
+from raflora.worker.drift_store import DriftStore
 from raflora.worker.guard import egress, validation
 from raflora.worker.guard.counts_release import counting_for, release_of
 from raflora.worker.guard.policy import check_masked_task, check_size, check_task, steps_of
@@ -213,7 +214,10 @@ class Assignment:
         if cached is not None and (cached.trained.is_private or privacy is None):
             log.info("trained already; sent now", round=task.round)
             return cached
-        mark = ""
+        mark, drift = "", DriftStore(state_dir, self._terms, task)
+        corrects_drift = task.plan.corrects_drift and bool(request.core_beside) and privacy is None
+        if corrects_drift:
+            request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
         async with self._context.trainer.turn("train", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress("training"))
             log.info("training", round=task.round, rank=task.lora_rank, examples=self._terms.num_examples)
@@ -230,6 +234,8 @@ class Assignment:
         self._context.course.done(task, _finite(trained.metrics), counted)
         self._context.meter.done(task, trained.seconds)
         await asyncio.to_thread(check_file, update_path, self._update_layout, "own update")
+        if corrects_drift:
+            await asyncio.to_thread(drift.keep, request)
         done = TrainingResult(trained, await asyncio.to_thread(blob_of, update_path), mark)
         await asyncio.to_thread(save_result, state_dir, work, done)
         return done

@@ -28,7 +28,8 @@ _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
     *("steps_changed", "discarded_rounds"),
 )
-_NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor"})  # likewise, for the work digest
+# Plan fields that older releases lack. They are left out of the work digest when unset.
+_NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor", "corrects_drift"})
 _MAX_FILES = 20_000  # data with more files gets no stamp
 
 

@@ -98,6 +98,7 @@ class Train:
     # For personalization. When stopped at step N, the trainer saves its progress to `update_path`.N. Not supported in
     # a process group or with a custom training script.
     keeps_steps: bool = False
+    drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
 
 
 @dataclass(frozen=True)

@@ -40,9 +40,9 @@ MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
 _FULL_MUON_STEPS = 16  # a round with more steps takes shorter ones
 
 
-def muon_step_factor(steps: int) -> float:
-    """Return the factor by which Muon shortens each step of a round with this many steps."""
-    return min(1.0, sqrt(_FULL_MUON_STEPS / steps))
+def muon_step_factor(steps: int, *, corrects_drift: bool = False) -> float:
+    """Return the factor on each Muon step of a round with this many steps. Drift correction allows longer steps."""
+    return min(2.0 if corrects_drift else 1.0, sqrt(_FULL_MUON_STEPS / steps))
 
 
 def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
@@ -132,6 +132,11 @@ def directions_of(module: str, factors: Factors) -> Factors:
         shape = ModuleShape(module, len(factors.lora_B), factors.lora_A.shape[1])
         own = np.where(is_there, own, directions(shape, factors.rank).lora_B)
     return Factors(rows, own)
+
+
+def with_remainder(own: Factors, rest: Factors | None) -> Factors:
+    """Return a module's slice followed by its remainder, if it has one."""
+    return own if rest is None else Factors(np.vstack([own.lora_A, rest.lora_A]), np.hstack([own.lora_B, rest.lora_B]))
 
 
 def strengths_of(factors: Factors) -> Array:

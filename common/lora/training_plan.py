@@ -20,6 +20,7 @@ class TrainingPlan:
     freezes_head: bool = False  # the head is computed in closed form: modules_to_save are not trained
     muon_step: float = 0.0  # Muon's step size for the core matrices trained with a slice; 0: AdamW trains them
     skew_factor: float = 0.0  # the factor by which label skew has lowered the two step sizes above; 0: none
+    corrects_drift: bool = False  # Muon's steps follow the global adapter's last change (drift.py)
 
     @property
     def training(self) -> "TrainingPlan":

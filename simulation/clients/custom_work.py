@@ -79,6 +79,7 @@ class CustomScriptWork:
             trains_core=not task.adapter.modules,
             core_beside=task.core_beside,
             examples=tuple(task.client.train.tolist()),
+            drift_path=self._write("drift", encode(Adapter({}, task.drift), _DTYPE)) if task.drift else "",
         )
         done = self._run(self._trainer.train(order, lambda _: None))
         trained = decode(update.read_bytes(), Layout(self._update_spec(task), rank, _DTYPE), task.client.client_id)

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, AdapterSpec
+from raflora.common.lora.drift import Drift
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics, OutputLayer
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.lora.training_plan import TrainingPlan
@@ -45,6 +46,7 @@ class LocalTask:
     core_beside: int = 0  # the rank of the core matrix trained alongside the slice; 0: no core matrix
     privacy: Privacy | None = None  # None: without differential privacy
     decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
+    drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before
 
 
 @dataclass(frozen=True)

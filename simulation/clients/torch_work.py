@@ -72,7 +72,12 @@ class TorchWork:
         """See LocalWork."""
         trains_core = bool(task.core_beside) and task.privacy is None
         write_adapter(
-            self._model, task.adapter, scaling=task.scaling, remainder=task.remainder, core_beside=trains_core
+            self._model,
+            task.adapter,
+            scaling=task.scaling,
+            remainder=task.remainder,
+            core_beside=trains_core,
+            drift=task.drift,
         )
         try:
             outcome = _training_of(task, self._last)(

@@ -66,6 +66,7 @@ from raflora.simulation.clients.local_work import (
 )
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
+from raflora.simulation.engine.drift import Drifts, drifts_content, next_drifts
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.seeds import seeded_generator
@@ -89,11 +90,15 @@ class Setup:
     has_builtin_training: bool = True  # False: a custom training script trains the clients
 
     @property
+    def is_private(self) -> bool:
+        """Whether the clients train with DP-SGD."""
+        return self.privacy is not None and bool(self.privacy.epsilon)
+
+    @property
     def sends_statistics(self) -> bool:
         """Whether the clients offer head statistics. As in the service, custom scripts and DP-SGD sites do not."""
-        is_private = self.privacy is not None and bool(self.privacy.epsilon)
         can_collect = self.has_builtin_training and isinstance(self.work, StatisticsWork)
-        return self.manifest.closed_form_layer is not None and can_collect and not is_private
+        return self.manifest.closed_form_layer is not None and can_collect and not self.is_private
 
 
 @dataclass(frozen=True)
@@ -106,6 +111,7 @@ class Checkpoint:
     base: BaseChange = field(default_factory=dict)  # accumulated over all rounds; empty for most methods
     downloads: BaseDownloads = field(default_factory=BaseDownloads)  # downloads of base model changes
     earlier: Adapter | None = None  # the global adapter before `adapter`, while server momentum needs it
+    drifts: Drifts = field(default_factory=dict)  # of the clients that trained in the last round
 
     @property
     def freezes_head(self) -> bool:
@@ -312,6 +318,7 @@ class _FederationDriver:
                 remainder=got.remainder,
                 core_beside=manifest.core_beside,
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, manifest.rounds.num_rounds),
+                drift=self.standing.drifts.get(client_id, {}),
             )
             tasks[client_id] = task, got.digest
         return tasks
@@ -398,25 +405,28 @@ class _FederationDriver:
             return
         seconds = time.perf_counter() - started
         evaluations = callbacks.measure(Candidate(command.number, merged.adapter, base))
+        corrects_drift = setup.manifest.corrects_drift and not setup.is_private
+        drifts = next_drifts(setup.manifest, previous, merged.adapter, inputs) if corrects_drift else {}
         record = {
             "report": report.to_json(),
             "aggregation_seconds": seconds,
-            "simulation": asdict(self._simulation_record(change_bytes(merged.base_changes), base)),
+            "simulation": asdict(self._simulation_record(change_bytes(merged.base_changes), base, drifts)),
             **asdict(evaluations),
         }
         for client_id, rank in sorted(shrunk.items()):
             self.ask(SetRank(client_id, rank))
         earlier = previous if state.known_rules.has_momentum and state.round else None
-        self.standing = replace(self.standing, adapter=merged.adapter, base=base, earlier=earlier)
+        self.standing = replace(self.standing, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record)))
 
-    def _simulation_record(self, newest_change_bytes: int, base: BaseChange) -> "SimulatedRecord":
+    def _simulation_record(self, newest_change_bytes: int, base: BaseChange, drifts: Drifts) -> "SimulatedRecord":
         return SimulatedRecord(
             download_bytes=self._download_bytes,
             upload_bytes=self._upload_bytes,
             newest_change_bytes=newest_change_bytes,
             base_digest=digest_of(base_content(base)) if base else "",
             seconds=time.perf_counter() - self._started,
+            drifts_digest=digest_of(drifts_content(drifts)) if drifts else "",
         )
 
 
@@ -429,6 +439,7 @@ class SimulatedRecord:
     newest_change_bytes: int  # the size of this round's change to the base model
     base_digest: str  # the digest of the accumulated base model change; empty if there is none
     seconds: float  # wall-clock time on this machine; informational only
+    drifts_digest: str = ""  # the digest of the clients' drifts for the next round; empty if there are none
 
 
 def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:

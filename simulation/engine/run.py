@@ -178,7 +178,7 @@ def settings_of(
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
         "rounds": experiment.rounds.model_dump(mode="json"),
-        "training": _dump(experiment.training, newer={"core_optimizer"}),
+        "training": _dump(experiment.training, newer={"core_optimizer", "drift_correction"}),
         **({"privacy": experiment.privacy.model_dump(mode="json")} if experiment.privacy.epsilon else {}),
         **({"home": experiment.home.model_dump(mode="json")} if experiment.home.test else {}),
         "population": {"division": divided.hexdigest(), **(asdict(contents) if contents else {})},

@@ -2,7 +2,7 @@
 
     RUN/settings.json     the run's settings; a folder with other settings is rejected
     RUN/journal.sqlite    every event, with one commit per round; the rows can be derived from it
-    RUN/blobs/            the latest global adapter (two with momentum), and the accumulated change to the base model
+    RUN/blobs/            the latest global adapter (two with momentum), the change to the base model, clients' drifts
     RUN/*.csv             the result rows, once the run has finished
     RUN/finished          written last: the digests of the CSV files
     RUN/coordinator.lock  held by the process that executes the run
@@ -30,6 +30,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import StateLock, lock_state_folder
 from raflora.simulation.clients.local_work import BaseChange
 from raflora.simulation.engine.base_change import base_content, base_of
+from raflora.simulation.engine.drift import drifts_content, drifts_of
 from raflora.simulation.engine.federation import Checkpoint, CheckpointUpdate
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.results import FILE_NAMES, Results, read_results, write_results
@@ -98,6 +99,7 @@ class RunStore:
             return decode(self._blobs.verify(digest).read_bytes(), layout, whose=f"{self._folder}: the newest adapter")
 
         measured = json.loads(state.history[-1].report_json)["simulation"] if state.history else {}
+        drifts = measured.get("drifts_digest", "")
         return Checkpoint(
             state=state,
             now=now,
@@ -105,6 +107,7 @@ class RunStore:
             base=self._base(measured.get("base_digest", "")),
             downloads=downloads,
             earlier=adapter_of(state.earlier_digest) if state.earlier_digest else None,
+            drifts=drifts_of(self._blobs.verify(drifts).read_bytes()) if drifts else {},
         )
 
     def commit(self, advance: CheckpointUpdate) -> None:
@@ -113,6 +116,8 @@ class RunStore:
         keep = {self._blobs.put(encode(standing.adapter)), standing.state.earlier_digest}
         if standing.base:
             keep.add(self._blobs.put(base_content(standing.base)))
+        if standing.drifts:
+            keep.add(self._blobs.put(drifts_content(standing.drifts)))
         entries = [
             entry_of(event, self._sequence + position, at)
             for position, (at, event) in enumerate(advance.events, start=1)

@@ -22,7 +22,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient, make_population
-from raflora.simulation.engine.run import RunResources, coordinator_config, execute_run
+from raflora.simulation.engine.run import RunProgress, RunResources, coordinator_config, execute_run
 from raflora.simulation.schedule import RunPlan
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
@@ -34,6 +34,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
 NUM_EXAMPLES = 60
 WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}
+CORRECTED = {"preset": "init", "drift_correction": True}
 JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expectation
 
 
@@ -49,7 +50,8 @@ def plan_of(method: Mapping[str, Any], per_round: int, num_rounds: int) -> RunPl
     muon = {"training__core_optimizer": "muon"} if "preset" in method else {}
     return run_plan(
         **muon,
-        method=method,
+        method={name: value for name, value in method.items() if name != "drift_correction"},
+        training__drift_correction="drift_correction" in method,
         seed=5,
         clients__count=3,
         clients__per_round=per_round,
@@ -167,6 +169,7 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({"method": "core"}, 3, 2, ("classifier",)),
         ({**WHOLE, "max_change": 1.05, "core": True}, 2, 2, ()),
         ({"preset": "init"}, 3, 3, ("classifier",)),
+        pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.search),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.search),
         pytest.param({"method": "ffa-lora"}, 2, 2, ("classifier",), marks=pytest.mark.search),
     ],
@@ -189,3 +192,17 @@ async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
     assert len(set(real[2])) == num_rounds
     assert simulated == real
     assert bool(clipped_in(tmp_path / "real" / "journal.sqlite")) == ("max_change" in method)
+    assert (tmp_path / clients[0].client_id / "drift").is_dir() == (method is CORRECTED)
+
+
+def test_a_resumed_run_keeps_the_clients_drifts(tmp_path: Path) -> None:
+    def stop_after_round_one(progress: RunProgress) -> None:
+        if progress.round == 1:
+            raise InterruptedError
+
+    plan, material = plan_of(CORRECTED, 3, 2), material_in(tmp_path / "base")
+    execute_run(plan, material, tmp_path / "whole")
+    with pytest.raises(InterruptedError):
+        execute_run(plan, material, tmp_path / "resumed", stop_after_round_one)
+    execute_run(plan, material, tmp_path / "resumed")
+    assert told_by(tmp_path / "resumed" / "journal.sqlite") == told_by(tmp_path / "whole" / "journal.sqlite")

@@ -20,6 +20,7 @@ from raflora.common.lora.adapter import (
     slice_adapter,
 )
 from raflora.common.lora.core_matrix import CORE_STEP, prepare_for_core_training
+from raflora.common.lora.drift import NO_DRIFT, SLICE_RATE
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.clipping import ChangeRule
 from raflora.coordinator.aggregation.method import MethodOptions
@@ -50,19 +51,19 @@ def _full_steps_on_flat_losses(monkeypatch):
     monkeypatch.setattr(muon, "MIN_SLOPE", 1e-9)  # the untrained model's loss is nearly flat
 
 
-def start(model, gain=1.0):
+def start(model, gain=1.0, drift=NO_DRIFT):
     """Load a slice with cores. The head's rows imply the class shares 1/4, 1/4 and 1/2."""
     whole = random_adapter(model.spec, 6)
     weight = gain * whole.tensors["classifier.weight"]
     weight[2] = -(weight[0] + weight[1]) / 2
     whole = Adapter(whole.modules, {**whole.tensors, "classifier.weight": weight})
     own = slice_adapter(whole, 2, scaling=1.0)
-    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), core_beside=True)
+    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), core_beside=True, drift=drift)
     return own
 
 
-def trained(model, plan, memory_batch=None, gain=1.0):
-    start(model, gain)
+def trained(model, plan, memory_batch=None, gain=1.0, drift=NO_DRIFT):
+    start(model, gain, drift)
     train(model, EXAMPLES, plan, collator=default_data_collator, memory_batch=memory_batch, report=lambda *_: None)
     return read_adapter(model)
 
@@ -114,6 +115,28 @@ def test_a_long_round_takes_smaller_steps(model, monkeypatch):
     usual = cores_of(trained(model, FROZEN))
     monkeypatch.setattr(core_matrix, "_FULL_MUON_STEPS", 0.25)
     np.testing.assert_allclose(cores_of(trained(model, FROZEN)), usual / 2, atol=1e-6)
+
+
+def test_the_drift_moves_the_point_of_the_next_gradient_and_is_not_uploaded(model):
+    generator = np.random.default_rng(0)
+    drift = {f"{m.name}{CORE}": 20 * generator.standard_normal((6, 6), np.float32) for m in model.spec.modules}
+
+    def effect(steps):
+        plan = replace(FROZEN, corrects_drift=True, local_steps=steps)
+        return np.abs(cores_of(trained(model, plan, drift=drift)) - cores_of(trained(model, plan))).max()
+
+    assert effect(1) < 1e-4
+    assert 1e-2 < effect(2) < 1.0
+
+
+def test_with_drift_correction_a_short_round_moves_the_cores_further_and_the_slice_less(model):
+    given, name = start(model), model.spec.modules[0].name
+    plain, corrected = (trained(model, replace(FROZEN, corrects_drift=is_on)) for is_on in (False, True))
+    np.testing.assert_allclose(cores_of(corrected), 2 * cores_of(plain), atol=1e-6)
+    full, shortened = (
+        np.abs(each.modules[name].lora_B - given.modules[name].lora_B).max() for each in (plain, corrected)
+    )
+    assert shortened / full == pytest.approx(SLICE_RATE, rel=0.01)
 
 
 def test_a_frozen_head_is_returned_unchanged_and_is_trainable_again_afterward(model):

@@ -32,7 +32,7 @@ _VECTOR = "masked-update"
 # Plan fields that members do not compare. Earlier releases lack the last three, and none can isolate a site: a frozen
 # head is replaced by noise (vector.py), Muon trains only core matrices that secure aggregation does not send, and the
 # skew factor only describes the learning rate.
-_NOT_COMPARED = ("seed", "freezes_head", "muon_step", "skew_factor")
+_NOT_COMPARED = ("seed", "freezes_head", "muon_step", "skew_factor", "corrects_drift")
 
 log = structlog.get_logger()
 

@@ -21,6 +21,9 @@ with a Polyak step.
 T5's weights are 7 to 20 times larger than those of its queries, which include the attention's scale. The queries
 dominate the slope, so the other layers take longer steps than it allows.
 
+With `plan.corrects_drift`, each step also adds its part of the drift (common/lora/drift.py), and the round's end
+removes it again. A short round may then take steps up to twice as long, and AdamW's steps are shortened.
+
 The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not used: it computes in
 bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
 """
@@ -32,9 +35,11 @@ from typing import Any
 import torch
 from transformers import TrainerCallback, TrainerState, TrainingArguments
 
+from raflora.common.lora.adapter import Array
 from raflora.common.lora.core_matrix import CORE_STEP, muon_step_factor
+from raflora.common.lora.drift import SLICE_RATE
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.model.core_with_slice import core_parameters
+from raflora.worker.trainer.model.core_with_slice import core_drifts, core_parameters
 
 MOMENTUM = 0.8  # lower than Muon's usual 0.95, because a round may have only a few steps
 MIN_SLOPE, MAX_SLOPE = 1.0, 4.0
@@ -53,7 +58,8 @@ def muon_for_cores(
     if not cores:
         yield
         return
-    muon = _Muon(cores, plan.muon_step, full_loss, _layer_factors(model, cores), is_squared_error)
+    muon = _Muon(cores, plan, full_loss, _layer_factors(model, cores), is_squared_error)
+    correction = _DriftCorrection(cores, core_drifts(model))
     training_step, replaced = trainer.training_step, vars(trainer).get("training_step")
 
     def recording_step(*given: Any, **named: Any) -> Any:
@@ -65,9 +71,12 @@ def muon_for_cores(
 
     trainer.training_step = recording_step
     trainer.add_callback(muon)
+    trainer.add_callback(correction)
     try:
         yield
     finally:
+        correction.undo()
+        trainer.remove_callback(correction)
         trainer.remove_callback(muon)
         del trainer.training_step
         if replaced is not None:
@@ -97,14 +106,14 @@ class _Muon(TrainerCallback):
     def __init__(
         self,
         cores: list[torch.Tensor],
-        step_size: float,
+        plan: TrainingPlan,
         full_loss: float,
         factors: list[float],
         is_squared_error: bool,
     ) -> None:
         self._cores = cores
         self._factors = cores[0].new_tensor(factors)[:, None, None]
-        self._step_size = step_size
+        self._plan = plan
         self._full_loss = full_loss
         self._is_squared_error = is_squared_error
         self._velocity = cores[0].new_zeros(len(cores), *cores[0].shape)
@@ -127,15 +136,17 @@ class _Muon(TrainerCallback):
         directions = orthogonalized(gradients.add(self._velocity, alpha=MOMENTUM))
         self._slope = torch.maximum(_SLOPE_DECAY * self._slope, (gradients * directions).sum())
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
-        size = self._step_size * warmed_up * muon_step_factor(state.max_steps)
+        corrects = self._plan.corrects_drift
+        size = self._plan.muon_step * warmed_up * muon_step_factor(state.max_steps, corrects_drift=corrects)
         self._note_loss()
         unfitted = min(1.0, self._loss / self._full_loss) if self._full_loss else 1.0
         share = torch.minimum(unfitted * MAX_SLOPE / self._slope.clamp(min=1e-20), self._slope / MIN_SLOPE).clamp(max=1)
         kept = unfitted
         if self._is_squared_error:
             kept *= min(1.0, self._loss / max(float(size * share * self._slope), 1e-20))
-        for group in given["optimizer"].param_groups if kept < 1 else ():
-            group["lr"] *= kept  # the scheduler sets it again after the step
+        of_adamw = kept * (SLICE_RATE if corrects else 1.0)
+        for group in given["optimizer"].param_groups if of_adamw < 1 else ():
+            group["lr"] *= of_adamw  # the scheduler sets it again after the step
         directions *= self._factors * is_finite * size * kept * share / CORE_STEP
         for core, step in zip(self._cores, directions, strict=True):
             core.detach().sub_(step.to(core.device))
@@ -146,3 +157,25 @@ class _Muon(TrainerCallback):
         losses, self._losses = self._losses, []
         if self._full_loss or self._is_squared_error:
             self._loss = max(_SLOPE_DECAY * self._loss, float(torch.stack(losses).sum()))
+
+
+class _DriftCorrection(TrainerCallback):
+    """A callback that adds the drift to the cores in equal parts, one after each step."""
+
+    def __init__(self, cores: list[torch.Tensor], drifts: list[Array]) -> None:
+        pairs = zip(cores, drifts, strict=True) if drifts else ()
+        self._drifts = [(core, core.new_tensor(drift) / CORE_STEP) for core, drift in pairs]
+        self._added = 0.0
+
+    def on_optimizer_step(self, _args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
+        """Add one step's part."""
+        self._add(1.0 / state.max_steps)
+
+    def undo(self) -> None:
+        """Remove what was added, so that the cores hold only the site's own steps."""
+        self._add(-self._added)
+
+    def _add(self, part: float) -> None:
+        self._added += part
+        for core, drift in self._drifts:
+            core.detach().add_(drift.to(core.device), alpha=part)

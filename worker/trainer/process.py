@@ -34,7 +34,7 @@ from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
-from raflora.worker.trainer.model.task_files import read_remainder, read_slice
+from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
 from raflora.worker.trainer.out_of_memory import MicroBatch, free_memory, is_out_of_memory, load_within_memory
 from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
@@ -398,7 +398,8 @@ class _Trainer:
         limit_memory(model.device)
         own, remainder = read_slice(request, model.spec), read_remainder(request, model.spec)
         trains_core = isinstance(request, Train) and bool(request.core_beside) and request.privacy is None
-        write_adapter(model, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core)
+        drift = read_drift(request, model.spec)
+        write_adapter(model, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core, drift=drift)
         return session
 
     def _session_for(self, request: Train | Evaluate) -> _Session:

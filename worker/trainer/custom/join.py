@@ -33,7 +33,7 @@ from raflora.worker.trainer.model.adapter import (
     set_dropout,
     write_adapter,
 )
-from raflora.worker.trainer.model.task_files import read_remainder, read_slice
+from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
 from raflora.worker.trainer_protocol import (
     End,
     Evaluate,
@@ -420,7 +420,8 @@ class Site:
         adapter.device = device_of(adapter.live)
         own, remainder = read_slice(request, adapter.spec), read_remainder(request, adapter.spec)
         trains_core = isinstance(request, Train) and bool(request.core_beside) and request.privacy is None
-        write_adapter(adapter, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core)
+        drift = read_drift(request, adapter.spec)
+        write_adapter(adapter, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core, drift=drift)
 
     def _begin(self, order: PendingRequest, request: Train) -> Round:
         self._load_adapter(request)

@@ -19,6 +19,7 @@ from torch import nn
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.core_matrix import core_spec, with_zero_cores
+from raflora.common.lora.drift import NO_DRIFT, Drift
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
@@ -34,7 +35,7 @@ from raflora.worker.trainer.model.base_model import (
     set_current_gpu,
 )
 from raflora.worker.trainer.model.core import live_cores, put_core
-from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, trained_cores
+from raflora.worker.trainer.model.core_with_slice import Removable, add_cores, freeze_cores, set_drift, trained_cores
 from raflora.worker.trainer.model.digest_cache import remembered_digest
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
@@ -232,10 +233,12 @@ def write_adapter(
     scaling: float,
     remainder: Remainder = NO_REMAINDER,
     core_beside: bool = False,
+    drift: Drift = NO_DRIFT,
 ) -> None:
     """Load `adapter` into the model at its rank and the given scaling, with the frozen remainder if there is one.
 
     With `core_beside`, a core matrix over the directions of both the slice and the remainder is trained as well.
+    Muon corrects its steps by `drift`.
 
     Raises AdapterMismatch if the adapter does not fit the model.
     """
@@ -260,6 +263,7 @@ def write_adapter(
     if core_beside:
         to = (model.device, computing_dtype(model.live))
         model.remainder += add_cores(layers, adapter.modules, remainder, adapter_name=name, to=to)
+        set_drift(layers, drift)
     elif remainder:
         dtype = computing_dtype(model.live)
         model.remainder += add_remainder(layers, remainder, name, device=model.device, dtype=dtype)

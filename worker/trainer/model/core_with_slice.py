@@ -14,7 +14,8 @@ from torch.nn import functional
 from torch.utils.hooks import RemovableHandle
 
 from raflora.common.lora.adapter import Array, Factors
-from raflora.common.lora.core_matrix import CORE_STEP, directions_of, name_of_core, strengths_of
+from raflora.common.lora.core_matrix import CORE_STEP, directions_of, name_of_core, strengths_of, with_remainder
+from raflora.common.lora.drift import Drift
 from raflora.common.lora.remainder import Remainder
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
@@ -29,6 +30,12 @@ class Removable(Protocol):
         """Remove the addition from the model."""
 
 
+class _Core(nn.Linear):
+    """The module that holds a core matrix as its weight."""
+
+    drift: Array | None = None
+
+
 class CoreBeside:
     """The zero-initialized core matrix of one layer, between that layer's frozen directions."""
 
@@ -40,9 +47,7 @@ class CoreBeside:
         def to_tensor(matrix: Array) -> torch.Tensor:
             return torch.from_numpy(np.array(matrix, order="C")).to(*to)  # copied because torch needs a writable array
 
-        full = own
-        if rest is not None:
-            full = Factors(np.vstack([own.lora_A, rest.lora_A]), np.hstack([own.lora_B, rest.lora_B]))
+        full = with_remainder(own, rest)
         units, strengths = directions_of(name, full), strengths_of(full)
         strengths[: own.rank] = 0.0  # PEFT's factors already contribute these directions
         self.name = name
@@ -99,9 +104,9 @@ def add_cores(
 
 def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
     """Return the PEFT layer's parameter for a core matrix of this rank, creating it if necessary."""
-    found: nn.Linear | None = getattr(layer, _PLACE, None)
+    found: _Core | None = getattr(layer, _PLACE, None)
     if found is None or len(found.weight) != rank:
-        found = nn.Linear(rank, rank, bias=False, device=device)
+        found = _Core(rank, rank, bias=False, device=device)
         found.register_state_dict_post_hook(_leave_out)  # type: ignore[no-untyped-call]
         layer.add_module(_PLACE, found)
     return found.weight
@@ -110,6 +115,17 @@ def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
 def core_parameters(model: nn.Module) -> list[torch.Tensor]:
     """Return the parameters of the core matrices that are being trained with a slice."""
     return [p for name, p in model.named_parameters() if p.requires_grad and name.endswith(f".{_PLACE}.weight")]
+
+
+def set_drift(layers: Mapping[str, Any], drift: Drift) -> None:
+    """Attach this round's drift, or none, to the core matrices of the PEFT layers."""
+    for name, layer in layers.items():
+        getattr(layer, _PLACE).drift = drift.get(name_of_core(name))
+
+
+def core_drifts(model: nn.Module) -> list[Array]:
+    """Return the drifts of `core_parameters`, in the same order. The list is empty if there is no drift."""
+    return [each.drift for each in model.modules() if isinstance(each, _Core) and each.drift is not None]
 
 
 def freeze_cores(layers: Mapping[str, Any]) -> None:

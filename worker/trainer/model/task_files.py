@@ -1,4 +1,4 @@
-"""Readers for the files that come with a task: the rank slice to train and its remainder."""
+"""Readers for the files that come with a task: the rank slice to train, its remainder and the drift."""
 
 from pathlib import Path
 
@@ -6,6 +6,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype, decode
 from raflora.common.lora.core_matrix import core_spec
+from raflora.common.lora.drift import NO_DRIFT, Drift
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
 from raflora.worker.trainer_protocol import Evaluate, Train
 
@@ -25,6 +26,15 @@ def read_remainder(request: Train | Evaluate, spec: AdapterSpec) -> Remainder:
     layout = RemainderLayout(spec, request.lora_rank, request.remainder.global_rank)
     path = Path(request.remainder.path)
     return decode_remainder(_content_of(path, "remainder"), layout, whose=f"the remainder {path.name}")
+
+
+def read_drift(request: Train | Evaluate, spec: AdapterSpec) -> Drift:
+    """Read the drift, which is empty unless the request names one. Raises the errors of `read_slice`."""
+    if not isinstance(request, Train) or not request.drift_path:
+        return NO_DRIFT
+    layout = Layout(core_spec(AdapterSpec(spec.modules, ()), request.core_beside), request.core_beside)
+    path = Path(request.drift_path)
+    return decode(_content_of(path, "drift"), layout, whose=f"the drift {path.name}").tensors
 
 
 def _content_of(path: Path, what: str) -> bytes:

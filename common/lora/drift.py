@@ -1,0 +1,56 @@
+"""Client drift correction for core matrices, after SCAFFOLD (arXiv 1910.06378).
+
+A site with non-IID data moves away from the others within a few steps, and its later gradients then say little about
+the global adapter. The last round shows where the global adapter goes instead:
+
+    drift = SHARE U^T (new global adapter - the site's own result) V^T
+
+U and V are the new directions. The site adds this to its core in equal parts over the steps of the round, and subtracts
+it again before the upload. The drift thus changes only where the gradients are taken: no control variate is sent, and
+a site that has none needs no special treatment.
+"""
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import TypeAlias
+
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+from raflora.common.lora.adapter import Adapter, Array, Factors, effective
+from raflora.common.lora.core_matrix import core_delta, directions_of, name_of_core, strengths_of, with_remainder
+from raflora.common.lora.remainder import Remainder
+
+Drift: TypeAlias = Mapping[str, Array]  # by the wire name of a core matrix, [global_rank, global_rank]
+
+NO_DRIFT: Drift = MappingProxyType({})
+SHARE = 0.8  # less than all, because the steps shrink from round to round
+SLICE_RATE = 0.3  # of the learning rate, because a slice drifts out of the core's span, where nothing corrects it
+
+
+def received_factors(own: Adapter, remainder: Remainder, *, scaling: float) -> dict[str, Factors]:
+    """Return the effective global adapter as a site received it, from its slice and the remainder."""
+    modules = effective(own, scaling=scaling).modules
+    return {name: with_remainder(factors, remainder.get(name)) for name, factors in modules.items()}
+
+
+def local_result(received: Mapping[str, Factors], cores: Mapping[str, Array]) -> dict[str, Factors]:
+    """Return the received adapter plus the core matrices that the site trained on it."""
+    result = {}
+    with threadpool_limits(limits=1):  # the result can depend on the number of BLAS threads
+        for name, factors in received.items():
+            lengths = np.linalg.norm(factors.lora_A, axis=1)  # a core multiplies normalized rows
+            added = core_delta(name, factors, cores[name_of_core(name)]) / lengths
+            result[name] = Factors(factors.lora_A, factors.lora_B + added)
+    return result
+
+
+def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors]) -> Drift:
+    """Return this round's drift, from the received adapter and the site's `local_result` of the round before."""
+    drift = {}
+    with threadpool_limits(limits=1):
+        for name, factors in received.items():
+            units, own = directions_of(name, factors), result[name]
+            projected = (units.lora_B.T @ own.lora_B) @ (own.lora_A @ units.lora_A.T)
+            drift[name_of_core(name)] = np.float32(SHARE) * (np.diag(strengths_of(factors)) - projected)
+    return drift

@@ -1,0 +1,96 @@
+"""Drift correction: its arithmetic, and the files that a worker keeps for it."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from worker_site import train
+
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, slice_adapter
+from raflora.common.lora.codec import WireDtype, encode
+from raflora.common.lora.drift import SHARE, drift_of, local_result, received_factors
+from raflora.coordinator.defaults import default_settings
+from raflora.worker.context import JoinTerms
+from raflora.worker.drift_store import DriftStore
+from raflora.worker.trainer.model.task_files import read_drift
+from raflora.worker.trainer_protocol import Train
+from raflora.worker.transport.wire_messages import task_of
+
+RANK = 4
+SPEC = AdapterSpec((ModuleShape("q", 9, 7),), ())
+TERMS = JoinTerms(SPEC, "a" * 64, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK, core_beside=RANK)
+
+
+def directions(seed):
+    """Return orthonormal U and V, strengths, and an adapter whose factors share those strengths."""
+    generator = np.random.default_rng(seed)
+    left, right = (np.linalg.qr(generator.standard_normal((n, RANK)))[0].astype(np.float32) for n in (9, 7))
+    strengths = np.float32([4, 3, 2, 1]) + seed
+    roots = np.sqrt(strengths)
+    return left, strengths, right.T, Adapter({"q": Factors((right * roots).T, left * roots)}, {})
+
+
+def core(seed):
+    return {"q.core": np.random.default_rng(seed).standard_normal((RANK, RANK)).astype(np.float32)}
+
+
+def test_the_drift_is_the_projected_difference_between_the_global_adapter_and_the_own_result():
+    def received(adapter):
+        whole = adapter.modules["q"]
+        rest = {"q": Factors(whole.lora_A[1:], whole.lora_B[:, 1:])}
+        return received_factors(slice_adapter(adapter, 1, scaling=2.0), rest, scaling=2.0)
+
+    (u0, s0, v0, before), (u1, s1, v1, after) = directions(0), directions(1)
+    difference = u1 @ np.diag(s1) @ v1 - u0 @ (np.diag(s0) + core(0)["q.core"]) @ v0
+    found = drift_of(received(after), local_result(received(before), core(0)))
+    np.testing.assert_allclose(found["q.core"], SHARE * u1.T @ difference @ v1.T, atol=1e-5)
+
+
+def run_round(folder, number, terms=TERMS, **changes):
+    """Do what an assignment does around training, and return the drift that the trainer reads."""
+    task, adapter = replace(task_of(train()), round=number, **changes), directions(number)[3]
+    (folder / "slice").write_bytes(encode(adapter))
+    request = Train(str(folder / "slice"), str(folder / "update"), RANK, 1.0, "float32", task.plan, core_beside=RANK)
+    store = DriftStore(folder, terms, task)
+    drift = read_drift(replace(request, drift_path=store.prepare(request)), SPEC)
+    (folder / "update").write_bytes(encode(Adapter(adapter.modules, core(number))))
+    store.keep(request)
+    return drift
+
+
+def test_every_attempt_at_a_round_gets_the_drift_from_the_round_before(tmp_path):
+    assert not run_round(tmp_path, 1)
+    run_round(tmp_path, 2)
+    expected = drift_of(directions(3)[3].modules, local_result(directions(2)[3].modules, core(2)))
+    for attempt in (1, 2):
+        np.testing.assert_array_equal(run_round(tmp_path, 3, attempt=attempt)["q.core"], expected["q.core"])
+    assert len(list((tmp_path / "drift").iterdir())) == 2
+
+
+@pytest.mark.parametrize(
+    ("number", "changes"),
+    [(3, {}), (2, {"discarded_rounds": (1,)}), (2, {"terms": replace(TERMS, manifest_digest="b" * 64)})],
+    ids=["a missed round", "a rollback", "another federation"],
+)
+def test_there_is_no_drift_unless_the_adapter_follows_the_site_s_last_round(tmp_path, number, changes):
+    run_round(tmp_path, 1)
+    assert not run_round(tmp_path, number, **changes)
+    assert run_round(tmp_path, number + 1, **changes)
+
+
+def test_a_damaged_file_costs_one_round_s_correction(tmp_path):
+    run_round(tmp_path, 1)
+    (kept,) = (tmp_path / "drift").iterdir()
+    kept.write_bytes(kept.read_bytes()[:-3])
+    assert not run_round(tmp_path, 2)
+    assert run_round(tmp_path, 3)
+
+
+def test_a_site_that_cannot_write_the_files_still_trains(tmp_path):
+    (tmp_path / "drift").touch()
+    assert not any(run_round(tmp_path, number) for number in (1, 2))
+
+
+@pytest.mark.parametrize(("task", "is_on"), [("causal-lm", True), ("sequence-classification", False), ("", False)])
+def test_init_turns_it_on_for_language_models(task, is_on):
+    assert default_settings(task=task)["training"].get("drift_correction", False) == is_on
