@@ -81,7 +81,7 @@ def default_sections(
         ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
         optimizer = _MUON.format(batch_size=8 if has_head or task in ("", CUSTOM) else 4)  # a text has many targets
         if task in _CORRECTED_TASKS:
-            final = 0.3
+            final = 0.4
             optimizer += f"{_DRIFT}final_fraction = {final}\n"
     head = _HEAD if method != "core" and (has_head or not task) else ""
     return {

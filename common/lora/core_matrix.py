@@ -42,7 +42,8 @@ _FULL_MUON_STEPS = 16  # a round with more steps takes shorter ones
 
 def muon_step_factor(steps: int, *, corrects_drift: bool = False) -> float:
     """Return the factor on each Muon step of a round with this many steps. Drift correction allows longer steps."""
-    return min(2.0 if corrects_drift else 1.0, sqrt(_FULL_MUON_STEPS / steps))
+    most = 2.0 if corrects_drift else 1.0
+    return min(most, sqrt(most * _FULL_MUON_STEPS / steps))
 
 
 def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:

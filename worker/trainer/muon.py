@@ -22,7 +22,7 @@ T5's weights are 7 to 20 times larger than those of its queries, which include t
 dominate the slope, so the other layers take longer steps than it allows.
 
 With `plan.corrects_drift`, each step also adds its part of the drift (common/lora/drift.py), and the round's end
-removes it again. A short round may then take steps up to twice as long, and AdamW's steps are shortened.
+removes it again. The last factor is then min(2, sqrt(32 / S)), and AdamW's steps are shortened.
 
 The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not used: it computes in
 bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
