@@ -1,6 +1,6 @@
 """The files of drift correction (common/lora/drift.py) in a worker's state folder.
 
-    drift/MANIFEST-ROUND.safetensors   the site's result of a round, for the last two rounds that it trained
+    drift/LINEAGE-ROUND.safetensors    the site's result of a round, for the last two rounds that it trained
     drift/drift.safetensors            the drift of the current round, which the trainer reads
 
 They never leave the site. If one is missing or damaged, the site trains that round without a correction.
@@ -13,7 +13,7 @@ import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors
-from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.lora.codec import Layout, decode, digest_of, encode
 from raflora.common.lora.drift import drift_of, local_result, received_factors
 from raflora.common.system.durable import write_durably
 from raflora.worker.context import JoinTerms
@@ -37,8 +37,6 @@ class DriftStore:
     def prepare(self, request: Train) -> str:
         """Write this round's drift and return its path, or "" if the site has no result of the round before."""
         before = self.task.round - 1
-        if before in self.task.discarded_rounds:
-            return ""  # the global adapter does not descend from that round
         layout = Layout(AdapterSpec(self.terms.spec.modules, ()), self.terms.global_rank)
         path = self._folder / "drift.safetensors"
         try:
@@ -61,7 +59,7 @@ class DriftStore:
             for path in set(self._folder.iterdir()).difference(kept):
                 path.unlink()
             write_durably(kept[0], content)
-        except OSError as error:  # the update itself is on disk and can still be sent
+        except (OSError, RafloraError) as error:  # the update itself is on disk and can still be sent
             log.warning("the next round will train without drift correction", error=str(error))
 
     @property
@@ -69,7 +67,9 @@ class DriftStore:
         return self.state_dir.absolute() / FOLDER
 
     def _result_path(self, number: int) -> Path:
-        return self._folder / f"{self.terms.manifest_digest[:16]}-{number}.safetensors"
+        """Return a path that changes with each rollback, after which the site's results no longer apply."""
+        lineage = digest_of(f"{self.terms.manifest_digest} {self.task.discarded_rounds}".encode())
+        return self._folder / f"{lineage[:16]}-{number}.safetensors"
 
     def _received(self, request: Train) -> dict[str, Factors]:
         own, remainder = read_slice(request, self.terms.spec), read_remainder(request, self.terms.spec)

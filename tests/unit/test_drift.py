@@ -4,12 +4,18 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from coordinators import config_of
+from faults.small_disk import fill, small_disk
 from worker_site import train
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, slice_adapter
 from raflora.common.lora.codec import WireDtype, encode
-from raflora.common.lora.drift import SHARE, drift_of, local_result, received_factors
+from raflora.common.lora.drift import SHARE, SLICE_RATE, drift_of, local_result, received_factors
 from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.federation.rounds import Kind, OpenRound
+from raflora.coordinator.federation.state import State
+from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.merging import change_rule
 from raflora.worker.context import JoinTerms
 from raflora.worker.drift_store import DriftStore
 from raflora.worker.trainer.model.task_files import read_drift
@@ -86,9 +92,27 @@ def test_a_damaged_file_costs_one_round_s_correction(tmp_path):
     assert run_round(tmp_path, 3)
 
 
-def test_a_site_that_cannot_write_the_files_still_trains(tmp_path):
-    (tmp_path / "drift").touch()
-    assert not any(run_round(tmp_path, number) for number in (1, 2))
+def test_a_result_of_a_round_that_was_reopened_after_a_rollback_is_not_used(tmp_path):
+    run_round(tmp_path, 3)
+    assert not run_round(tmp_path, 4, discarded_rounds=(2,))
+
+
+async def test_a_site_with_a_full_disk_still_trains(tmp_path):
+    async with small_disk(tmp_path / "drift", 1) as disk:
+        (disk / "filler").touch()
+        with (disk / "filler").open("rb"):  # an open file keeps its space when the store deletes it
+            fill(disk)
+            assert not any(run_round(tmp_path, number) for number in (1, 2))
+
+
+@pytest.mark.parametrize(("is_on", "distances"), [(False, [1, 16, 32]), (True, [2, 512**0.5, 2048**0.5])])
+def test_the_coordinator_s_weights_and_clipping_allow_for_the_longer_steps(tmp_path, is_on, distances):
+    muon = {"training__core_optimizer": "muon", "training__drift_correction": is_on, "aggregation__max_change": 4.0}
+    config = config_of(tmp_path, adapter__global_rank=RANK, adapter__download="whole", adapter__core=True, **muon)
+    manifest = Manifest.of(config, SPEC, "")
+    assert [manifest.core_steps(16 * steps) for steps in (1, 16, 64)] == pytest.approx(distances)
+    rule = change_rule(manifest, State(open=OpenRound(Kind.TRAIN, 1, 1, 0.0, 1.0, ())))
+    assert rule.core_scale == pytest.approx(30 * (2 / SLICE_RATE if is_on else 1))
 
 
 @pytest.mark.parametrize(("task", "is_on"), [("causal-lm", True), ("sequence-classification", False), ("", False)])

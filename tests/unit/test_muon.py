@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 from tiny_models import DISTILBERT_ORDER, random_adapter, remainder_above, save_distilbert
-from transformers import BertConfig, T5Config, Trainer, TrainingArguments, default_data_collator
+from transformers import BertConfig, T5Config, Trainer, TrainerCallback, TrainingArguments, default_data_collator
 
 from raflora.common.lora import core_matrix
 from raflora.common.lora.adapter import (
@@ -117,16 +117,21 @@ def test_a_long_round_takes_smaller_steps(model, monkeypatch):
     np.testing.assert_allclose(cores_of(trained(model, FROZEN)), usual / 2, atol=1e-6)
 
 
-def test_the_drift_moves_the_point_of_the_next_gradient_and_is_not_uploaded(model):
-    generator = np.random.default_rng(0)
-    drift = {f"{m.name}{CORE}": 20 * generator.standard_normal((6, 6), np.float32) for m in model.spec.modules}
+def test_the_drift_is_added_step_by_step_and_is_not_uploaded(model, tmp_path):
+    class Watcher(TrainerCallback):
+        def on_step_end(self, *_, **__):
+            seen.append(cores_of(read_adapter(model)))
 
-    def effect(steps):
-        plan = replace(FROZEN, corrects_drift=True, local_steps=steps)
-        return np.abs(cores_of(trained(model, plan, drift=drift)) - cores_of(trained(model, plan))).max()
-
-    assert effect(1) < 1e-4
-    assert 1e-2 < effect(2) < 1.0
+    generator, seen = np.random.default_rng(0), []
+    drift = {f"{m.name}{CORE}": generator.standard_normal((6, 6), np.float32) for m in model.spec.modules}
+    start(model, drift=drift)
+    arguments = TrainingArguments(str(tmp_path), use_cpu=True, report_to="none", disable_tqdm=True)
+    trainer = Trainer(model.live, arguments, train_dataset=EXAMPLES, callbacks=[Watcher()])
+    with applying_plan(trainer, replace(PLAN, corrects_drift=True, local_steps=2, muon_step=1e-3), at_most=4):
+        trainer.train()
+    whole, uploaded = np.stack(list(drift.values())), cores_of(read_adapter(model))
+    np.testing.assert_allclose(seen, [whole / 2, whole], atol=0.01)
+    assert 1e-4 < np.abs(uploaded).max() < 0.01
 
 
 def test_with_drift_correction_a_short_round_moves_the_cores_further_and_the_slice_less(model):

@@ -29,9 +29,9 @@ from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers,
 from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
 
 _VECTOR = "masked-update"
-# Plan fields that members do not compare. Earlier releases lack the last three, and none can isolate a site: a frozen
-# head is replaced by noise (vector.py), Muon trains only core matrices that secure aggregation does not send, and the
-# skew factor only describes the learning rate.
+# Plan fields that members do not compare. Earlier releases lack the last four, and none can isolate a site: a frozen
+# head is replaced by noise (vector.py), Muon and drift correction need core matrices that secure aggregation does not
+# have, and the skew factor only describes the learning rate.
 _NOT_COMPARED = ("seed", "freezes_head", "muon_step", "skew_factor", "corrects_drift")
 
 log = structlog.get_logger()
