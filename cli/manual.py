@@ -37,6 +37,9 @@ _TOPICS = {
     "local-federation": "demo try-it",
     "method": "aggregation methods",
     "method#core-matrix": "core core-matrix fed-sb",
+    "method#drift-correction": "client-drift drift-correction drift_correction scaffold",
+    "method#muon-and-the-step-size": "muon",
+    "method#server-momentum": "server-momentum",
     "method#other-aggregation-methods": "baselines fedavg fedit flexlora flora",
     "method#rank-collapse": "rank-collapse",
     "predict": "inference predictions probabilities",
@@ -77,7 +80,7 @@ def docs(page: str = "", /, *words: str) -> None:
     """Show or search the documentation.
 
     Without arguments, list the pages. PAGE is a page, a command or a topic such as `secure aggregation`. Other words
-    find the sections that contain all of them. Output that is not a terminal stays Markdown.
+    find the sections that contain all of them, first in PAGE. Output that is not a terminal stays Markdown.
 
     Args:
         page: A page, a command, or the first word of a topic or search.
@@ -125,7 +128,8 @@ def _find(words: Sequence[str], pages: Mapping[str, str]) -> list[tuple[str, str
         return [(name, _section(pages[name], anchor))]
     if f"# raflora {' '.join(words)}\n" in pages["cli"]:
         return [("cli", _section(pages["cli"], f"raflora-{topic}"))]
-    return _sections_with(words, pages)
+    within = _sections_with(words[1:], {words[0]: pages[words[0]]}) if words[0] in pages else []
+    return within or _sections_with(words, pages)
 
 
 def _page_about(word: str, pages: Mapping[str, str]) -> str:

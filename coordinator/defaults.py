@@ -38,8 +38,11 @@ wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1
 _CLIPPING = """\
 max_change = 4.0                  # clip updates larger than this multiple of the median update
 """
+_SHRINKAGE = """\
+shrinkage = "sqrt-share"          # a rank that few sites train moves less; see `raflora docs method`
+"""
 _MOMENTUM = """\
-momentum = "auto"                 # server momentum, chosen from the number of sites
+momentum = "auto"                 # server momentum, chosen from the number of sites; none with up to three
 """
 _TRAINING = """\
 learning_rate = {rate}              # decays linearly to {final:.0f} % of this value over the rounds
@@ -53,7 +56,8 @@ batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
 _DRIFT = """\
-drift_correction = true           # keeps non-IID sites close to the global adapter while they train
+drift_correction = true           # for non-IID sites; each keeps two adapters on disk; see `raflora docs scaffold`
+final_fraction = {final:<16} # the last round's share of the learning rate
 """
 _GENERATION = """\
 method = "generation"             # the model writes a text for each test record
@@ -76,13 +80,13 @@ def default_sections(
         learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
     elif masked:
         ranks, max_rank = _MASKED_RANKS, 64
-        aggregation = f'method = "raflora-factors"\n{masks}shrinkage = "sqrt-share"\n'
+        aggregation = f'method = "raflora-factors"\n{masks}{_SHRINKAGE}'
     else:
-        ranks, max_rank, aggregation = _RANKS, 128, f'shrinkage = "sqrt-share"\n{_MOMENTUM}'
+        ranks, max_rank, aggregation = _RANKS, 128, _SHRINKAGE + _MOMENTUM
         optimizer = _MUON.format(batch_size=8 if has_head or task in ("", CUSTOM) else 4)  # a text has many targets
         if task in _CORRECTED_TASKS:
             final = 0.4
-            optimizer += f"{_DRIFT}final_fraction = {final}\n"
+            optimizer += _DRIFT.format(final=final)
     head = _HEAD if method != "core" and (has_head or not task) else ""
     return {
         "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + head + _WIRE_DTYPE,

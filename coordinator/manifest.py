@@ -23,6 +23,7 @@ from raflora.common.lora.core_matrix import (
     muon_step_factor,
     slice_and_core_spec,
 )
+from raflora.common.lora.drift import site_factor
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.training_plan import TrainingPlan
@@ -334,8 +335,11 @@ class Manifest:
         attempt: int = 1,
         head: Head | None = None,
         training: Training | None = None,
+        num_sites: int = 0,
     ) -> TrainingPlan:
         """Return a client's training plan. Every attempt at a round gets the same plan, so that it is reproducible.
+
+        With drift correction, Muon's step also follows `num_sites`, the size of the round's cohort, if it is given.
 
         With secure aggregation the seed changes per attempt. Otherwise the difference between two sums would reveal
         the update of a site that is missing from one of them.
@@ -350,13 +354,14 @@ class Manifest:
             seed=int.from_bytes(seed[:4], "big") >> 1,  # 31 bits: every random generator accepts them
             freezes_lora_A=self.freezes_lora_A,
         )
+        of_sites = site_factor(num_sites) if self.corrects_drift and num_sites else 1.0
         return replace(
             plan,
             local_steps=training.local_steps,
             local_epochs=training.local_epochs,
             batch_size=training.batch_size,
             freezes_head=bool(head.statistics_digest),
-            muon_step=min(self.muon_ratio * rate, MAX_MUON_STEP),
+            muon_step=min(self.muon_ratio * rate * of_sites, MAX_MUON_STEP),
             skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
         )

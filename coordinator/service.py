@@ -439,6 +439,7 @@ class CoordinatorService:
             attempt=opened.attempt,
             head=state.head,
             training=opened.training,
+            num_sites=len(opened.assignments),
         )
         return Task(
             kind=opened.kind,

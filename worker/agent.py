@@ -46,6 +46,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress, record_refusal
+from raflora.worker.drift_store import delete_drift_files
 from raflora.worker.guard import egress, policy, validation
 from raflora.worker.guard.report_offer import (
     SENDS_PREPROCESSING,
@@ -280,6 +281,7 @@ class Agent:
                 failures = 0 if await self._run_task(task, terms) else failures + 1
             if polled.is_finished:
                 log.info("the federation is over", why=polled.status_sentence)
+                await asyncio.to_thread(delete_drift_files, self._context.config.state_dir)
                 await self._personalization.conclude(polled.result)
                 if has_script:
                     await deliver_final_adapter(self._context, terms, polled.result)

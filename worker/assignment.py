@@ -220,7 +220,8 @@ class Assignment:
             request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
         async with self._context.trainer.turn("train", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress("training"))
-            log.info("training", round=task.round, rank=task.lora_rank, examples=self._terms.num_examples)
+            shown = {"drift_correction": bool(request.drift_path)} if corrects_drift else {}
+            log.info("training", round=task.round, rank=task.lora_rank, examples=self._terms.num_examples, **shown)
             if privacy is not None:
                 request, mark = await self._spend_budget(privacy, request)
             reach("task.training")

@@ -6,6 +6,7 @@
 They never leave the site. If one is missing or damaged, the site trains that round without a correction.
 """
 
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,9 +22,14 @@ from raflora.worker.messages import Task
 from raflora.worker.trainer.model.task_files import read_remainder, read_slice
 from raflora.worker.trainer_protocol import Train
 
-FOLDER = "drift"
+_FOLDER = "drift"
 
 log = structlog.get_logger()
+
+
+def delete_drift_files(state_dir: Path) -> None:
+    """Free the disk space once the federation has finished."""
+    shutil.rmtree(state_dir / _FOLDER, ignore_errors=True)
 
 
 @dataclass(frozen=True)
@@ -55,7 +61,7 @@ class DriftStore:
         kept = self._result_path(self.task.round), self._result_path(self.task.round - 1)
         content = encode(Adapter(local_result(self._received(request), update.tensors), {}))
         try:
-            self._folder.mkdir(exist_ok=True)
+            self._folder.mkdir(mode=0o700, exist_ok=True)
             for path in set(self._folder.iterdir()).difference(kept):
                 path.unlink()
             write_durably(kept[0], content)
@@ -64,7 +70,7 @@ class DriftStore:
 
     @property
     def _folder(self) -> Path:
-        return self.state_dir.absolute() / FOLDER
+        return self.state_dir.absolute() / _FOLDER
 
     def _result_path(self, number: int) -> Path:
         """Return a path that changes with each rollback, after which the site's results no longer apply."""

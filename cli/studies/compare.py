@@ -16,6 +16,7 @@ from raflora.cli.studies.resolution import (
     POOLED_BENCHMARK,
     RESULTS,
     ExperimentOptions,
+    check_files,
     pooled_benchmark,
     resolve_experiment,
 )
@@ -98,6 +99,8 @@ def compare(
         raise ConfigError('raflora compare needs matplotlib: pip install "raflora[science]"')
     out = out / REPORT_FILE if out is not None and out.is_dir() else out
     _check_output_paths(out, png)
+    for name in experiments if is_benchmark else ():  # before hours are spent on the first ones
+        check_files(resolve_experiment(name, ExperimentOptions(seeds, arms, data, set_)))
     console = stdout_console() if format == "text" else stderr_console()
     summaries, comparisons = [], []
     for name in experiments:

@@ -68,6 +68,8 @@ def file_of(name: str) -> Path:
         return path
     if name in built_in_names():
         return BUILT_IN / f"{name}.toml"
+    if name == POOLED_BENCHMARK:
+        raise ConfigError(f"{name}: is a set of experiments; run `raflora compare {name}`, or one such as pooled-texts")
     known = ", ".join(built_in_names())
     raise ConfigError(f"{name}: no such file or built-in experiment; the built-in experiments are {known}")
 

@@ -11,6 +11,7 @@ a site that has none needs no special treatment.
 """
 
 from collections.abc import Mapping
+from math import sqrt
 from types import MappingProxyType
 from typing import TypeAlias
 
@@ -26,6 +27,12 @@ Drift: TypeAlias = Mapping[str, Array]  # by the wire name of a core matrix, [gl
 NO_DRIFT: Drift = MappingProxyType({})
 SHARE = 0.8  # less than all, because the steps shrink from round to round
 SLICE_RATE = 0.3  # of the learning rate, because a slice drifts out of the core's span, where nothing corrects it
+_FULL_STEP_SITES = 10
+
+
+def site_factor(num_sites: int) -> float:
+    """Return the factor on Muon's step in a round of this many sites. Fewer sites average out less of its noise."""
+    return min(1.0, sqrt(num_sites / _FULL_STEP_SITES))
 
 
 def received_factors(own: Adapter, remainder: Remainder, *, scaling: float) -> dict[str, Factors]:

@@ -308,7 +308,7 @@ class _FederationDriver:
             if rank not in handed_out:
                 handed_out[rank] = handout.for_rank(rank)
             got, client = handed_out[rank], clients[client_id]
-            plan = manifest.plan(opened.number, client_id, head=self.standing.state.head)
+            plan = manifest.plan(opened.number, client_id, head=self.standing.state.head, num_sites=len(order))
             task = LocalTask(
                 client=client,
                 adapter=got.adapter,

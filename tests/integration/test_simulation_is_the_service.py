@@ -17,6 +17,7 @@ from raflora.cli.setup.spec import spec_json
 from raflora.coordinator.config import BaseModelConfig, CoordinatorConfig, ServerConfig
 from raflora.coordinator.federation.events import AdapterPublished, FederationFounded, RoundOpened
 from raflora.coordinator.merging import report_from_json
+from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import LocalWork
@@ -192,7 +193,7 @@ async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
     assert len(set(real[2])) == num_rounds
     assert simulated == real
     assert bool(clipped_in(tmp_path / "real" / "journal.sqlite")) == ("max_change" in method)
-    assert (tmp_path / clients[0].client_id / "drift").is_dir() == (method is CORRECTED)
+    assert not (tmp_path / clients[0].client_id / "drift").exists(), "a finished federation leaves no drift files"
 
 
 def test_a_resumed_run_keeps_the_clients_drifts(tmp_path: Path) -> None:
@@ -204,5 +205,6 @@ def test_a_resumed_run_keeps_the_clients_drifts(tmp_path: Path) -> None:
     execute_run(plan, material, tmp_path / "whole")
     with pytest.raises(InterruptedError):
         execute_run(plan, material, tmp_path / "resumed", stop_after_round_one)
+    assert len(FileBlobs(tmp_path / "resumed" / "blobs").digests()) == 2, "the adapter and the drifts"
     execute_run(plan, material, tmp_path / "resumed")
     assert told_by(tmp_path / "resumed" / "journal.sqlite") == told_by(tmp_path / "whole" / "journal.sqlite")

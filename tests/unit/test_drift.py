@@ -108,9 +108,12 @@ async def test_a_site_with_a_full_disk_still_trains(tmp_path):
 @pytest.mark.parametrize(("is_on", "distances"), [(False, [1, 16, 32]), (True, [2, 512**0.5, 2048**0.5])])
 def test_the_coordinator_s_weights_and_clipping_allow_for_the_longer_steps(tmp_path, is_on, distances):
     muon = {"training__core_optimizer": "muon", "training__drift_correction": is_on, "aggregation__max_change": 4.0}
+    muon["training__learning_rate"] = 1e-3
     config = config_of(tmp_path, adapter__global_rank=RANK, adapter__download="whole", adapter__core=True, **muon)
     manifest = Manifest.of(config, SPEC, "")
     assert [manifest.core_steps(16 * steps) for steps in (1, 16, 64)] == pytest.approx(distances)
+    steps = [manifest.plan(1, "ada", num_sites=count).muon_step for count in (5, 10, 100)]
+    assert steps == pytest.approx([0.3 * 0.5**0.5 if is_on else 0.3, 0.3, 0.3])
     rule = change_rule(manifest, State(open=OpenRound(Kind.TRAIN, 1, 1, 0.0, 1.0, ())))
     assert rule.core_scale == pytest.approx(30 * (2 / SLICE_RATE if is_on else 1))
 

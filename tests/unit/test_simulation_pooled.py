@@ -160,3 +160,13 @@ def test_the_summary_has_a_row_for_each_setting_and_role(tmp_path):
     ]
     assert len((tmp_path / "pooled.csv").read_text().splitlines()) == 1 + len(rows)
     assert len(list((tmp_path / "plots").glob("*.png"))) == 2
+
+
+def test_the_benchmark_checks_the_data_of_all_experiments_before_it_runs_the_first(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "snips").mkdir()
+    for name in ("train", "test"):
+        (tmp_path / "snips" / f"{name}.jsonl").touch()
+    assert main(["compare", "pooled", "--data", str(tmp_path)]) == 2
+    assert "cifar10" in capsys.readouterr().err
+    assert not (tmp_path / "runs").exists()
