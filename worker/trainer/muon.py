@@ -167,7 +167,7 @@ class _DriftCorrection(TrainerCallback):
         self._drifts = [(core, core.new_tensor(drift) / CORE_STEP) for core, drift in pairs]
         self._added = 0.0
 
-    def on_optimizer_step(self, _args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
+    def on_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
         """Add one step's part."""
         self._add(1.0 / state.max_steps)
 
