@@ -36,6 +36,7 @@ def kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return told
 
 
+@pytest.mark.search
 def test_the_trainer_never_imports_kernels_whatever_the_environment(kernels: Path, tmp_path: Path) -> None:
     save_vit(tmp_path)
     data = tmp_path / "train.jsonl"

@@ -78,6 +78,7 @@ def test_neither_an_evaluation_nor_a_client_that_diverged_changes_a_byte_of_the_
     assert bytes_of(work.train(task)) == first
 
 
+@pytest.mark.search
 def test_one_process_trains_each_client_as_a_process_of_its_own_would(tmp_path: Path) -> None:
     digits = {"path": "digits", "task": "image-classification", "modules_to_save": ["classifier"]}
     experiment = ExperimentConfig.model_validate(
