@@ -13,16 +13,30 @@ import csv
 import io
 import json
 import random
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
+from xml.etree import ElementTree
 from zipfile import ZipFile, ZipInfo
 
-SEED = 0  # shuffles SNIPS and samples CIFAR-10; the published CIFAR-10 results use this sample
+SEED = 0  # for every shuffle and sample; the published results rest on it
 CIFAR_IMAGES_PER_CLASS = {"train": 600, "test": 150}
+PACS_IMAGES = {"train": 60, "test": 20}  # per class and domain
+REVIEW_DOMAINS = ("books", "dvd", "electronics", "kitchen", "video")
+REVIEWS = {"test": 120, "train": 600}  # at most, per class and domain
+GENE_CORPORA = (
+    "BC2GM",
+    "CRAFT",
+    "Ex-PTM",
+    *(f"BioNLP{name}" for name in ("09", "11EPI", "11ID", "13CG", "13GE", "13PC")),
+)
+GENE_TAGS = ("GENE", "GGP", "Gene_or_gene_product", "Protein")  # the corpora's names for one entity type
+GENE_SENTENCES = {"train": 1000, "test": 200}  # at most, per corpus
+MEDQUAD_DOCUMENTS = 250  # at most, per website; every sixth is a test document
 
 Record: TypeAlias = dict[str, Any]
 Files: TypeAlias = dict[str, bytes]  # content by file name
@@ -79,8 +93,7 @@ def convert_snips(clone: Path) -> Files:
                 # One source file is not valid UTF-8.
                 requests = json.loads(path.read_bytes().decode("utf-8", "replace"))[intent]
                 records += [_snips_record(intent, request["data"]) for request in requests]
-        random.Random(SEED).shuffle(records)  # noqa: S311 (a reproducible order, not a secret)
-        files[f"{split}.jsonl"] = _json_lines(split, records)
+        files[f"{split}.jsonl"] = _json_lines(split, _shuffled(records))
     return files
 
 
@@ -97,7 +110,102 @@ def convert_cifar10(clone: Path, *, keep_all: bool = False) -> Files:
     return {"images.zip": content.getvalue()}
 
 
+def convert_reviews(clone: Path) -> Files:
+    """Sample the distinct reviews of 5 to 60 words, with the product domain as the site."""
+    splits: dict[str, list[Record]] = {"train": [], "test": []}
+    seen = set[str]()  # some reviews are filed under two domains
+    for domain in REVIEW_DOMAINS:
+        for label in ("negative", "positive"):
+            path = clone / "raw_data" / domain / f"review_{label}"
+            with _reading(path):
+                lines = {" ".join(line.split()) for line in path.read_bytes().decode("utf-8", "replace").split("\n")}
+            texts = _shuffled(sorted(text for text in lines - seen if 5 <= len(text.split()) <= 60))
+            seen.update(texts)
+            for split, count in REVIEWS.items():
+                splits[split] += [{"text": text, "label": label, "site": domain} for text in texts[:count]]
+                texts = texts[count:]
+    return _split_files(splits)
+
+
+def convert_genes(clone: Path) -> Files:
+    """Sample the distinct sentences of 5 to 30 tokens with their gene mentions, with the corpus as the site."""
+    splits: dict[str, list[Record]] = {"test": [], "train": []}
+    seen = set[str]()  # the corpora share abstracts, and no test sentence may be trained on
+    for split, records in splits.items():
+        for corpus in GENE_CORPORA:
+            path = clone / "data" / f"{corpus}-IOB" / f"{split}.tsv"
+            with _reading(path):
+                blocks = [block.strip().split("\n") for block in path.read_text(encoding="utf-8").split("\n\n")]
+                found = [_gene_record(lines, corpus) for lines in blocks if 5 <= len(lines) <= 30]
+            distinct = {record["text"]: record for record in found if record["text"] not in seen}
+            chosen = _shuffled(distinct.values())[: GENE_SENTENCES[split]]
+            seen.update(record["text"] for record in chosen)
+            records.extend(chosen)
+    return _split_files(splits)
+
+
+def convert_medquad(clone: Path) -> Files:
+    """Pair each question with its answer's first sentence, with the website as the site. Documents are not split."""
+    splits: dict[str, list[Record]] = {"train": [], "test": []}
+    for folder in _matches(clone, "[1-9]_*"):
+        site = re.sub(r"^\d_|_QA.*", "", folder.name)
+        for number, path in enumerate(_shuffled(_matches(folder, "*.xml"))[:MEDQUAD_DOCUMENTS]):
+            with _reading(path):
+                pairs = list(ElementTree.parse(path).iter("QAPair"))  # noqa: S314 (a file of your own clone)
+            for pair in pairs:
+                question, answer = (" ".join(pair.findtext(tag, "").split()) for tag in ("Question", "Answer"))
+                first = re.split(r"(?<=[.!?]) ", answer)[0]
+                if 30 <= len(first) <= 200:
+                    record = {"question": question, "answer": first, "site": site, "document": f"{site}/{path.stem}"}
+                    splits["train" if number % 6 else "test"].append(record)
+    return _split_files(splits)
+
+
+def convert_pacs(clone: Path) -> Files:
+    """Pack a sample of each class and domain into a zip file, and list the images with their domain as the site."""
+    splits: dict[str, list[Record]] = {"train": [], "test": []}
+    content = io.BytesIO()
+    with ZipFile(content, "w") as archive:
+        for folder in sorted({path.parent for path in _matches(clone / "PACS", "*/*/*.*")}):
+            images, domain = _shuffled(_matches(folder, "*.*")), folder.parent.name
+            for split, count in PACS_IMAGES.items():
+                for path in images[:count]:
+                    name = f"{split}/{folder.name}/{domain}-{path.name}"
+                    archive.writestr(ZipInfo(name), path.read_bytes())
+                    splits[split].append({"image": name, "label": folder.name, "site": domain})
+                images = images[count:]
+    return {"images.zip": content.getvalue(), **_split_files(splits)}
+
+
 DATASETS = {
+    "reviews": Dataset(
+        "Amazon reviews from five product domains, positive or negative",
+        "Li et al. 2018, after Blitzer et al. 2007",
+        "not stated for the reviews; the repository is MIT",
+        "https://github.com/hsqmlzno1/HATN",
+        convert_reviews,
+    ),
+    "genes": Dataset(
+        "Gene and protein mentions in nine biomedical corpora, each annotated by its own team",
+        "Crichton et al. 2017 and the authors of each corpus",
+        "CC-BY-4.0 for the repository; the corpora have their own terms",
+        "https://github.com/cambridgeltl/MTL-Bioinformatics-2016",
+        convert_genes,
+    ),
+    "medquad": Dataset(
+        "MedQuAD: medical questions and answers from nine NIH websites",
+        "Ben Abacha and Demner-Fushman 2019",
+        "CC-BY-4.0",
+        "https://github.com/abachaa/MedQuAD",
+        convert_medquad,
+    ),
+    "pacs": Dataset(
+        "PACS: seven classes as photos, paintings, cartoons and sketches",
+        "Li et al. 2017",
+        "not stated in the source repository",
+        "https://github.com/MachineLearning2020/Homework3-PACS",
+        convert_pacs,
+    ),
     "banking77": Dataset(
         "BANKING77: customer queries with 77 banking intents",
         "Casanueva et al. 2020",
@@ -175,7 +283,7 @@ def _reading(path: Path) -> Iterator[None]:
         yield
     except KeyError as error:
         raise SourceError(f"{path} has no field {error}") from error
-    except (ValueError, TypeError, AttributeError, csv.Error) as error:
+    except (ValueError, TypeError, AttributeError, csv.Error, ElementTree.ParseError) as error:
         raise SourceError(f"{path} is not in the expected format: {error}") from error
 
 
@@ -209,6 +317,30 @@ def _snips_record(intent: str, pieces: Iterable[Mapping[str, str]]) -> Record:
             slots.setdefault(piece["entity"], value)
         text += piece["text"]
     return {"text": text, "intent": intent, "slots": slots, "entities": entities}
+
+
+def _gene_record(lines: Iterable[str], corpus: str) -> Record:
+    """Join one sentence's lines of token and IOB tag, and keep the gene mentions as character offsets."""
+    text, entities, is_open = "", list[Record](), False
+    for line in lines:
+        token, tag = line.split("\t")
+        start = len(text) + bool(text)
+        text = f"{text} {token}" if text else token
+        if tag[2:] in GENE_TAGS and not (is_open and tag.startswith("I")):
+            entities.append({"start": start, "end": len(text), "label": "gene"})
+        if is_open := tag[2:] in GENE_TAGS:
+            entities[-1]["end"] = len(text)
+    return {"text": text, "entities": entities, "site": corpus}
+
+
+def _shuffled(items: Iterable[Any]) -> list[Any]:
+    order = list(items)
+    random.Random(SEED).shuffle(order)  # noqa: S311 (a reproducible order, not a secret)
+    return order
+
+
+def _split_files(splits: Mapping[str, Sequence[Record]]) -> Files:
+    return {f"{split}.jsonl": _json_lines(split, _shuffled(records)) for split, records in splits.items()}
 
 
 def _json_lines(split: str, records: Sequence[Record]) -> bytes:

@@ -24,6 +24,7 @@ from raflora.worker.config import Device
 
 # The sections whose settings an arm may override.
 ARM_SECTIONS = ("model", "data", "clients", "rounds", "training", "privacy", "home")
+PRESET_SECTIONS = ("adapter", "aggregation", "recipe")  # an arm with a preset may also override these
 Decay = Literal["linear", "cosine", "constant"]
 _METRIC_NAMES = {"whole_answers": "exact match", "r2": "R²", "rouge_l": "ROUGE-L"}
 # The tasks whose records do not have exactly one class.
@@ -215,7 +216,10 @@ class RoundsSection(Section):
     """The fraction of the sampled clients that must send an update. A round that misses this quorum is repeated."""
     evaluate_every: int = Field(default=5, ge=1)
     """The number of rounds between evaluations at the global rank. After the last round, the adapter is also
-    evaluated at every client rank."""
+    evaluated at every client rank, except with `validates`."""
+    validates: bool = False
+    """Evaluate on the clients' validation splits as well, from round 0. They select a classifier's temperature and the
+    best epoch of a pooled arm."""
 
 
 class PrivacySection(Section):
@@ -261,7 +265,8 @@ class Arm(MethodConfig):
     steps as it would on average in a federation."""
     pooled: bool = False
     """Make the arm a pooled (centralized) baseline: one client of the largest rank trains on all clients' records, with
-    one optimizer and as many passes over the data as the federation makes."""
+    one optimizer and as many passes over the data as the federation makes. With `preset`, it is a federation of that
+    one client."""
     preset: Preset | None = None
     """`init`: use the method and the `[training]` settings that `raflora init` writes. `init-0.3.0`: those that
     version 0.3.0 wrote. Such an arm is never tuned."""
@@ -270,7 +275,14 @@ class Arm(MethodConfig):
     grid."""
     set: dict[str, Any] = Field(default_factory=dict)
     """Overrides for this arm, such as `"clients.alpha" = 0.1`. An arm can override the settings in `model`, `data`,
-    `clients`, `rounds`, `training`, `privacy` and `home`."""
+    `clients`, `rounds`, `training`, `privacy` and `home`. With `preset`, it can also override a coordinator's `adapter`
+    and `aggregation`, and the fields of the `recipe`."""
+    max_seeds: int = Field(default=0, ge=0)
+    """Run the arm with only the first so many of the experiment's seeds. 0: with all."""
+
+    def overrides_of(self, section: str) -> dict[str, Any]:
+        """Return the arm's overrides in one section, by key."""
+        return {key.partition(".")[2]: value for key, value in self.set.items() if key.startswith(f"{section}.")}
 
     @property
     def adapter_settings(self) -> dict[str, Any]:
@@ -369,6 +381,10 @@ class ExperimentConfig(Section):
         """The arms that search a tuning grid."""
         return tuple(arm for arm in self.arms if self.grid_of(arm))
 
+    def seeds_of(self, arm: Arm) -> tuple[int, ...]:
+        """Return the seeds with which an arm's results are reported."""
+        return self.seeds[: arm.max_seeds or None]
+
     def grid_of(self, arm: Arm) -> tuple[float, ...]:
         """Return the learning rates that an arm searches; none for a preset, or if the experiment is not tuned."""
         if arm.preset or not self.tuning.learning_rates:
@@ -377,7 +393,8 @@ class ExperimentConfig(Section):
 
     def for_arm(self, arm: Arm) -> "ExperimentConfig":
         """Return the experiment with the arm's overrides applied. Raises ConfigError if an override is invalid."""
-        changes = dict(arm.set)
+        apart = PRESET_SECTIONS if arm.preset else ()  # they are not sections of an experiment
+        changes = {key: value for key, value in arm.set.items() if key.partition(".")[0] not in apart}
         for key in changes:
             if key.split(".")[0] not in ARM_SECTIONS or "." not in key:
                 raise ConfigError(

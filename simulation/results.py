@@ -45,6 +45,7 @@ class RunRow:
     forecast_factor: float  # per-round decay of the energy above the smallest rank, under rank-agnostic averaging
     initial_energy_ratio: float  # the theorem's C = (1 - rho) / rho, from the first round with nonzero energy
     seconds: float
+    cpu_seconds: float = field(default=math.nan, compare=False)  # without evaluations; NaN if not measured
 
 
 @dataclass(frozen=True)
@@ -90,6 +91,13 @@ class AccuracyRow:
     accuracy: float
     loss: float
     num_examples: int
+    # A classifier's loss at the temperature that is best on the validation split. NaN if none was fitted.
+    calibrated_loss: float = field(default=math.nan, compare=False)
+
+    @property
+    def exported_loss(self) -> float:
+        """The loss of the model as it would be exported, which is with its temperature if it has one."""
+        return self.loss if math.isnan(self.calibrated_loss) else self.calibrated_loss
 
 
 @dataclass(frozen=True)

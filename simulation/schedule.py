@@ -68,7 +68,8 @@ def first_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
 
 def untuned_plans(experiment: ExperimentConfig) -> tuple[RunPlan, ...]:
     """Return the runs of stage "same", regardless of `tuning.also_untuned`."""
-    return tuple(_same(experiment, arm, seed) for seed in experiment.seeds for arm in experiment.arms)
+    pairs = ((arm, seed) for seed in experiment.seeds for arm in experiment.arms if seed in experiment.seeds_of(arm))
+    return tuple(_same(experiment, arm, seed) for arm, seed in pairs)
 
 
 def check_seeds(experiment: ExperimentConfig) -> None:
@@ -149,6 +150,7 @@ def best_plans(experiment: ExperimentConfig, choices: Iterable[TuningChoice]) ->
         _plan(experiment, arms[name], RunKey(BEST, name, rate, decay, seed))
         for seed in experiment.seeds
         for name, rate, decay in chosen
+        if seed in experiment.seeds_of(arms[name])
     )
 
 
@@ -167,7 +169,8 @@ def _check_kind(arm: Arm, experiment: ExperimentConfig) -> None:
     kind = next((key for key in _KINDS if getattr(arm, key)), None)
     if kind is None:
         return
-    used = {"name", kind, "rank", "set"} | (set() if arm.preset else {"learning_rates"})
+    used = {"name", kind, "rank", "set", "max_seeds"} | ({"preset"} if kind == "pooled" else set())
+    used |= set() if arm.preset else {"learning_rates"}
     if ignored := sorted(arm.model_dump(exclude=used, exclude_defaults=True)):
         raise ConfigError(f"arm {arm.name!r}: {_KINDS[kind]}; leave {', '.join(ignored)} out")
     if kind != "preset" and experiment.for_arm(arm).model.script:
@@ -196,13 +199,14 @@ _UNFINISHED = -math.inf, math.inf
 
 
 def _scores(results: Results) -> Mapping[RunKey, _AccuracyAndLoss]:
-    """Return the accuracy and loss of every tuning run after its last round, at the global rank."""
+    """Return the accuracy and loss of every tuning run at the global rank, after the last round or the best epoch."""
     last: dict[RunKey, _AccuracyAndLoss] = {}
     runs = {run.key: run for run in results.runs if run.key.stage == TUNING}
     for row in results.accuracy:
         run = runs.get(row.key)
-        if run and row.split == "validation" and row.rank == run.global_rank and row.round == run.rounds:
-            last[row.key] = row.accuracy, row.loss
+        if run and row.split == "validation" and row.rank == run.global_rank:
+            accuracy, loss = last.get(row.key, _UNFINISHED)  # only a pooled arm has several evaluations
+            last[row.key] = max(accuracy, row.accuracy), min(loss, row.exported_loss)
     return {key: last.get(key, _UNFINISHED) if run.status == FINISHED else _UNFINISHED for key, run in runs.items()}
 
 

@@ -127,7 +127,7 @@ def check_files(chosen: ResolvedExperiment) -> None:
 
 def number_of_runs(experiment: ExperimentConfig) -> int:
     """Count the runs of all stages, including "best" runs that are identical to a "same" run."""
-    best = len(experiment.arms) * len(experiment.seeds) if experiment.tuning.learning_rates else 0
+    best = sum(len(experiment.seeds_of(arm)) for arm in experiment.arms) if experiment.tuning.learning_rates else 0
     return len(first_plans(experiment)) + best
 
 

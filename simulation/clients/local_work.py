@@ -47,6 +47,7 @@ class LocalTask:
     privacy: Privacy | None = None  # None: without differential privacy
     decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
     drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before
+    checkpoint_steps: tuple[int, ...] = ()  # the steps after which a copy of the adapter is kept
 
 
 @dataclass(frozen=True)
@@ -67,6 +68,7 @@ class LocalUpdate:
     train_loss: float
     metrics: Mapping[str, float] = field(default_factory=dict)
     seconds: float = 0.0
+    checkpoints: tuple[Adapter, ...] = ()  # one for each of the task's checkpoint_steps
 
 
 @dataclass(frozen=True)
@@ -84,6 +86,7 @@ class LocalEvaluation:
     accuracy: float  # or its substitute: entity-level F1 for NER, exact match for language models
     loss: float
     num_examples: int
+    tempered_losses: tuple[float, ...] = ()  # for a classifier (common/reports/calibration.py)
 
 
 @dataclass(frozen=True)

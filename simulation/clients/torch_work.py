@@ -79,6 +79,12 @@ class TorchWork:
             core_beside=trains_core,
             drift=task.drift,
         )
+        checkpoints: dict[int, Adapter] = {}
+
+        def keep(step: int, *_: object) -> None:
+            if step in task.checkpoint_steps and step not in checkpoints:
+                checkpoints[step] = read_update(self._model, core_beside=task.core_beside)
+
         try:
             outcome = _training_of(task, self._last)(
                 self._model,
@@ -86,7 +92,7 @@ class TorchWork:
                 task.plan,
                 collator=self._examples.collator,
                 memory_batch=None,
-                report=_ignore_progress,
+                report=keep,
             )
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
@@ -95,7 +101,7 @@ class TorchWork:
             self._has_trained = True
             _freeze_gc()  # the Trainer exists now and is long-lived too
         update = read_update(self._model, core_beside=task.core_beside)
-        return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds)
+        return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()))
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """See StatisticsWork."""
@@ -123,7 +129,7 @@ class TorchWork:
         score = (
             float(self._text_scores(chosen).mean()) if spec.is_encoder_decoder else outcome.metrics.get(spec.score, 0.0)
         )
-        return LocalEvaluation(score, outcome.metrics["eval_loss"], len(chosen))
+        return LocalEvaluation(score, outcome.metrics["eval_loss"], len(chosen), outcome.tempered_losses)
 
     def judge(
         self, adapter: Adapter, examples: Indices, *, scaling: float, remainder: Remainder = NO_REMAINDER

@@ -64,6 +64,16 @@ def make_population(
     return tuple(population)
 
 
+def pooled_client(population: Sequence[SimulatedClient]) -> SimulatedClient:
+    """Return one client with the training and validation splits of all, so that held-out records stay held out."""
+    return SimulatedClient(
+        client_id="pooled",
+        rank=max(client.rank for client in population),
+        train=np.sort(np.concatenate([client.train for client in population])),
+        validation=np.sort(np.concatenate([client.validation for client in population])),
+    )
+
+
 def rank_counts(ranks: Sequence[int], weights: Sequence[float], count: int) -> tuple[int, ...]:
     """Return how many of `count` clients have each rank, rounded by the largest remainder method."""
     shares = [Fraction(weight) for weight in weights] or [Fraction(1)] * len(ranks)

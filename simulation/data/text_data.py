@@ -151,15 +151,20 @@ def _read(place: DataLocator, part: str, offline: bool, asked: Set[str]) -> Sequ
 
 
 def read_image_zip(path: Path, part: str, data: DataSection) -> list[Row]:
-    """Read a split's images from a zip file, sorted by name. Raises ConfigError if there are none."""
-    rows = []
+    """Read a split's images from a zip file, sorted by name. Raises ConfigError if there are none.
+
+    A file SPLIT.jsonl next to it may add columns, such as a site, to the images that it names.
+    """
+    rows, listing = [], path.with_name(f"{part}.jsonl")
+    listed = read_rows(listing, set()) if listing.is_file() else ()
+    columns = {row.values.get(data.image_column): row.values for row in listed}
     try:
         with ZipFile(path) as file:
             for name in sorted(file.namelist()):
                 folders = name.split("/")
                 if len(folders) == 3 and folders[0] == part and folders[2]:
                     values = {data.image_column: file.read(name), data.label_column: ClassName(folders[1])}
-                    rows.append(Row(f"{path}, {name}", path.parent, values))
+                    rows.append(Row(f"{path}, {name}", path.parent, {**columns.get(name, {}), **values}))
     except (BadZipFile, OSError) as error:
         raise ConfigError(f"data.{part}: {path} cannot be read: {error}") from None
     if not rows:

@@ -195,7 +195,7 @@ class _FederationDriver:
         self._events: list[tuple[float, Event]] = []
         self._download_bytes = 0  # since the last published round
         self._upload_bytes = 0
-        self._started = time.perf_counter()
+        self._started, self._cpu_started = time.perf_counter(), time.process_time()
 
     def advance(self) -> CheckpointUpdate:
         return CheckpointUpdate(self.standing, tuple(self._events))
@@ -404,12 +404,16 @@ class _FederationDriver:
             self.ask(AbortRound(command.number, f"the aggregation failed: {_failure_reason(error)}"))
             return
         seconds = time.perf_counter() - started
+        cpu_seconds = None if isinstance(setup.work, ParallelWork) else time.process_time() - self._cpu_started
+        first = Evaluations() if state.round else callbacks.measure(Candidate(0, previous, self.standing.base))
         evaluations = callbacks.measure(Candidate(command.number, merged.adapter, base))
+        evaluations = replace(evaluations, accuracy=first.accuracy + evaluations.accuracy)
         corrects_drift = setup.manifest.corrects_drift and not setup.is_private
         drifts = next_drifts(setup.manifest, previous, merged.adapter, inputs) if corrects_drift else {}
         record = {
             "report": report.to_json(),
             "aggregation_seconds": seconds,
+            "cpu_seconds": cpu_seconds,  # of training and aggregation, unless other processes did that work
             "simulation": asdict(self._simulation_record(change_bytes(merged.base_changes), base, drifts)),
             **asdict(evaluations),
         }

@@ -8,15 +8,15 @@ is saved until the run ends.
 
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from statistics import fmean
-
-import numpy as np
 
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
-from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.data.population import SimulatedClient, pooled_client
+from raflora.simulation.engine.evaluation import evaluation_rows, evaluation_sets
 from raflora.simulation.engine.federation import Setup
 from raflora.simulation.engine.rows import DIVERGED
 from raflora.simulation.results import ALONE, POOLED, AccuracyRow, Results, RunRow
@@ -30,10 +30,12 @@ def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) 
     """Run the baseline and return its rows, averaged over the clients of each rank. `told` gets the number done."""
     started, rounds = time.perf_counter(), setup.manifest.rounds.num_rounds
     ranks = [client.rank for client in setup.population]
+    cpu_seconds = math.nan
     try:
-        status, measured = FINISHED, _train_and_evaluate(run, setup, told)
+        rows, cpu_seconds = _pooled_rows(run, setup) if run.arm.pooled else (_local_rows(run, setup, told), math.nan)
+        status = FINISHED
     except WorkDiverged as error:
-        status, measured = f"{DIVERGED}: {error}", {}
+        status, rows = f"{DIVERGED}: {error}", []
         if isinstance(setup.work, ParallelWork):
             setup.work.expect(())
     row = RunRow(
@@ -48,17 +50,15 @@ def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) 
         forecast_factor=1.0,
         initial_energy_ratio=0.0,
         seconds=time.perf_counter() - started,
+        cpu_seconds=math.nan if isinstance(setup.work, ParallelWork) else cpu_seconds,
     )
-    return Results(runs=(row,), accuracy=tuple(_mean(row, rank, each) for rank, each in measured.items()))
+    return Results(runs=(row,), accuracy=tuple(rows))
 
 
-def _train_and_evaluate(
-    run: RunPlan, setup: Setup, on_progress: Callable[[int], None]
-) -> Mapping[int, Sequence[LocalEvaluation]]:
+def _local_rows(run: RunPlan, setup: Setup, on_progress: Callable[[int], None]) -> list[AccuracyRow]:
     """Train and evaluate every client, grouped by rank (all under the largest when tuning). Raises WorkDiverged."""
     work, is_tuning = setup.work, run.key.stage == TUNING
-    population = [_pooled(setup.population)] if run.arm.pooled else setup.population
-    clients = sorted(population, key=lambda client: (client.rank, client.client_id))
+    clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
     initial = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
     measured: dict[int, list[LocalEvaluation]] = {}
     work.put_base({})
@@ -73,17 +73,30 @@ def _train_and_evaluate(
                 found = work.evaluate(trained, examples, scaling=task.scaling)
                 measured.setdefault(clients[-1].rank if is_tuning else client.rank, []).append(found)
             on_progress(done)
-    return measured
+    return [_mean(run, rank, each) for rank, each in measured.items()]
 
 
-def _pooled(population: Sequence[SimulatedClient]) -> SimulatedClient:
-    """Return one client with the training and validation splits of all, so that held-out records stay held out."""
-    return SimulatedClient(
-        client_id=POOLED,
-        rank=max(client.rank for client in population),
-        train=np.sort(np.concatenate([client.train for client in population])),
-        validation=np.sort(np.concatenate([client.validation for client in population])),
+def _pooled_rows(run: RunPlan, setup: Setup) -> tuple[list[AccuracyRow], float]:
+    """Return the evaluations, with `rounds.validates` after each round's worth of steps, and training's CPU time."""
+    work, rounds = setup.work, run.experiment.rounds
+    task = _task(
+        run, AdapterDistributor(setup.manifest, setup.manifest.first_adapter()), pooled_client(setup.population)
     )
+    numbers = range(1, rounds.num_rounds) if rounds.validates else ()
+    steps = {math.ceil(task.plan.local_steps * number / rounds.num_rounds): number for number in numbers}
+    work.put_base({})
+    started = time.process_time()
+    trained = work.train(replace(task, checkpoint_steps=tuple(steps)))
+    cpu_seconds = time.process_time() - started
+    adapters = {**dict(zip(steps.values(), trained.checkpoints, strict=True)), rounds.num_rounds: trained.adapter}
+    sets, rank = evaluation_sets(run, setup.population), task.client.rank
+    return [
+        AccuracyRow(run.key, **row)
+        for number, adapter in adapters.items()
+        for row in evaluation_rows(
+            partial(work.evaluate, adapter, scaling=task.scaling), sets, number=number, rank=rank
+        )
+    ], cpu_seconds
 
 
 def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) -> LocalTask:
@@ -104,11 +117,11 @@ def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) ->
     )
 
 
-def _mean(run: RunRow, rank: int, measured: Sequence[LocalEvaluation]) -> AccuracyRow:
+def _mean(run: RunPlan, rank: int, measured: Sequence[LocalEvaluation]) -> AccuracyRow:
     sizes, is_tuning = [each.num_examples for each in measured], run.key.stage == TUNING
     return AccuracyRow(
         key=run.key,
-        round=run.rounds,
+        round=run.experiment.rounds.num_rounds,
         split="validation" if is_tuning else "test",
         rank=rank,
         accuracy=fmean([each.accuracy for each in measured], sizes),

@@ -1,6 +1,7 @@
 """The result rows of a run, derived only from the state in its journal. Pure."""
 
 import json
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -30,7 +31,7 @@ def results_of(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedC
         rounds=tuple(_round_row(key, rate_of(record.number), record, body) for record, body in bodies),
         partitions=tuple(row for record, body in bodies for row in _partition_rows(key, record, body)),
         accuracy=tuple(
-            AccuracyRow(key=key, round=record.number, **measured)
+            AccuracyRow(key=key, **{"round": record.number, **measured})
             for record, body in bodies
             for measured in body["accuracy"]
         ),
@@ -49,9 +50,10 @@ def _run_row(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedCli
         global_rank=manifest.adapter.global_rank,
         download_bytes=sum(body["simulation"]["download_bytes"] for body in bodies),
         upload_bytes=sum(body["simulation"]["upload_bytes"] for body in bodies),
-        forecast_factor=forecast_collapse(census, run.experiment.clients.per_round).factor,
+        forecast_factor=forecast_collapse(census, manifest.rounds.min_clients).factor,
         initial_energy_ratio=_initial_energy_ratio([RoundReport.from_json(body["report"]) for body in bodies]),
         seconds=sum(body["simulation"]["seconds"] for body in bodies),
+        cpu_seconds=sum(body.get("cpu_seconds") or math.nan for body in bodies),
     )
 
 

@@ -8,10 +8,9 @@ import hashlib
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
-
-import numpy as np
 
 from raflora.common.errors import ConfigError, NotFinite, WrongRank
 from raflora.common.settings import Section
@@ -26,9 +25,10 @@ from raflora.coordinator.config import (
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
-from raflora.simulation.clients.local_work import EvaluationSet, LocalWork, WorkDiverged
+from raflora.simulation.clients.local_work import LocalWork, WorkDiverged
 from raflora.simulation.data.contents import InputDigests
-from raflora.simulation.data.population import SimulatedClient, make_population
+from raflora.simulation.data.population import SimulatedClient, make_population, pooled_client
+from raflora.simulation.engine.evaluation import evaluation_rows, evaluation_sets
 from raflora.simulation.engine.federation import (
     Candidate,
     Checkpoint,
@@ -43,7 +43,7 @@ from raflora.simulation.engine.local_baseline import run_local_baseline
 from raflora.simulation.engine.personalization import FinishedFederation, gains_of
 from raflora.simulation.engine.rows import results_of
 from raflora.simulation.engine.run_store import RunStore, finished_results
-from raflora.simulation.experiment import ModelSection
+from raflora.simulation.experiment import PRESET_SECTIONS, ModelSection
 from raflora.simulation.presets import preset_settings
 from raflora.simulation.results import Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
@@ -95,6 +95,8 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
         test=run.experiment.home.test,
         seed=run.key.seed,
     )
+    if run.arm.pooled and run.arm.preset:  # a federation of one site
+        population = (pooled_client(population),)
     settings = settings_of(run, population, material.contents)
     finished = finished_results(folder, settings)
     if finished is not None:
@@ -106,7 +108,7 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy, not run.experiment.model.script)
     with RunStore(folder, manifest.federation, settings) as store:
         observer = _RunObserver(run, setup, on_progress)
-        if run.arm.alone or run.arm.pooled:
+        if run.arm.alone or (run.arm.pooled and not run.arm.preset):
             observer.trained_locally(0)
             results = run_local_baseline(run, setup, observer.trained_locally)
         else:
@@ -120,12 +122,12 @@ def coordinator_config(
 ) -> CoordinatorConfig:
     """Return the settings with which a coordinator would run this federation. Raises ConfigError."""
     experiment, arm = run.experiment, run.arm
-    rounds, per_round = experiment.rounds, experiment.clients.per_round
+    rounds, per_round = experiment.rounds, min(experiment.clients.per_round, len(population))
     adapter: dict[str, Any] = {"global_rank": arm.global_rank, **arm.adapter_settings}
     aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
     if arm.preset:
         preset = preset_settings(arm.preset, experiment.model.task, narrowest_layer)
-        adapter, aggregation = preset["adapter"], preset["aggregation"]
+        adapter, aggregation = (preset[name] | arm.overrides_of(name) for name in ("adapter", "aggregation"))
     adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
     return CoordinatorConfig(
         name=experiment.name,
@@ -174,10 +176,11 @@ def settings_of(
         | ({"alone": True} if run.arm.alone else {})
         | ({"pooled": True} if run.arm.pooled else {})
         | ({"preset": preset_settings(run.arm.preset, experiment.model.task)} if run.arm.preset else {}),
+        **{name: changes for name in PRESET_SECTIONS if (changes := run.arm.overrides_of(name))},
         "model": _model_settings(experiment.model),
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
-        "rounds": experiment.rounds.model_dump(mode="json"),
+        "rounds": _dump(experiment.rounds, newer={"validates"}),
         "training": _dump(experiment.training, newer={"core_optimizer", "drift_correction"}),
         **({"privacy": experiment.privacy.model_dump(mode="json")} if experiment.privacy.epsilon else {}),
         **({"home": experiment.home.model_dump(mode="json")} if experiment.home.test else {}),
@@ -203,6 +206,8 @@ def _model_settings(model: ModelSection) -> dict[str, Any]:
 
 
 def _check(run: RunPlan) -> None:
+    if run.experiment.rounds.validates and run.experiment.data.validation == 0.0:
+        raise ConfigError("rounds.validates needs validation splits: set data.validation above 0")
     if run.key.stage == TUNING and run.experiment.data.validation == 0.0:
         raise ConfigError("tuning is scored on the clients' validation splits: set data.validation above 0")
 
@@ -271,34 +276,30 @@ class _RunObserver:
 
     def _evaluate(self, candidate: Candidate) -> Evaluations:
         """Run the evaluations that are due in this round."""
-        examples, ranks = self._due(candidate.number)
+        manifest, work, number = self.setup.manifest, self.setup.work, candidate.number
+        ranks = self._due(number)
         if not ranks:
             return Evaluations()
-        manifest, work = self.setup.manifest, self.setup.work
         work.put_base(candidate.base)
-        measured, diverged, handout = {}, [], AdapterDistributor(manifest, candidate.adapter)
+        sets = evaluation_sets(self._run, self.setup.population)
+        rows, diverged, handout = [], [], AdapterDistributor(manifest, candidate.adapter)
         for rank in ranks:
             try:
                 got = handout.for_rank(rank)
                 extra = {"remainder": got.remainder} if got.remainder else {}  # not every LocalWork accepts it
-                measured[rank] = work.evaluate(got.adapter, examples, scaling=manifest.scaling(rank), **extra)
+                evaluate = partial(work.evaluate, got.adapter, scaling=manifest.scaling(rank), **extra)
+                rows += evaluation_rows(evaluate, sets, number=number, rank=rank)
             except (WorkDiverged, NotFinite):
                 diverged.append(rank)
-        at_global_rank = measured.get(manifest.adapter.global_rank)
-        self._accuracy = at_global_rank.accuracy if at_global_rank else math.nan
-        return Evaluations(
-            accuracy=tuple({"split": examples.split, "rank": rank, **asdict(each)} for rank, each in measured.items()),
-            diverged_ranks=tuple(diverged),
-        )
+        self._accuracy = math.nan if manifest.adapter.global_rank in diverged else rows[-1]["accuracy"]
+        return Evaluations(tuple(rows), tuple(diverged))
 
-    def _due(self, number: int) -> tuple[EvaluationSet, tuple[int, ...]]:
-        """Return the examples and the ranks to evaluate after a round."""
-        manifest, population = self.setup.manifest, self.setup.population
-        global_rank, is_last = manifest.adapter.global_rank, number == manifest.rounds.num_rounds
-        if self._run.key.stage == TUNING:
-            held_out = np.sort(np.concatenate([client.validation for client in population]))
-            return EvaluationSet("validation", held_out), (global_rank,) if is_last else ()
-        if is_last:
-            return EvaluationSet("test"), tuple(sorted({client.rank for client in population} | {global_rank}))
-        is_due = number % self._run.experiment.rounds.evaluate_every == 0
-        return EvaluationSet("test"), (global_rank,) if is_due else ()
+    def _due(self, number: int) -> tuple[int, ...]:
+        """Return the ranks to evaluate after a round, in ascending order."""
+        rounds, global_rank = self._run.experiment.rounds, self.setup.manifest.adapter.global_rank
+        is_tuning = self._run.key.stage == TUNING
+        if number == rounds.num_rounds:
+            others = () if is_tuning or rounds.validates else (client.rank for client in self.setup.population)
+            return tuple(sorted({*others, global_rank}))
+        has_curve = not is_tuning and (number > 0 or (rounds.validates and rounds.evaluate_every < rounds.num_rounds))
+        return (global_rank,) if has_curve and number % rounds.evaluate_every == 0 else ()

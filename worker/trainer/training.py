@@ -11,6 +11,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 from transformers import (
@@ -25,6 +26,7 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.reports.calibration import TEMPERATURES, tempered_losses
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
@@ -55,6 +57,7 @@ class WorkOutcome:
 
     metrics: Mapping[str, float]
     seconds: float
+    tempered_losses: tuple[float, ...] = ()  # of a classifier's evaluation: the mean loss at each of TEMPERATURES
 
 
 @dataclass(frozen=True)
@@ -198,6 +201,9 @@ def evaluate(
         model, arguments, collator, [_ProgressCallback(report)], eval_dataset=mine, compute_metrics=measure
     )
     started = time.monotonic()
+    tempered = _TemperedLosses()
+    if task_spec(model.task.name).target in (Target.CLASS, Target.TAGS):
+        trainer.model.register_forward_hook(tempered, with_kwargs=True)
     found = _run(trainer, trainer.evaluate)
     seconds = time.monotonic() - started
     found["eval_loss"] = share.mean(found["eval_loss"])
@@ -206,7 +212,7 @@ def evaluate(
     measured = {name for name in found if name.startswith("eval_")} - TIMING_METRICS
     metrics = {name.removeprefix("eval_"): float(found[name]) for name in measured}
     metrics["eval_loss"] = metrics.pop("loss")
-    return WorkOutcome(metrics, seconds)
+    return WorkOutcome(metrics, seconds, tuple(share.mean(loss) for loss in tempered.means))
 
 
 # Timing metrics that the Trainer adds to the task's metrics.
@@ -216,6 +222,24 @@ TIMING_METRICS = {
     "eval_steps_per_second",
     "eval_model_preparation_time",
 }
+
+
+class _TemperedLosses:
+    """A forward hook that adds up a classifier's losses at every temperature, so that no logits are kept."""
+
+    def __init__(self) -> None:
+        self._sums, self._count = np.zeros(len(TEMPERATURES)), 0
+
+    def __call__(self, _: nn.Module, __: Any, inputs: Mapping[str, torch.Tensor], outputs: Any) -> None:
+        labels = inputs["labels"].cpu()
+        logits = outputs["logits"].detach().float().cpu()
+        self._sums += tempered_losses(logits[labels >= 0].numpy(), labels[labels >= 0].numpy())
+        self._count += int((labels >= 0).sum())
+
+    @property
+    def means(self) -> list[float]:
+        """The mean loss per label at each temperature; empty if no label was seen."""
+        return (self._sums / self._count).tolist() if self._count else []
 
 
 class _ProgressCallback(TrainerCallback):
