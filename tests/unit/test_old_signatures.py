@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from interface import interface
 
 import raflora
 from raflora.common.errors import WrongSize
@@ -108,3 +109,10 @@ def test_init_takes_its_old_arguments(tmp_path: Path) -> None:
     assert tomllib.loads((tmp_path / "federation.toml").read_text())["aggregation"]["masked"]
     subject = released("cli.init_model:Subject")(str(tmp_path), "custom")
     assert 'task = "custom"' in released("cli.init_model:model_settings")(subject, asks=True)
+
+
+def test_every_released_command_flag_and_setting_still_exists() -> None:
+    today = interface()
+    for line in (Path(__file__).parents[1] / "stored/interface.txt").read_text().splitlines():
+        heading, _, names = line.rpartition(":")
+        assert set(names.split()) <= today[heading], heading
