@@ -33,7 +33,7 @@ class DashboardOptions:
     listen: str = "127.0.0.1:7071"
     """HOST:PORT to listen on; port 0 picks a free port. A non-loopback address requires the printed login URL."""
     url: str = ""
-    """The URL that browsers use if it differs from --listen, as with a proxy or a DNS name: https://fl.example.org."""
+    """The URL that browsers use, as with a proxy or a DNS name: https://fl.example.org. It turns on the login."""
     authority: Path | None = None
     """The folder created by `raflora init`. Its certificate authority (CA) issues the dashboard's certificate."""
     page_certificate: Path | None = None
@@ -44,6 +44,8 @@ class DashboardOptions:
     """Require the login on loopback too, for example on a machine shared with other users."""
     plain_http: bool = False
     """Allow a non-loopback address without TLS. Use this only behind a TLS proxy or on a private network."""
+    without_login: bool = False
+    """Serve a public --url without the login, because a proxy in front of this loopback address authenticates."""
 
 
 def web(*, page: DashboardOptions = DashboardOptions(), connection: Connection = Connection()) -> None:
@@ -82,16 +84,20 @@ def settings_for(page: DashboardOptions, connection: Connection) -> Settings:
             f"--listen {page.listen}: a non-loopback address requires TLS; pass --authority FOLDER (created by "
             "`raflora init`), or --page-certificate and --page-key, or --plain-http if a reverse proxy handles TLS"
         )
+    if page.without_login and (page.login or not is_local):
+        raise ConfigError("--without-login needs a loopback --listen behind your own proxy, and excludes --login")
+    is_public = bool(page.url) and not is_loopback(f"[{host_of(page.url)}]:0")
     tls = connection.tls
     return Settings(
         host=host,
         port=int(port),
         url=page.url or _url_of(host, int(port), has_tls=has_tls),
-        needs_login=page.login or not is_local,
+        needs_login=not page.without_login and (page.login or is_public or not is_local),
         certificate=str(page.page_certificate or ""),
         key=str(page.page_key or ""),
         coordinator=connection.address,
         files=None if tls is None else [_text(tls.ca_file), _text(tls.certificate_file), _text(tls.key_file)],
+        trusts_proxy=page.without_login,
     )
 
 

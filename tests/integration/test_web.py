@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import io
 import json
+import socket
 import ssl
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
@@ -20,8 +21,10 @@ from safetensors.numpy import load
 from web_page import PageProcess, federation, web
 
 from raflora.cli.main import main
+from raflora.cli.support.connection import Connection
 from raflora.cli.web.adapters import ExportCache
 from raflora.cli.web.follower import CoordinatorEndpoint
+from raflora.cli.web.web import DashboardOptions, settings_for
 
 SECONDS = 60.0
 
@@ -144,6 +147,30 @@ def test_with_a_login_only_the_printed_url_opens_the_dashboard() -> None:
         assert get(page, "/api/now", Cookie=cookie.partition(";")[0])[0].status == 200
 
 
+@pytest.mark.parametrize(
+    ("flags", "needs_login"),
+    [
+        ({"url": "https://fl.example.org"}, True),
+        ({"url": "http://10.0.0.7:8080"}, True),
+        ({"url": "http://localhost:9000"}, False),
+        ({"url": "https://fl.example.org", "without_login": True}, False),
+    ],
+)
+def test_a_public_url_needs_the_login_unless_it_is_turned_off_by_name(flags, needs_login) -> None:
+    assert settings_for(DashboardOptions(**flags), Connection()).needs_login is needs_login
+
+
+def test_a_dashboard_without_a_login_does_not_answer_a_proxy() -> None:
+    with serving(Canned()) as address, web(address) as page:
+        refused, why = get(page, "/api/adapter", X_Forwarded_For="203.0.113.7")
+        assert (refused.status, b"--url" in why) == (403, True)
+        with socket.create_connection(("127.0.0.1", urlsplit(page.url).port), SECONDS) as nginx:
+            nginx.sendall(b"GET /api/adapter HTTP/1.0\r\nHost: 127.0.0.1\r\n\r\n")
+            assert nginx.recv(12).endswith(b" 403")
+    with serving(Canned()) as address, web(address, "--without-login") as page:
+        assert get(page, "/", X_Forwarded_For="203.0.113.7")[0].status == 200
+
+
 def test_the_dashboard_serves_a_certificate_from_the_federation_s_ca(tmp_path: Path) -> None:
     assert main(["init", str(tmp_path / "fed"), "--name", "localhost"]) == 0
     trusted = ssl.create_default_context(cafile=tmp_path / "fed" / "authority" / "ca.pem")
@@ -160,6 +187,7 @@ def test_the_dashboard_serves_a_certificate_from_the_federation_s_ca(tmp_path: P
     ("flags", "sentence"),
     [
         (["--listen", "0.0.0.0:7071"], "a non-loopback address requires TLS"),
+        (["--listen", "0.0.0.0:7071", "--plain-http", "--without-login"], "needs a loopback --listen"),
         (["--listen", "7071"], "expected HOST:PORT"),
         (["--url", "fl.example.org"], "expected a URL such as"),
         (["--page-certificate", "a.pem"], "must be used together"),
