@@ -17,7 +17,7 @@ from raflora.coordinator.federation.events import (
 from raflora.coordinator.federation.exchanges import due_in_exchange, exchange_before_round
 from raflora.coordinator.federation.invitations import missing_invited, next_in_wait
 from raflora.coordinator.federation.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
-from raflora.coordinator.federation.ranks import select_cohort
+from raflora.coordinator.federation.repeated_sums import next_cohort, pause_for_other_members
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
 from raflora.coordinator.federation.state import Phase, State
@@ -32,7 +32,8 @@ def due(state: State, now: float, full_at: float = -inf) -> Event | None:
         return (state.rules and rollback_after_round(state, now)) or _due_between_rounds(state, now)
     if state.phase is Phase.AGGREGATING:
         return None
-    return rollback_in_round(state, state.open, now) or _due_in_round(state, state.open, now, full_at)
+    interruption = rollback_in_round(state, state.open, now) or pause_for_other_members(state)
+    return interruption or _due_in_round(state, state.open, now, full_at)
 
 
 def awaited(state: State, opened: OpenRound) -> tuple[Assignment, ...]:
@@ -103,8 +104,7 @@ def _evaluation(state: State, now: float) -> RoundOpened:
 
 def _next_round(state: State, now: float) -> RoundOpened:
     rules, number, attempt = state.known_rules, state.round + 1, state.attempt + 1
-    cohort = select_cohort(rules, state.training_clients, number, attempt)
-    return RoundOpened(Kind.TRAIN, number, attempt, now, now + rules.round_deadline_seconds, cohort)
+    return RoundOpened(Kind.TRAIN, number, attempt, now, now + rules.round_deadline_seconds, next_cohort(state))
 
 
 def _has_enough(state: State) -> bool:

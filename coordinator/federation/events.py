@@ -15,6 +15,7 @@ from raflora.coordinator.federation.pooling import copies_in, pooled_in, without
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR
 from raflora.coordinator.federation.rounds import (
     Assignment,
+    Cohort,
     Contribution,
     Evaluation,
     Kind,
@@ -92,7 +93,7 @@ class RoundOpened:
     attempt: int
     opened_at: float
     deadline_at: float
-    cohort: tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
+    cohort: Cohort
 
 
 @dataclass(frozen=True)
@@ -167,6 +168,7 @@ class RoundAbandoned:
 
     reason: str
     is_pausing: bool = False
+    other_members: Cohort = ()  # the members of a secure sum that needs the operator's consent
 
 
 @dataclass(frozen=True)
@@ -446,7 +448,8 @@ def _opened(state: State, event: RoundOpened) -> State:
         num_rounds=state.known_rules.num_rounds,
         training=state.training,
     )
-    state = replace(state, invited=None)
+    is_accepted = event.kind is not Kind.TRAIN or event.cohort == state.accepted_members
+    state = replace(state, invited=None, accepted_members=state.accepted_members if is_accepted else ())
     if event.kind is Kind.STATISTICS:
         head = (state.head or Head()).asking(opened, state.round)
         return replace(state, open=opened, phase=Phase.TRAINING, head=head, rejoin_until=0.0)
@@ -473,6 +476,7 @@ def _abandoned(state: State, event: RoundAbandoned) -> State:
         is_paused=state.is_paused or event.is_pausing,
         pause_reason=event.reason if event.is_pausing else state.pause_reason,
         last_abandoned=event.reason,
+        accepted_members=event.other_members,
     )
 
 
@@ -501,6 +505,7 @@ def _published(state: State, event: AdapterPublished) -> State:
             adapter_digest=event.adapter_digest,
             round=opened.number,
             last_abandoned="",
+            accepted_members=(),
             attempt=0,
             clients=clients,
             history=(*state.history, record),
@@ -569,7 +574,7 @@ def _rolled_back(state: State, event: RolledBack) -> State:
             head=state.head and state.head.back_at(target.number),
         )
         state = replace(state, best=best_after_rollback(state, {target.number, *stored}, before))
-    state = replace(state, oldest_target=state.adapter_round, stopped_early="", last_abandoned="")
+    state = replace(state, oldest_target=state.adapter_round, stopped_early="", last_abandoned="", accepted_members=())
     if event.is_pausing:
         state = replace(state, is_paused=True, pause_reason=event.change.sentence)
     return _without_round(state)

@@ -4,10 +4,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeAlias
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.schedule import Training
+
+Cohort: TypeAlias = tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
 
 EXCHANGE = 0  # the round number of every exchange of head statistics; training rounds count from 1
 

@@ -21,6 +21,7 @@ from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import (
     Assignment,
     Best,
+    Cohort,
     Kind,
     OpenRound,
     RoundRecord,
@@ -245,6 +246,7 @@ class State:
     initial: RoundRecord | None = None  # round 0, which only a warm start or automatic recovery keeps and evaluates
     oldest_target: int | None = None  # automatic recovery returns to no earlier round, whose adapter may be deleted
     invited: Invited | None = None  # None once the first task has been assigned
+    accepted_members: Cohort = ()  # those for which the federation has just paused; see repeated_sums.py
 
     @property
     def known_rules(self) -> Rules:

@@ -48,6 +48,8 @@ _OMITTED_DEFAULTS = (
     ',"oldest_target":null',
     ',"invited":null',
     ',"is_outdated":false',  # of a head
+    ',"other_members":[]',
+    ',"accepted_members":[]',
 )
 
 

@@ -10,7 +10,7 @@ from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 WHOLE = TypeAdapter(State)
 UNUSED = {  # the fields that a federation without the newer features does not write
-    **dict.fromkeys(("head", "changes", "initial", "oldest_target", "invited"), True),
+    **dict.fromkeys(("head", "changes", "initial", "oldest_target", "accepted_members", "invited"), True),
     "open": {"training"},
     "rules": {
         "exchanges_statistics": True,

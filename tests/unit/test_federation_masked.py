@@ -1,5 +1,7 @@
 """A secure aggregation round: its four steps, dropouts in each, and that the set of summed clients never changes."""
 
+from dataclasses import replace
+
 import pytest
 from rounds import (
     ADA,
@@ -18,6 +20,7 @@ from rounds import (
     outcome,
     part,
     publishes,
+    returns,
     revokes,
     started,
     tick,
@@ -29,11 +32,23 @@ from raflora.common.errors import InvalidRequest, UnknownTask, UpdateConflict
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import AdapterPublished, RoundAbandoned, RoundClosed, StepOpened
 from raflora.coordinator.federation.explain import explain
-from raflora.coordinator.federation.requests import AbortRound, AnswerStep, CloseRound, Outcome
+from raflora.coordinator.federation.requests import (
+    AbortRound,
+    AnswerStep,
+    ChangeRules,
+    CloseRound,
+    Outcome,
+    Resume,
+    RollBack,
+)
 from raflora.coordinator.federation.rounds import Kind
-from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.state import Phase, Recovery, State
 from raflora.coordinator.federation.step import pending
 
+TRAINING = Training(
+    learning_rate=0.1, decay="constant", final_fraction=1.0, local_steps=1, local_epochs=1.0, batch_size=1
+)
 DAN, EVE = "dan", "eve"
 FIVE = (*EVERYBODY, DAN, EVE)
 
@@ -170,3 +185,46 @@ def test_an_operator_can_close_a_step_only_if_the_sum_can_still_be_unmasked() ->
         transition(sharing, CloseRound(1))
     assert transition(sharing, AbortRound(1)).state.last_abandoned == "aborted by the operator"
     assert not any(isinstance(event, RoundClosed) for event in closed.events)
+
+
+def summed(state: State, *client_ids: str) -> State:
+    """Return the state after these clients have completed the open round."""
+    while state.phase is not Phase.AGGREGATING:
+        state = after(*does_step(next(c for c in client_ids if not part(state, c).is_done)), start=state)
+    return after(publishes(), start=state)
+
+
+def rolled_back(**rules: object) -> State:
+    """Return a federation of five whose first round was summed and then discarded."""
+    state = five(
+        **{"min_clients": 4, "quorum": 3, "num_rounds": 3, "recovery": Recovery(3), "training": TRAINING} | rules
+    )
+    state = summed(state, *(each.client_id for each in opened(state).assignments))
+    return after(RollBack(TRAINING, 0), start=state)
+
+
+def members(state: State) -> list[str]:
+    return [each.client_id for each in opened(state).assignments]
+
+
+def test_the_sum_after_a_rollback_has_the_members_of_the_discarded_one() -> None:
+    state = rolled_back(fraction=0.5)
+    assert members(state) == [each.client_id for each in state.history[0].contributions]
+    assert len(members(state)) == 4
+    assert summed(state, *members(state)).round == 2
+
+
+@pytest.mark.parametrize("step", [MaskedStep.WORK, MaskedStep.SHARE, MaskedStep.MASK])
+def test_a_dropout_after_a_rollback_pauses_before_unmasking_until_the_operator_accepts_it(step: MaskedStep) -> None:
+    state = rolled_back(min_clients=5)
+    state = after(ChangeRules(replace(state.known_rules, min_clients=4, num_rounds=3)), start=state)
+    while opened(state).step is not step:
+        state = after(*does_step(*FIVE), start=state)
+    paused = after(*does_step(*FIVE[:4]), lost(EVE), start=state)
+    assert (paused.is_paused, paused.open) == (True, None)
+    assert "second secure sum from the adapter of round 0" in paused.pause_reason
+    assert "about eve," in paused.pause_reason
+    assert summed(after(Resume(), start=paused), *FIVE[:4]).round == 2
+    again = after(returns(EVE), Resume(), start=paused)
+    assert members(again) == sorted(FIVE)
+    assert after(*does_step(*FIVE[:4]), lost(EVE), start=again).is_paused, "resuming with the site accepted nothing"

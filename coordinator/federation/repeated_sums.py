@@ -1,0 +1,52 @@
+"""The rule that a secure sum after a rollback has the members of the discarded sum from the same adapter.
+
+The difference between two such sums says something about a site that is in only one of them. Other members therefore
+pause the federation before anything is unmasked, and resuming it accepts exactly those members.
+"""
+
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.coordinator.federation.divergence import has_divergent_site
+from raflora.coordinator.federation.events import RoundAbandoned
+from raflora.coordinator.federation.ranks import select_cohort
+from raflora.coordinator.federation.rounds import Cohort, Kind
+from raflora.coordinator.federation.state import State
+
+_SHOWN = 5  # sites named in the reason
+
+
+def next_cohort(state: State) -> Cohort:
+    """Return the next round's clients: those of the discarded sum if enough of them are active, or else a sample."""
+    earlier = dict(_discarded_members(state))
+    cohort = tuple((c.client_id, c.rank) for c in state.training_clients if c.client_id in earlier)
+    if earlier and len(cohort) >= min(len(earlier), state.known_rules.min_clients):
+        return cohort
+    return select_cohort(state.known_rules, state.training_clients, state.round + 1, state.attempt + 1)
+
+
+def pause_for_other_members(state: State) -> RoundAbandoned | None:
+    """Return the event that ends the open round if its sum would have other members than the discarded one."""
+    opened, earlier = state.open, _discarded_members(state)
+    if opened is None or opened.kind is not Kind.TRAIN or not earlier:
+        return None
+    if opened.step is MaskedStep.WORK and has_divergent_site(state, opened):
+        return None  # the other sites have yet to show whether training has diverged, and the next step checks again
+    members = tuple((a.client_id, a.rank) for a in opened.assignments if a.update or not a.is_failed)
+    if not members or members in (earlier, state.accepted_members):
+        return None
+    names = sorted({client_id for client_id, _ in set(members) ^ set(earlier)})
+    listed = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
+    reason = (
+        f"round {opened.number} would take a second secure sum from the adapter of round {state.adapter_round}, and "
+        f"the two would reveal something about {listed}, in which they differ. Restore those sites and ranks before "
+        "`raflora resume`; resuming without them accepts this"
+    )
+    return RoundAbandoned(reason, is_pausing=True, other_members=members)
+
+
+def _discarded_members(state: State) -> Cohort:
+    """Return the members of the latest published secure sum that started from the global adapter, if there is one."""
+    if not state.known_rules.masks_updates or not state.changes or state.changes[-1].after_round < state.round:
+        return ()
+    start = state.adapter_round
+    record = next((each for each in reversed(state.history) if state.start_of(each.number) == start), None)
+    return tuple((each.client_id, each.rank) for each in record.contributions) if record else ()
