@@ -146,14 +146,45 @@ def _bounds(estimate: Estimate) -> tuple[float, float]:
     return estimate.low, estimate.high
 
 
-def _macro(classes: Sequence[ClassMetrics], name: str) -> Estimate | None:
-    """Average a metric over the classes that have it. Their intervals are combined as if independent (MOVER)."""
+def _macro(classes: Sequence[ClassMetrics], name: str, widening: float = 1.0) -> Estimate | None:
+    """Average a metric over the classes that have it, and combine their intervals by squaring and adding (MOVER).
+
+    The mean of many classes is symmetric even if each interval is not, so no side is below the combined half-width.
+    Nor does the mean average out the bias of small classes, so the interval also covers that.
+    """
     found = [one.metrics[name] for one in classes if name in one.metrics]
-    if not found:
-        return None
+    if len(found) < 2:
+        return found[0] if found else None
     mean = fsum(one.value for one in found) / len(found)
-    below, above = (hypot(*(_bounds(one)[side] - one.value for one in found)) / len(found) for side in (0, 1))
-    return Estimate(mean, max(0.0, mean - below), min(1.0, mean + above))
+    half = hypot(*((high - low) / 2 for low, high in map(_bounds, found)))
+    sides = (max(half, hypot(*(_bounds(one)[side] - one.value for one in found))) for side in (0, 1))
+    below, above = (widening * side / len(found) for side in sides)
+    bias = fsum(_bias(one, name) for one in classes if name in one.metrics) / len(found)
+    return Estimate(mean, max(0.0, mean - below - max(bias, 0.0)), min(1.0, mean + above - min(bias, 0.0)))
+
+
+def _bias(one: ClassMetrics, name: str) -> float:
+    """Return by about how much a class's metric exceeds its true value on average, to first order in 1 / support."""
+    value = one.metrics[name].value
+    biases = {"f1": -value * (1 - value) / (one.support + one.predicted), "pr_auc": (1 - value) / (2 * one.support)}
+    return biases.get(name, 0.0)
+
+
+def _widening(counts: ClassCounts, classes: Sequence[ClassMetrics]) -> float:
+    """Return the factor on the standard error of a macro average because one error lowers two classes' scores.
+
+    This is the delta method for F1, whose derivative by an error of its class is F1 / (support + predicted).
+    """
+    sizes = {index: one.support + one.predicted for index, one in enumerate(classes) if one.support}
+    slopes = {index: classes[index].metrics["f1"].value / size for index, size in sizes.items()}
+    variance = covariance = 0.0
+    for (true, guess), count in counts.confusion.items():
+        one, other = slopes.get(true, 0.0), slopes.get(guess, 0.0)
+        if true != guess:
+            variance, covariance = variance + count * (one**2 + other**2), covariance + 2 * count * one * other
+        elif true in sizes:
+            variance += count * (2 / sizes[true] - 2 * one) ** 2
+    return sqrt(1 + covariance / variance) if variance else 1.0
 
 
 def _classifier_metrics(
@@ -164,15 +195,16 @@ def _classifier_metrics(
     right = sum(count for (true, guess), count in counts.confusion.items() if true == guess)
     found: dict[str, Estimate | None] = {"accuracy": wilson(right, counts.total)}
     if sum(one.support > 0 for one in classes) > 1:  # on one class, a constant answer would get full marks
-        ranked = classes if positive is None else [classes[positive]]
-        found |= {"balanced_accuracy": _macro(classes, "sensitivity"), "macro_f1": _macro(classes, "f1")}
-        found |= {"auroc": _macro(ranked, "auroc"), "pr_auc": _macro(ranked, "pr_auc")}
+        ranked, widening = classes if positive is None else [classes[positive]], _widening(counts, classes)
+        found |= {"balanced_accuracy": _macro(classes, "sensitivity"), "macro_f1": _macro(classes, "f1", widening)}
+        found |= {"auroc": _macro(ranked, "auroc", widening), "pr_auc": _macro(ranked, "pr_auc", widening)}
     found["calibration_error"] = _calibration_error(counts)
     return {name: estimate for name, estimate in found.items() if estimate is not None}
 
 
 def _entity_metrics(counts: ClassCounts, classes: Sequence[ClassMetrics]) -> dict[str, Estimate]:
-    macro_f1 = _macro(classes, "f1")
+    widening = _widening(counts, classes)
+    macro_f1 = _macro(classes, "f1", widening)
     if macro_f1 is None:
         return {}
     right = sum(count for (true, guess), count in counts.confusion.items() if true == guess)
@@ -182,8 +214,8 @@ def _entity_metrics(counts: ClassCounts, classes: Sequence[ClassMetrics]) -> dic
         "f1": _f1(right, support + predicted),
         "recall": wilson(right, support),
         "precision": wilson(right, predicted) if predicted else None,
-        "auroc": _macro(classes, "auroc"),
-        "pr_auc": _macro(classes, "pr_auc"),
+        "auroc": _macro(classes, "auroc", widening),
+        "pr_auc": _macro(classes, "pr_auc", widening),
         "calibration_error": None if counts.of_label_sets else _calibration_error(counts),
         "micro_f1": _f1(right, support + predicted) if counts.of_label_sets else None,
     }
