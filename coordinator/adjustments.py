@@ -20,6 +20,7 @@ from raflora.coordinator.settings_checks import check_secure_aggregation
 
 NUM_ROUNDS = "rounds.num_rounds"
 KEYS = (*(f"training.{name}" for name in ADJUSTABLE), NUM_ROUNDS)
+STEP_SETTINGS = ("local_steps", "local_epochs", "batch_size")
 _MAX_BATCH_SIZE = 1 << 16  # workers reject a larger one
 _MAX_STEPS = (1 << 32) - 1  # the most that a task can carry
 
@@ -50,6 +51,18 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
     if NUM_ROUNDS in given:
         num_rounds = _validated("rounds", config.rounds, {"num_rounds": given[NUM_ROUNDS]}).num_rounds
     return ChangeTraining(initial, {name: getattr(training, name) for name in wanted}, num_rounds)
+
+
+def budget_warning(transition: Transition, request: ChangeTraining) -> str:
+    """Return what an accepted change means for the sites with a privacy budget, or "" if it does not concern them."""
+    private = sum(client.profile.privacy is not None for client in transition.state.enrolled_to_train)
+    if not (private and transition.events and (request.num_rounds or request.settings.keys() & set(STEP_SETTINGS))):
+        return ""
+    return (
+        f"{private} of the sites divided a privacy budget among the rounds that were announced. With fewer rounds they "
+        "keep their noise, except on a release before 0.5, which spends the whole rest. With more rounds or steps they "
+        "add noise or stop"
+    )
 
 
 def kept_rounds(state: State, keep_rounds: int) -> list[int]:

@@ -22,6 +22,7 @@ from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.text.formatting import plain
 from raflora.common.transport.transfer import check_digest
+from raflora.coordinator.adjustments import STEP_SETTINGS
 from raflora.coordinator.aggregation.forecast import CollapseForecast, forecast_collapse
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
@@ -65,7 +66,6 @@ from raflora.coordinator.warm_start import AdapterReader
 MAX_POLL_SECONDS = 45.0
 MAX_FAILURE_CHARS = 500
 _LARGE_COHORT = 100
-_STEP_SETTINGS = ("local_steps", "local_epochs", "batch_size")
 
 log = structlog.get_logger()
 
@@ -77,7 +77,7 @@ class Progress:
     activity: str = ""
     step: int = 0
     total_steps: int = 0
-    train_loss: float = 0.0
+    train_loss: float = 0.0  # 0: withheld
     waiting_seconds: float = 0.0  # spent waiting for a device that is shared with the site's other federations
 
 
@@ -451,7 +451,7 @@ class CoordinatorService:
             slice=reference,
             remainder=remainder,
             plan=plan,
-            steps_changed=any(getattr(plan, name) != getattr(manifest.training, name) for name in _STEP_SETTINGS),
+            steps_changed=any(getattr(plan, name) != getattr(manifest.training, name) for name in STEP_SETTINGS),
             deadline_seconds=max(0.0, now_open.deadline_at - self.engine.now),
             masked=masked,
         )

@@ -1,5 +1,7 @@
 """`raflora set` and `raflora rollback`: change the training of a running federation."""
 
+import sys
+
 from cyclopts.types import UInt32
 
 from raflora.cli.support.connection import Connection
@@ -22,6 +24,8 @@ async def set_(*settings: str, format: Format = "table", connection: Connection 
     async with reach(connection) as channel:
         answer = await admin_pb2_grpc.AdminServiceStub(channel).SetTraining(request, timeout=connection.timeout_seconds)
     _print(answer, format, "nothing changed: the settings already have these values")
+    if answer.warning:
+        print(f"warning: {plain(answer.warning)}", file=sys.stderr)
 
 
 async def rollback(round: UInt32, /, *, format: Format = "table", connection: Connection = Connection()) -> None:

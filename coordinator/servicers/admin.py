@@ -6,7 +6,7 @@ import grpc.aio
 import structlog
 
 from raflora.common.text.formatting import plain
-from raflora.coordinator.adjustments import change_request, roll_back
+from raflora.coordinator.adjustments import budget_warning, change_request, roll_back
 from raflora.coordinator.federation.events import RolledBack, TrainingChanged
 from raflora.coordinator.federation.requests import AbortRound, CloseRound, Evict, Pause, Request, Resume, SetRank
 from raflora.coordinator.federation.step import Transition
@@ -56,7 +56,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         service = self._service
         service.foundation.known_manifest  # noqa: B018 - raises if the federation is not initialized
         command = change_request(service.config, service.engine.state, dict(request.settings))
-        return pb.SetTrainingResponse(**self._after_change(await service.engine.submit(command)))
+        transition = await service.engine.submit(command)
+        return pb.SetTrainingResponse(**self._after_change(transition), warning=budget_warning(transition, command))
 
     async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:
         """Go on from the adapter of an earlier round."""

@@ -239,3 +239,12 @@ def test_training_never_starts_without_a_ledger_entry_wherever_the_process_is_ki
     assert (tmp_path / "begun").read_text() == "training\n"
     known = trainings_in(tmp_path)
     assert len(known) == counts[-1] > 1, "a training that was recorded and then killed counts too"
+
+
+@pytest.mark.parametrize("steps", [10, 200])
+def test_announcing_fewer_rounds_does_not_spend_the_budget_faster(tmp_path: Path, steps: int) -> None:
+    before = trained(tmp_path, 1, 2, num_rounds=12)
+    last = replace(FIRST, round=3, num_rounds=3, plan=replace(FIRST.plan, local_steps=steps))
+    privacy, spent, _ = spend(tmp_path, POLICY, last, NUM_EXAMPLES, "2026-12-21T20:00:00+00:00")
+    assert privacy.noise >= trainings_in(tmp_path)[0].noise
+    assert spent.epsilon < before[1] + before[0] < POLICY.epsilon

@@ -35,8 +35,13 @@ def spent_by(costs: Sequence[Steps], delta: float) -> PrivacySpent:
     return PrivacySpent(compute_epsilon(costs, delta), delta)
 
 
-def privacy_for(policy: PrivacyPolicy, task: Task, num_examples: int, costs: Sequence[Steps]) -> Privacy:
-    """Return DP-SGD parameters with which all remaining rounds fit in the privacy budget. Raises PolicyRefused."""
+def privacy_for(
+    policy: PrivacyPolicy, task: Task, num_examples: int, costs: Sequence[Steps], first: Steps | None = None
+) -> Privacy:
+    """Return DP-SGD parameters with which all remaining rounds fit in the privacy budget. Raises PolicyRefused.
+
+    No round has less noise or costs more than the federation's `first`, whatever the coordinator announces later.
+    """
     steps = steps_of(task.plan, num_examples)
     rate = min(1.0, task.plan.batch_size / num_examples)
     left = _rounds_left(policy, task, len(costs))
@@ -48,6 +53,12 @@ def privacy_for(policy: PrivacyPolicy, task: Task, num_examples: int, costs: Seq
             f"site policy: round {task.round} is not trained: the privacy budget is used up (epsilon "
             f"{policy.epsilon:g} in {len(costs)} rounds), and another update would be only noise"
         )
+    if first is not None:
+        noise = max(noise, first.noise)
+        if rate > first.sampling_rate or steps > first.count:
+            noise = max(
+                noise, noise_for(compute_epsilon([first], delta), delta, spent=(), planned=[(rate, int(steps))])
+            )
     return Privacy(noise=noise, clip=policy.clip, sampling_rate=rate, steps=int(steps))
 
 

@@ -112,7 +112,10 @@ def spend(
     """
     known = trainings_in(state_dir)
     costs = [training.cost for training in known]
-    privacy = privacy_for(policy, task, num_examples, costs)
+    same = (
+        each.cost for each in known if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
+    )
+    privacy = privacy_for(policy, task, num_examples, costs, next(same, None))
     begun = LedgerEntry(
         time=time,
         manifest_digest=task.manifest_digest,

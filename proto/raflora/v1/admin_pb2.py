@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raflora.v1 import status_pb2 as raflora_dot_v1_dot_status__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raflora/v1/admin.proto\x12\nraflora.v1\x1a\x17raflora/v1/status.proto\"\x0e\n\x0cPauseRequest\"$\n\rPauseResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\x0f\n\rResumeRequest\"%\n\x0eResumeResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\"\n\x11\x43loseRoundRequest\x12\r\n\x05round\x18\x01 \x01(\r\")\n\x12\x43loseRoundResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\"\n\x11\x41\x62ortRoundRequest\x12\r\n\x05round\x18\x01 \x01(\r\")\n\x12\x41\x62ortRoundResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"7\n\x12\x45victClientRequest\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"*\n\x13\x45victClientResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"<\n\x14SetClientRankRequest\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x11\n\tlora_rank\x18\x02 \x01(\r\",\n\x15SetClientRankResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\x85\x01\n\x12SetTrainingRequest\x12>\n\x08settings\x18\x01 \x03(\x0b\x32,.raflora.v1.SetTrainingRequest.SettingsEntry\x1a/\n\rSettingsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x86\x01\n\x13SetTrainingResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\x12*\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x1a.raflora.v1.TrainingChange\x12.\n\x08training\x18\x03 \x01(\x0b\x32\x1c.raflora.v1.TrainingSettings\" \n\x0fRollBackRequest\x12\r\n\x05round\x18\x01 \x01(\r\"\x83\x01\n\x10RollBackResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\x12*\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x1a.raflora.v1.TrainingChange\x12.\n\x08training\x18\x03 \x01(\x0b\x32\x1c.raflora.v1.TrainingSettings\"2\n\x11RemoveSiteRequest\x12\x0c\n\x04site\x18\x01 \x01(\t\x12\x0f\n\x07preview\x18\x02 \x01(\x08\"{\n\x12RemoveSiteResponse\x12\x0c\n\x04site\x18\x01 \x01(\t\x12*\n\x07\x63lients\x18\x02 \x03(\x0b\x32\x19.raflora.v1.RemovedClient\x12\x14\n\x0chad_identity\x18\x03 \x01(\x08\x12\x15\n\rdropped_round\x18\x04 \x01(\r\"G\n\rRemovedClient\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x0e\n\x06rounds\x18\x02 \x03(\r\x12\x13\n\x0b\x65valuations\x18\x03 \x03(\r2\xb1\x05\n\x0c\x41\x64minService\x12<\n\x05Pause\x12\x18.raflora.v1.PauseRequest\x1a\x19.raflora.v1.PauseResponse\x12?\n\x06Resume\x12\x19.raflora.v1.ResumeRequest\x1a\x1a.raflora.v1.ResumeResponse\x12K\n\nCloseRound\x12\x1d.raflora.v1.CloseRoundRequest\x1a\x1e.raflora.v1.CloseRoundResponse\x12K\n\nAbortRound\x12\x1d.raflora.v1.AbortRoundRequest\x1a\x1e.raflora.v1.AbortRoundResponse\x12N\n\x0b\x45victClient\x12\x1e.raflora.v1.EvictClientRequest\x1a\x1f.raflora.v1.EvictClientResponse\x12T\n\rSetClientRank\x12 .raflora.v1.SetClientRankRequest\x1a!.raflora.v1.SetClientRankResponse\x12N\n\x0bSetTraining\x12\x1e.raflora.v1.SetTrainingRequest\x1a\x1f.raflora.v1.SetTrainingResponse\x12\x45\n\x08RollBack\x12\x1b.raflora.v1.RollBackRequest\x1a\x1c.raflora.v1.RollBackResponse\x12K\n\nRemoveSite\x12\x1d.raflora.v1.RemoveSiteRequest\x1a\x1e.raflora.v1.RemoveSiteResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16raflora/v1/admin.proto\x12\nraflora.v1\x1a\x17raflora/v1/status.proto\"\x0e\n\x0cPauseRequest\"$\n\rPauseResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\x0f\n\rResumeRequest\"%\n\x0eResumeResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\"\n\x11\x43loseRoundRequest\x12\r\n\x05round\x18\x01 \x01(\r\")\n\x12\x43loseRoundResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\"\n\x11\x41\x62ortRoundRequest\x12\r\n\x05round\x18\x01 \x01(\r\")\n\x12\x41\x62ortRoundResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"7\n\x12\x45victClientRequest\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x0e\n\x06reason\x18\x02 \x01(\t\"*\n\x13\x45victClientResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"<\n\x14SetClientRankRequest\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x11\n\tlora_rank\x18\x02 \x01(\r\",\n\x15SetClientRankResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\"\x85\x01\n\x12SetTrainingRequest\x12>\n\x08settings\x18\x01 \x03(\x0b\x32,.raflora.v1.SetTrainingRequest.SettingsEntry\x1a/\n\rSettingsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"\x97\x01\n\x13SetTrainingResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\x12*\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x1a.raflora.v1.TrainingChange\x12.\n\x08training\x18\x03 \x01(\x0b\x32\x1c.raflora.v1.TrainingSettings\x12\x0f\n\x07warning\x18\x04 \x01(\t\" \n\x0fRollBackRequest\x12\r\n\x05round\x18\x01 \x01(\r\"\x83\x01\n\x10RollBackResponse\x12\x13\n\x0b\x65xplanation\x18\x01 \x01(\t\x12*\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x1a.raflora.v1.TrainingChange\x12.\n\x08training\x18\x03 \x01(\x0b\x32\x1c.raflora.v1.TrainingSettings\"2\n\x11RemoveSiteRequest\x12\x0c\n\x04site\x18\x01 \x01(\t\x12\x0f\n\x07preview\x18\x02 \x01(\x08\"{\n\x12RemoveSiteResponse\x12\x0c\n\x04site\x18\x01 \x01(\t\x12*\n\x07\x63lients\x18\x02 \x03(\x0b\x32\x19.raflora.v1.RemovedClient\x12\x14\n\x0chad_identity\x18\x03 \x01(\x08\x12\x15\n\rdropped_round\x18\x04 \x01(\r\"G\n\rRemovedClient\x12\x11\n\tclient_id\x18\x01 \x01(\t\x12\x0e\n\x06rounds\x18\x02 \x03(\r\x12\x13\n\x0b\x65valuations\x18\x03 \x03(\r2\xb1\x05\n\x0c\x41\x64minService\x12<\n\x05Pause\x12\x18.raflora.v1.PauseRequest\x1a\x19.raflora.v1.PauseResponse\x12?\n\x06Resume\x12\x19.raflora.v1.ResumeRequest\x1a\x1a.raflora.v1.ResumeResponse\x12K\n\nCloseRound\x12\x1d.raflora.v1.CloseRoundRequest\x1a\x1e.raflora.v1.CloseRoundResponse\x12K\n\nAbortRound\x12\x1d.raflora.v1.AbortRoundRequest\x1a\x1e.raflora.v1.AbortRoundResponse\x12N\n\x0b\x45victClient\x12\x1e.raflora.v1.EvictClientRequest\x1a\x1f.raflora.v1.EvictClientResponse\x12T\n\rSetClientRank\x12 .raflora.v1.SetClientRankRequest\x1a!.raflora.v1.SetClientRankResponse\x12N\n\x0bSetTraining\x12\x1e.raflora.v1.SetTrainingRequest\x1a\x1f.raflora.v1.SetTrainingResponse\x12\x45\n\x08RollBack\x12\x1b.raflora.v1.RollBackRequest\x1a\x1c.raflora.v1.RollBackResponse\x12K\n\nRemoveSite\x12\x1d.raflora.v1.RemoveSiteRequest\x1a\x1e.raflora.v1.RemoveSiteResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -63,17 +63,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETTRAININGREQUEST_SETTINGSENTRY']._serialized_start=627
   _globals['_SETTRAININGREQUEST_SETTINGSENTRY']._serialized_end=674
   _globals['_SETTRAININGRESPONSE']._serialized_start=677
-  _globals['_SETTRAININGRESPONSE']._serialized_end=811
-  _globals['_ROLLBACKREQUEST']._serialized_start=813
-  _globals['_ROLLBACKREQUEST']._serialized_end=845
-  _globals['_ROLLBACKRESPONSE']._serialized_start=848
-  _globals['_ROLLBACKRESPONSE']._serialized_end=979
-  _globals['_REMOVESITEREQUEST']._serialized_start=981
-  _globals['_REMOVESITEREQUEST']._serialized_end=1031
-  _globals['_REMOVESITERESPONSE']._serialized_start=1033
-  _globals['_REMOVESITERESPONSE']._serialized_end=1156
-  _globals['_REMOVEDCLIENT']._serialized_start=1158
-  _globals['_REMOVEDCLIENT']._serialized_end=1229
-  _globals['_ADMINSERVICE']._serialized_start=1232
-  _globals['_ADMINSERVICE']._serialized_end=1921
+  _globals['_SETTRAININGRESPONSE']._serialized_end=828
+  _globals['_ROLLBACKREQUEST']._serialized_start=830
+  _globals['_ROLLBACKREQUEST']._serialized_end=862
+  _globals['_ROLLBACKRESPONSE']._serialized_start=865
+  _globals['_ROLLBACKRESPONSE']._serialized_end=996
+  _globals['_REMOVESITEREQUEST']._serialized_start=998
+  _globals['_REMOVESITEREQUEST']._serialized_end=1048
+  _globals['_REMOVESITERESPONSE']._serialized_start=1050
+  _globals['_REMOVESITERESPONSE']._serialized_end=1173
+  _globals['_REMOVEDCLIENT']._serialized_start=1175
+  _globals['_REMOVEDCLIENT']._serialized_end=1246
+  _globals['_ADMINSERVICE']._serialized_start=1249
+  _globals['_ADMINSERVICE']._serialized_end=1938
 # @@protoc_insertion_point(module_scope)

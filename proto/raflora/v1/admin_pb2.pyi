@@ -93,14 +93,16 @@ class SetTrainingRequest(_message.Message):
     def __init__(self, settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class SetTrainingResponse(_message.Message):
-    __slots__ = ("explanation", "change", "training")
+    __slots__ = ("explanation", "change", "training", "warning")
     EXPLANATION_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     explanation: str
     change: _status_pb2.TrainingChange
     training: _status_pb2.TrainingSettings
-    def __init__(self, explanation: _Optional[str] = ..., change: _Optional[_Union[_status_pb2.TrainingChange, _Mapping]] = ..., training: _Optional[_Union[_status_pb2.TrainingSettings, _Mapping]] = ...) -> None: ...
+    warning: str
+    def __init__(self, explanation: _Optional[str] = ..., change: _Optional[_Union[_status_pb2.TrainingChange, _Mapping]] = ..., training: _Optional[_Union[_status_pb2.TrainingSettings, _Mapping]] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class RollBackRequest(_message.Message):
     __slots__ = ("round",)
