@@ -96,5 +96,7 @@ def status(
         num_rounds=found.num_rounds,
         clients=found.clients_connected,
         explanation=found.explanation,
-        metrics=dict(found.last_round.federated_metrics),
+        metrics=dict(
+            (found.restored_round if found.HasField("restored_round") else found.last_round).federated_metrics
+        ),
     )

@@ -2,7 +2,7 @@
 
 import json
 from types import TracebackType
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
@@ -14,6 +14,7 @@ from rich.table import Table
 Format = Literal["table", "json"]
 
 _WIDTH_WITHOUT_TERMINAL = 120  # pipes and logs have no width; this one keeps tables readable
+_SCORES = ("accuracy", "eval_loss", "train_loss")
 GAP = 2  # spaces between table columns
 
 
@@ -67,7 +68,14 @@ def to_json(message: Message) -> dict[str, object]:
     found: dict[str, object] = MessageToDict(
         message, preserving_proto_field_name=True, always_print_fields_with_no_presence=True
     )
-    return found
+    return {key: _with_nulls(value) for key, value in found.items()}
+
+
+def _with_nulls(value: Any) -> Any:
+    """Replace a score that was not reported, which protobuf writes as the text "NaN", with null."""
+    if isinstance(value, dict):
+        return {key: None if key in _SCORES and each == "NaN" else _with_nulls(each) for key, each in value.items()}
+    return [_with_nulls(each) for each in value] if isinstance(value, list) else value
 
 
 def open_table(*, shows_header: bool = True, below: int = 0) -> Table:

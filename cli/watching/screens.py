@@ -20,7 +20,7 @@ from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gains import gain_of, gains_line
-from raflora.cli.watching.training_screen import training_lines
+from raflora.cli.watching.training_screen import training_lines, verdict_line
 from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
 
@@ -38,15 +38,16 @@ Partitions = Sequence[status_pb2.RankPartition]
 
 def status_screen(status: status_pb2.FederationStatus, notice: str = "", *, is_brief: bool = False) -> Group:
     """Render the full status. `notice` is a message about the connection, such as "reconnecting ..."."""
-    parts: list[RenderableType] = [federation_header(status)]
+    first = [verdict_line(status.verdict)] if status.verdict.never_evaluated else []
+    parts: list[RenderableType] = [federation_header(status), *first]
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in status.warnings]
     if notice:
         parts.append(Text(notice, style="bold yellow"))
     if status.assignments:
         parts += [Text(), assignments_table(status.assignments)]
     parts += [metrics_screen(one, is_brief=is_brief) for one in status.reports if one.round == status.reports[0].round]
-    if status.HasField("last_round"):
-        last = status.last_round
+    last = status.restored_round if status.HasField("restored_round") else status.last_round
+    if last.round:
         title = f"Energy per rank partition after round {last.round}"
         parts += [
             Text(),

@@ -20,7 +20,8 @@ def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
         return
     yield Text()
     yield Text(f"Learning rate: {status.learning_rate:.3g}")
-    yield verdict_line(status.verdict)
+    if not status.verdict.never_evaluated:  # that comes first on the screen
+        yield verdict_line(status.verdict)
     if status.HasField("warm_start"):
         yield Text(f"Warm start: {plain(status.warm_start.sentence)}", style="dim")
     if status.HasField("initial_round"):
@@ -36,7 +37,8 @@ def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
 def verdict_line(verdict: status_pb2.Verdict) -> Text:
     """Render the verdict and the next step."""
     next_step = f". Next step: {plain(verdict.next_step)}" if verdict.next_step else ""
-    return Text(f"Verdict: {plain(verdict.sentence)}{next_step}", style=_STYLES.get(verdict.trend, ""))
+    style = "bold yellow" if verdict.never_evaluated else _STYLES.get(verdict.trend, "")
+    return Text(f"Verdict: {plain(verdict.sentence)}{next_step}", style=style)
 
 
 def initial_line(summary: status_pb2.RoundSummary) -> Text:

@@ -47,6 +47,8 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "learning_rate": json_number(status.learning_rate),
         "trend": {"sentence": status.verdict.sentence, "next_step": status.verdict.next_step},
         "changes": [describe_change(change) for change in status.changes],
+        "never_evaluated": status.verdict.never_evaluated,
+        "discarded": _discarded_spans(status),
         "warm_start": status.warm_start.sentence,
         "initial_digest": status.warm_start.digest,
         "adapter_round": status.adapter_round if status.HasField("training") else status.last_round.round,
@@ -77,11 +79,14 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
 def verdict_of(status: pb.FederationStatus, conditions: Sequence[str]) -> Mapping[str, str]:
     """Summarize the federation's health as a kind (well, waits, look or done) and a short label."""
     if status.phase == pb.PHASE_FINISHED:
-        return {"kind": "done", "words": "Finished"}
+        return {
+            "kind": "done",
+            "words": "Finished, but never evaluated" if status.verdict.never_evaluated else "Finished",
+        }
     if status.paused:
         return {"kind": "look", "words": "Paused"}
-    if status.warnings:
-        return {"kind": "look", "words": "Needs attention"}
+    if status.warnings or status.verdict.never_evaluated:
+        return {"kind": "look", "words": "Needs attention" if status.warnings else "Never evaluated"}
     if status.phase in _WAITING:
         return {"kind": "waits", "words": "Waiting"}
     if any(condition in _NEEDS_ATTENTION for condition in conditions):
@@ -108,6 +113,17 @@ def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -
         return None
     rounds = status.num_rounds - status.last_round.round
     return json_number(max(0, rounds) * sum(recent_seconds) / len(recent_seconds))
+
+
+def _discarded_spans(status: pb.FederationStatus) -> list[tuple[int, int]]:
+    """Return the first and last round of each span whose updates are not in the global adapter."""
+    targets = {change.after_round: change.to_round for change in status.changes if change.HasField("to_round")}
+    spans, number = [], status.last_round.round
+    for after_round in sorted(targets, reverse=True):
+        if after_round < number or after_round == status.last_round.round:
+            spans.append((targets[after_round] + 1, after_round))
+            number = targets[after_round]
+    return spans
 
 
 def _most_urgent(assignments: Sequence[pb.AssignmentStatus], conditions: Sequence[str]) -> list[dict[str, Any]]:

@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from math import isnan
 
 from raflora.common.telemetry.metric_names import LOSS, SCORES
 from raflora.common.telemetry.metrics import MetricsConfig, Reading, counter, exposed, gauge
@@ -100,7 +101,7 @@ def readings_of(status: pb.FederationStatus) -> Iterator[Reading]:
     yield gauge("raflora_open_uploads", "Uploads in progress.", status.uploads_open)
     yield gauge("raflora_disk_used_bytes", "Disk space used by blobs and uploads.", status.disk_bytes)
     yield gauge("raflora_disk_free_bytes", "Free space on the state folder's disk.", status.disk_free_bytes)
-    yield from _last_round(status.last_round)
+    yield from _last_round(status.last_round, status.restored_round if status.HasField("restored_round") else None)
     if status.HasField("gains"):
         gains = status.gains
         yield Reading(
@@ -131,7 +132,7 @@ def _assignments(status: pb.FederationStatus) -> Reading:
     )
 
 
-def _last_round(last: pb.RoundSummary) -> Iterator[Reading]:
+def _last_round(last: pb.RoundSummary, restored: pb.RoundSummary | None) -> Iterator[Reading]:
     """Yield the metrics of the latest finished round. Before the first round, only the round counter is yielded."""
     yield counter("raflora_published_rounds", "Rounds whose adapter has been published.", last.round)
     if not last.round:
@@ -143,7 +144,8 @@ def _last_round(last: pb.RoundSummary) -> Iterator[Reading]:
     }
     yield Reading("raflora_last_round_seconds", "Duration of the last round, by phase.", seconds, ("phase",))
     yield gauge("raflora_last_round_updates", "Updates aggregated into the latest adapter.", len(last.contributions))
-    yield gauge("raflora_last_round_train_loss", "Mean training loss, weighted by examples.", last.train_loss)
+    if not isnan(last.train_loss):
+        yield gauge("raflora_last_round_train_loss", "Mean training loss, weighted by examples.", last.train_loss)
     yield gauge(
         "raflora_effective_rank",
         "Effective rank of the latest adapter: exp of its spectral entropy.",
@@ -155,7 +157,8 @@ def _last_round(last: pb.RoundSummary) -> Iterator[Reading]:
         {(f"{part.low + 1}-{part.high}",): part.energy_share for part in last.partitions[:MAX_PARTITIONS]},
         ("ranks",),
     )
-    scores = {**_scores("federated", last.federated_metrics), **_scores("central", last.central_metrics)}
+    current = restored or last
+    scores = {**_scores("federated", current.federated_metrics), **_scores("central", current.central_metrics)}
     if scores:
         text = "Metrics of the last evaluation: federated on the clients' data, central on the operator's."
         yield Reading("raflora_evaluation", text, scores, ("source", "measure"))

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import asdict
-from math import inf
+from math import inf, nan
 
 from raflora.common.version import is_older, software_version
 from raflora.coordinator.aggregation.clipping import Clipped
@@ -111,6 +111,8 @@ def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manife
         status.last_round.CopyFrom(_round(state, manifest, state.history[-1]))
     if (initial := initial_round(state)) is not None:
         status.initial_round.CopyFrom(initial)
+    if state.adapter_round != state.round and (restored := state.record_of(state.adapter_round)) is not None:
+        status.restored_round.CopyFrom(_round(state, manifest, restored) if restored.number else _evaluated(restored))
 
 
 def _warnings(service: CoordinatorService) -> list[str]:
@@ -222,12 +224,13 @@ def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.Assig
         late=not assignment.is_done and silent > service.config.rounds.lease_ttl_seconds / 2,
         failures=assignment.failures,
         last_failure=assignment.failure,
+        train_loss=nan,
     )
     if assignment.lease_token > 0 and not assignment.is_done:
         progress = service.counters.progress.get(assignment.client_id, Progress())
         status.activity = _activity(service, assignment, progress)
         status.step, status.total_steps = progress.step, progress.total_steps
-        status.train_loss = progress.train_loss
+        status.train_loss = progress.train_loss or nan
         if progress.waiting_seconds:
             status.waiting_seconds = progress.waiting_seconds + silent  # add the wait since the last heartbeat
     return status
@@ -281,7 +284,7 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         aggregation_seconds=aggregation_seconds,
         evaluation_seconds=max(0.0, (record.evaluated_at or 0.0) - record.published_at),
         learning_rate=manifest.learning_rate(record.number, num_rounds=record.num_rounds, training=record.training),
-        train_loss=train_loss_of(record) or 0.0,
+        train_loss=nan if (loss := train_loss_of(record)) is None else loss,
         certificate=pb.AggregationCertificate(**asdict(report.certificate)),
     )
     summary.MergeFrom(_evaluated(record))
@@ -295,8 +298,8 @@ def _evaluated(record: RoundRecord) -> pb.RoundSummary:
         adapter_digest=record.adapter_digest,
         # Evaluations of withdrawn clients count only in the means.
         evaluations=[_evaluation(*one) for one in record.evaluations if one[0] != NO_NAME],
-        accuracy=scores.federated.metrics.get("accuracy", 0.0),
-        eval_loss=scores.federated.metrics.get("eval_loss", 0.0),
+        accuracy=scores.federated.metrics.get("accuracy", nan),
+        eval_loss=scores.federated.metrics.get("eval_loss", nan),
         rank_levels=[_rank_level(rank, score) for rank, score in scores.by_rank],
         federated_metrics=dict(scores.federated.metrics),
         central_metrics=dict(scores.central.metrics),
@@ -328,7 +331,7 @@ def _contribution(contribution: Contribution, clipped: Clipped | None) -> pb.Con
         num_examples=update.num_examples,
         digest=update.digest,
         size_bytes=update.size_bytes,
-        train_loss=update.metrics.get("train_loss", 0.0),
+        train_loss=update.metrics.get("train_loss", nan),
         training_seconds=update.training_seconds,
         clipped=clipped.times if clipped else 0.0,
         clipped_part=clipped.words if clipped else "",

@@ -42,6 +42,7 @@ class Verdict:
     trend: Trend
     sentence: str
     next_step: str = ""
+    never_evaluated: bool = False
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,8 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     lower = f"`raflora set training.learning_rate={learning_rate / 2:.2g}`"
     if has_paused_for_divergence(state):
         return Verdict(Trend.UNSTABLE, "unstable: training keeps diverging", f"run {lower}, then `raflora resume`")
+    if advice := _advice_without_scores(state):
+        return Verdict(Trend.UNKNOWN, "never evaluated: nothing shows that the adapter works", advice, True)
     rules = rules_in_force(state.known_rules.stopping, state.best)
     points = _points(state.kept_history, rules)
     # Round 0 can be the best adapter only in a warm start.
@@ -70,6 +73,17 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     if len(points) < MIN_VALUES:
         return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated")
     return _progress(state, points, rules)
+
+
+def _advice_without_scores(state: State) -> str:
+    """Return how to get a score if rounds were trained and no evaluation has given or will give one. Otherwise ""."""
+    if not state.history or any(each.metrics for record in reversed(state.history) for *_, each in record.evaluations):
+        return ""
+    if not state.known_rules.evaluate_every:
+        return "set rounds.evaluate_every = 1 and restart the coordinator"
+    if all(record.evaluated_at is None for record in state.history):
+        return ""
+    return "no site has test records and a policy that lets it report on them; run `raflora evaluate` on other records"
 
 
 def _recent_automatic_rollback(state: State) -> Change | None:

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from math import isnan
 from pathlib import Path
 
 import pytest
@@ -77,7 +78,7 @@ def test_a_round_is_summarized_from_its_record(manifest: Manifest) -> None:
 def test_a_round_without_evaluations_has_no_accuracy(manifest: Manifest) -> None:
     state = federation(record(1, [ADA]))
     (summary,) = rounds_of(state, manifest, state.history)
-    assert (summary.accuracy, summary.evaluation_seconds, len(summary.evaluations)) == (0.0, 0.0, 0)
+    assert (isnan(summary.accuracy), summary.evaluation_seconds, len(summary.evaluations)) == (True, 0.0, 0)
 
 
 def test_rounds_uncovered_is_counted_as_of_each_round(manifest: Manifest) -> None:

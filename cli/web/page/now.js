@@ -6,14 +6,16 @@ import { dataHint, resultCards } from "./reports.js";
 import { bytes, capital, count, counted, decimals, metric, seconds } from "./words.js";
 
 export function nowView(state) {
-  const { glance, rounds, trouble } = state;
+  const { glance, trouble } = state;
+  // The charts end at the global adapter. The list of rounds also shows those that a rollback discarded.
+  const rounds = state.rounds.filter(({ round }) => !glance.discarded.some(([first, last]) => first <= round && round <= last));
   return [
     verdict(glance, trouble),
     warnings(glance.warnings),
     changesCard(glance),
     dataHint(state.findings),
     resultCards(glance.reports),
-    rounds.length > 0 && curves(state),
+    rounds.length > 0 && curves(state, rounds),
     glance.sites.length > 0 && openRound(glance),
     rounds.length > 0 && el("section", { class: "card", id: "energies" }, energyChart(rounds, state.look(1)), forecast(glance)),
     about(glance),
@@ -27,7 +29,7 @@ function verdict(glance, isOld) {
   return el(
     "section",
     { class: `card verdict ${kind}`, id: "verdict" },
-    el("p", { class: isOld ? "badge" : `badge ${kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
+    el("p", { class: isOld ? "badge" : `badge ${glance.never_evaluated ? "look" : kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
     el("h1", {}, title),
     el("p", { class: "lead" }, said(capital(glance.explanation))),
     glance.trend.next_step && el("p", { id: "trend" }, said(`${capital(glance.trend.sentence)}. Next step: ${glance.trend.next_step}.`)),
@@ -59,13 +61,13 @@ function warnings(found) {
   );
 }
 
-function curves(state) {
+function curves(state, rounds) {
   return el(
     "section",
     { class: "card", id: "curves" },
     el("div", { class: "choices", role: "group", "aria-label": "Curves" }, CHOICES.map(([by, name]) =>
       el("button", { type: "button", id: `by-${by}`, "data-by": by, "aria-pressed": String(state.by === by) }, name))),
-    el("div", { class: "pair" }, scoreCharts(state.rounds, state.by, state.look(2))),
+    el("div", { class: "pair" }, scoreCharts(rounds, state.by, state.look(2))),
   );
 }
 
