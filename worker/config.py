@@ -115,7 +115,10 @@ class DataConfig(Section):
     """Fraction of the training data that is held out as the test split when `test` is unset."""
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
-    in the same split. Unset: no grouping by column."""
+    in the same split. Joining sets it if a column has a usual name. Unset: no grouping by column."""
+    group_by: Literal["path", "dicom", "none"] | None = None
+    """Groups of images or recordings without a `group_column`. `path`: the patient that a folder or file name gives.
+    `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
     subset: str | None = None
     """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
     train_split: str = "train"
@@ -130,19 +133,24 @@ class DataConfig(Section):
     """Column with the image, for image classification: a PNG, JPEG, TIFF or DICOM file (as bytes, or as a path relative
     to the data file), or rows of grayscale values."""
     image_range: tuple[float, float] | None = None
-    """Pixel values that map to black and white in images with more than 8 bits, for example [0, 4095]. Unset: the
-    range is derived from the site's images."""
+    """Pixel values that map to black and white in images with more than 8 bits, for example [0, 4095]. It replaces
+    the windows of DICOM files. Unset: the range is derived from those of the site's images that have no window."""
+    keep_windows: bool = False
+    """Apply `image_range` only to the DICOM files that have no window or VOI lookup table of their own."""
     image_size: int | None = Field(default=None, ge=8, le=4096)
     """Side length in pixels to which images are resized, for models that accept several input sizes. Unset: the size
     in the model's own configuration."""
     audio_column: str = "audio"
-    """Column with the recording, for speech to text: a WAV or FLAC file, as a path relative to the data file or as
-    bytes. The transcript is in `text_column`."""
+    """Column with the recording, for speech to text: a WAV, FLAC, MP3 or Ogg file, as a path relative to the data file
+    or as bytes. The transcript is in `text_column`."""
     feature_column: str = "features"
     """Column with precomputed features, for feature classification: a list of numbers, or one such list per token."""
     label_column: str = "label"
     """Column with the class label: the class name or, if no class name is itself a number, the class index. For
     multi-label classification, a list of names, or names separated by `;`, `|` or `,`. For regression, a number."""
+    label_map: tuple[Annotated[str, Field(pattern="=")], ...] = ()
+    """Label values to replace before they are read, each as "OLD=NEW", such as ["-1=1", "=0", "Normal="]. An empty side
+    is an empty cell. In multi-label classification, NA is an unknown label, which is masked."""
     decimal_separator: Literal[".", ","] | None = None
     """Decimal separator of regression targets; the other character then groups thousands. Unset: inferred from the
     column, and an ambiguous value such as 1,234 is an error."""

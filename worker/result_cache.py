@@ -21,6 +21,7 @@ _FILE = "update.json"
 # Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
 _NEWER_SETTINGS = frozenset(
     {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
+    | {"group_by", "keep_windows", "label_map"}
 )
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.

@@ -5,17 +5,18 @@ import shutil
 import signal
 import sys
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from textwrap import fill
+from typing import Any, TypeAlias
 
 from cyclopts import Parameter
 from cyclopts.types import UInt16
 
-from raflora.cli.joining.preview import consent_settings, data_lines, upload_lines
+from raflora.cli.joining.preview import consent_settings, data_lines, record_lines, upload_lines
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import welcome_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
@@ -23,6 +24,7 @@ from raflora.cli.support.formatting import plain
 from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
+from raflora.common.settings import read_toml
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
@@ -30,6 +32,7 @@ from raflora.common.text.text_files import read_text
 from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.guard import policy, validation
+from raflora.worker.guard.egress import has_sent_results
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.profiling.measurement import has_gpu_device
@@ -37,6 +40,8 @@ from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.supervision.custom_script import check_script
+from raflora.worker.trainer.tasks.columns.checks import Table, mapped_table
+from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.targets import TargetReader, target_reader
@@ -48,6 +53,10 @@ _INDENT = 12  # the width of the summary's headings
 _SHOWN_CHARACTERS = 60
 _LONGEST_NAME = 256  # limit on a file name's length; a token is longer
 _ANSWER_SECONDS = 60.0
+_TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
+_FOLLOWING = {"data.train": ("data.one_hot", "data.group_by"), "model.path": ("model.revision",)}  # void after a change
+
+Settings: TypeAlias = dict[str, str]  # TOML values by key, such as "data.train"
 
 
 @Parameter(name="*")
@@ -68,7 +77,7 @@ class JoinOptions:
 
 
 async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
-    """Return the path of this site's settings file, and write the file first if it does not exist.
+    """Return the path of this site's settings file, which is written first, or changed if the options differ from it.
 
     Raises ConfigError, or the coordinator's error if it rejects this site.
     """
@@ -80,40 +89,108 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
         _check_same_federation(file, token)
     if given_file is None:
         write_durably(token_file, f"{token.text}\n".encode(), mode=0o600)
-    if _exists(file):
+    earlier = _flattened(read_toml(file)) if _exists(file) else {}
+    given = {"data.train": _toml_string(str(joining.data))}
+    given |= {} if "coordinator.join_token" in earlier else {_TOKEN_FILE: _toml_string(str(token_file))}
+    given |= {"model.path": _toml_string(joining.model)} if joining.model else {}
+    given |= {"rank": str(joining.rank)} if joining.rank else {}
+    given |= _parsed(set_)
+    changed = {key: value for key, value in given.items() if not _is_same(key, value, earlier)}
+    if earlier and not changed:
         print(f"{file} already exists; joining with the settings in that file")
         return file
-    rank = joining.rank or (0 if has_gpu_device() else RANK_WITHOUT_GPU)
-    initial = [
-        f"state_dir={_toml_string(token.site)}",
-        f"coordinator.join_token_file={_toml_string(str(token_file))}",
-        f"data.train={_toml_string(str(joining.data))}",
-    ]
-    # These settings suffice to enroll and query the coordinator, whose reply names the base model.
-    draft = settings_of(
-        WorkerConfig, None, overrides=(*initial, f"model.path={_toml_string(joining.model or '?')}", *set_)
-    )
-    rows = _sample_rows(joining.data, draft.data)  # read first, so that bad data does not use up the token
-    effective = with_policy_file(draft)
-    welcome = await _fetch_welcome(effective)
-    found = detect_columns(welcome.model.task, welcome.model.labels, rows, _explicit_columns(draft), draft.data)
-    base = joining.model or _hub_model_id(welcome)
-    examples = _examples(rows, found, welcome.model.labels, welcome.model.task, draft.data)
-    print(*_summary_lines(token, welcome, base, joining.data), *examples, sep="\n")
-    columns = [f"data.{key}={_toml_string(column)}" for key, column in found.columns.items()]
-    columns += ["data.one_hot=true"] if found.one_hot else []
-    own_rank = [f"rank={rank}"] if rank and not welcome.trains_core else []
-    consent = consent_settings(effective, welcome)
-    settings = [*initial, *own_rank, f"model.path={_toml_string(base)}", *columns, *set_, *consent]
-    chosen = settings_of(WorkerConfig, None, overrides=settings)  # validate before writing
-    _print_section("counts", await data_lines(chosen, welcome))
-    _print_section("uploads", upload_lines(effective, welcome))
-    _confirm(joining)
-    write_durably(file, _as_toml(settings).encode())
+    settings, needs_probe = (earlier or {"state_dir": _toml_string(token.site)}) | changed, False
+    if changed.keys() & {"data.train", "model.path"}:  # the user has not confirmed these
+        outdated = {key for cause in changed for key in _FOLLOWING.get(cause, ())} - given.keys()
+        kept = {key: value for key, value in settings.items() if key not in outdated}
+        settings, needs_probe = await _confirmed(
+            joining, token, kept, earlier.keys() - given.keys(), "data.train" in changed
+        )
+    _write(file, settings, changed)
     print(f"settings    {file}; next time, run: raflora worker --config {file}")
-    if not rank:
+    if needs_probe:
         await probe(config=file)
     return file
+
+
+async def _confirmed(
+    joining: JoinOptions, token: JoinToken, settings: Settings, inherited: Collection[str], is_new_data: bool
+) -> tuple[Settings, bool]:
+    """Complete the settings and have the user confirm them. Also return whether the rank must be measured.
+
+    The `inherited` settings come from an earlier join, and yield to the data if they name a column that it lacks.
+    """
+    # These settings suffice to query the coordinator, whose reply names the base model.
+    draft = _settings_of({"model.path": '"?"', **settings})
+    rows = _sample_rows(Path(draft.data.train), draft.data)
+    absent = {f"data.{key}" for key, name in _explicit_columns(draft).items() if name not in column_names(rows)}
+    settings = {
+        key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
+    }
+    draft = _settings_of({"model.path": '"?"', **settings})
+    effective = with_policy_file(draft)
+    welcome = await _fetch_welcome(effective)
+    task, labels = welcome.model.task, welcome.model.labels
+    found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
+    base = draft.model.path if draft.model.path != "?" else _hub_model_id(welcome)
+    examples = _examples(rows, found, labels, task, draft.data)
+    print(*_summary_lines(token, welcome, base, Path(draft.data.train)), *examples, sep="\n")
+    added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
+    added |= {"model.path": _toml_string(base), **({"data.one_hot": "true"} if found.one_hot else {})}
+    added |= {} if welcome.trains_core or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
+    # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
+    may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
+    grouping, lines = record_lines(found.applied_to(draft.data), task, labels, may_group=may_group)
+    added |= {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
+    settings = settings | added | settings | _parsed(consent_settings(effective, welcome))
+    chosen = _settings_of(settings)
+    _print_section("counts", [*await data_lines(chosen, welcome), *lines])
+    _print_section("uploads", upload_lines(effective, welcome))
+    _confirm(joining)
+    return settings, not chosen.rank and has_gpu_device()
+
+
+def _write(file: Path, settings: Settings, changed: Iterable[str]) -> None:
+    """Validate the settings and write them. An existing file is kept as a copy, because it may have comments."""
+    _settings_of(settings)
+    mode = 0o666
+    if file.exists():
+        mode = file.stat().st_mode & 0o777
+        write_durably(backup := file.with_suffix(".toml.old"), file.read_bytes(), mode)
+        print(f"changed     {', '.join(changed)}; the previous settings are in {backup}")
+    write_durably(file, _as_toml(settings).encode(), mode)
+
+
+def _settings_of(settings: Settings) -> WorkerConfig:
+    return settings_of(WorkerConfig, None, overrides=[f"{key}={value}" for key, value in settings.items()])
+
+
+def _parsed(overrides: Iterable[str]) -> Settings:
+    """Parse KEY=VALUE overrides. Later ones take precedence. Raises ConfigError."""
+    found: Settings = {}
+    for override in overrides:
+        key, equals, value = override.partition("=")
+        if not equals:
+            raise ConfigError(f"--set {override}: expected KEY=VALUE, for example --set data.text_column=note")
+        found |= _flattened({key.strip(): tomllib.loads(f"value = {_toml_value(value)}")["value"]})
+    return found
+
+
+def _flattened(content: Mapping[str, Any], section: str = "") -> Settings:
+    found: Settings = {}
+    for name, value in content.items():
+        if isinstance(value, dict):
+            found |= _flattened(value, f"{section}{name}.")
+        else:
+            found[f"{section}{name}"] = json.dumps(value, ensure_ascii=False, default=str)
+    return found
+
+
+def _is_same(key: str, value: str, earlier: Settings) -> bool:
+    """Return whether the earlier settings have this value. Two spellings of one path are the same."""
+    if key in earlier and key in (*_FOLLOWING, _TOKEN_FILE):
+        return len({Path(str(json.loads(each))).expanduser().resolve() for each in (value, earlier[key])}) == 1
+    return earlier.get(key) == value
 
 
 def _exists(file: Path) -> bool:
@@ -208,6 +285,7 @@ def _examples(
         yield f"            {plain(' + '.join(inputs))}  ->  {plain(found.learnt) or 'the class that is marked'}"
         reader = target_reader(task, labels, found.applied_to(config)) if task_spec(task).has_head else None
         if reader is not None:
+            rows = mapped_table(Table(task, labels, rows, found.applied_to(config))).rows
             reader.look_at(rows)
         for row in rows[:_SHOWN]:
             texts = (plain(str(row.values.get(column) or "")) for column in inputs)
@@ -233,8 +311,8 @@ def _confirm(joining: JoinOptions) -> None:
         raise ConfigError("cannot ask for confirmation without a terminal; if the summary is correct, add --yes")
     if _prompt("Join with these settings? [y/N] ").strip().casefold() not in ("y", "yes"):
         raise ConfigError(
-            "not joining; the token has enrolled this folder, so retry from here: use --set data.KEY=VALUE to choose "
-            "other columns, or --model for another model folder"
+            "not joining; to try again from this folder, use --set data.KEY=VALUE to choose other columns, or --model "
+            "for another model folder"
         )
 
 
@@ -247,13 +325,12 @@ def _prompt(question: str) -> str:
         signal.signal(signal.SIGINT, before)
 
 
-def _as_toml(overrides: Sequence[str]) -> str:
-    """Format KEY=VALUE overrides as a settings file. Later overrides take precedence."""
+def _as_toml(settings: Settings) -> str:
+    """Format the settings as a file."""
     sections: dict[str, dict[str, str]] = {"": {}}
-    for override in overrides:
-        key, _, value = override.partition("=")
-        section, _, name = key.strip().rpartition(".")
-        sections.setdefault(section, {})[name] = _toml_value(value)
+    for key, value in settings.items():
+        section, _, name = key.rpartition(".")
+        sections.setdefault(section, {})[name] = value
     lines = ["# Worker settings for one site. Run `raflora config worker` to list all settings."]
     for section, values in sections.items():
         lines += [f"\n[{section}]"] if section else []

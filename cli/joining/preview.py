@@ -1,6 +1,8 @@
 """What a site sees before it consents: the counts of its own data, and everything that will leave it."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
@@ -11,12 +13,17 @@ from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.guard.report_offer import offer_by_settings, offers_preprocessing
 from raflora.worker.guard.statistics_offer import reason_to_withhold
 from raflora.worker.messages import HandshakeResult
+from raflora.worker.readers.reading import file_of
+from raflora.worker.readers.rows import DataError
 from raflora.worker.supervision.process import TaskFailed
 from raflora.worker.supervision.supervisor import TrainerProcess
+from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
+from raflora.worker.trainer.tasks.data import columns_of, read_source
+from raflora.worker.trainer.tasks.groups import Grouping, likely_grouping
 from raflora.worker.trainer_protocol import Preview
 
 _MAX_LISTED = 30  # classes
@@ -37,6 +44,24 @@ async def data_lines(config: WorkerConfig, welcome: HandshakeResult) -> list[str
         return [f"not counted: {plain(str(error))}"]
     task = welcome.model.task
     return [plain(line) for line in _counts(found.summary, class_names(task, welcome.model.labels), task)]
+
+
+def record_lines(
+    config: DataConfig, task: str, labels: Sequence[str], *, may_group: bool
+) -> tuple[Grouping | None, list[str]]:
+    """Return the groups that the test split should follow, and the lines that announce them and any unknown labels."""
+    with suppress(DataError):  # `data_lines` reports it
+        if file_of(Path(config.train).expanduser()).exists():
+            rows = read_source(config.train, config.subset, config.train_split, offline=True, asked=columns_of(config))
+            known, unknown = known_records(mapped_table(Table(task, labels, rows, config)))
+            lines = [plain(f"! {unknown}")] if unknown else []
+            if found := likely_grouping(known, config) if may_group else None:
+                lines.append(
+                    f"{len(set(filter(None, found.groups))):,} groups by {plain(found.name)}; a held-out test split "
+                    f"keeps each group whole (data.{found.key}; to decline: {setting('group_by', 'none')})"
+                )
+            return found, lines
+    return None, []
 
 
 def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:

@@ -8,7 +8,7 @@ from raflora.common.errors import Unavailable
 from raflora.common.version import software_version
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.servicers.handshake import handshake_response
-from raflora.worker.auth.enrollment import admit
+from raflora.worker.auth.enrollment import admit, welcome_by_token
 from raflora.worker.auth.identity import enrol_key_of
 from raflora.worker.config import WorkerConfig
 from raflora.worker.messages import HandshakeResult
@@ -25,13 +25,15 @@ def welcome_from_file(path: Path) -> HandshakeResult:
 
 
 async def welcome_from_coordinator(config: WorkerConfig, timeout_seconds: float) -> HandshakeResult:
-    """Fetch the welcome message with a handshake. A worker with a join token enrolls first, as in a normal start.
+    """Fetch the welcome message with a handshake. An unused join token stays unused, if the coordinator allows it.
 
     Raises Unavailable, or the coordinator's error if it rejects this worker.
     """
     clock = Clock()
     try:
         async with asyncio.timeout(timeout_seconds):
+            if (welcome := await welcome_by_token(config, clock)) is not None:
+                return welcome
             admission = await admit(config, Retrier(config.state_dir, clock), clock)
             credentials = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
             client = CoordinatorClient(admission.where, credentials)

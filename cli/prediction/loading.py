@@ -21,8 +21,8 @@ from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.personalization.history import read_history
-from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
-from raflora.worker.readers.rows import Row
+from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
+from raflora.worker.readers.rows import Row, unsaved_formulas
 from raflora.worker.trainer.tasks.columns.checks import Table
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
 from raflora.worker.trainer.tasks.columns.detection import usual_settings
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 DEFAULT_BATCH_SIZE = 32
 _SAMPLE_ROWS = 1000
-_SECOND_TEXT, _CONTEXT = "text_pair", "context"  # the default columns for inputs that have none in [data]
+_PLACEHOLDERS = {"text_pair_column": "text_pair", "context_column": "context"}  # for inputs without a default column
 # The settings that an export of an earlier release does not record, by task.
 _UNRECORDED = {
     "sequence-classification": ("max_length",),
@@ -142,13 +142,17 @@ def with_columns_of(file: Path, export: Export) -> Export:
     """
     config, origin, spec = export.config, export.origin, task_spec(export.origin.task)
     has_text = spec.input is Input.TEXT and spec.target is not Target.TAGS
-    has_usual_names = spec.target not in (Target.CLASS, Target.TAGS)
-    if not (has_text or has_usual_names) or kind_of(file) not in FILE_KINDS or not file.is_file():
+    if kind_of(file) not in FILE_KINDS or not file_of(file).is_file():
         return export
     rows = list(islice(read_rows(file, columns_of(config)), _SAMPLE_ROWS))
-    found = usual_settings(Table(origin.task, origin.labels, rows, config)) if has_usual_names else {}
-    unset = {key: value for key, value in found.items() if key not in config.model_fields_set}
-    export = replace(export, config=config.model_copy(update=unset))
+    found = usual_settings(Table(origin.task, origin.labels, rows, config))
+    # The map extends the given one, and the export records only a placeholder for the name of a second text.
+    placeholders = {key for key, name in config if (key, name) in _PLACEHOLDERS.items()}
+    unset = {key: found[key] for key in found.keys() - (config.model_fields_set - placeholders - {"label_map"})}
+    notes = [unsaved_formulas(rows)]
+    if spec.target is Target.CLASS and "label_column" in unset:
+        notes.append(f"the labels are read from column {unset['label_column']!r}; if it holds none, pass --no-metrics")
+    export = replace(export, config=config.model_copy(update=unset), notes=(*export.notes, *filter(None, notes)))
     return _with_only_text(rows, export) if has_text else export
 
 
@@ -203,8 +207,8 @@ def _recorded_settings(origin: Origin) -> dict[str, Any]:
             found["prompt_template"] = used.prompt_template
         found |= {
             "max_length": used.max_length if used.max_length >= 8 else 0,  # a lower limit is the model's own
-            "text_pair_column": used.text_pair and _SECOND_TEXT,
-            "context_column": used.has_context and _CONTEXT,
+            "text_pair_column": used.text_pair and _PLACEHOLDERS["text_pair_column"],
+            "context_column": used.has_context and _PLACEHOLDERS["context_column"],
             "image_size": used.image_size,
             "image_range": used.image_range,
         }

@@ -25,6 +25,7 @@ from raflora.common.reports.report import report_of, wilson
 from raflora.common.tasks import Input
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.servicers.reports_view import report_message
+from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.prediction.tally import AnswerTally, TermTally
 from raflora.worker.trainer.quiet import silence_libraries
@@ -70,20 +71,17 @@ def predict(
     Writes each record with its class probabilities, value, entities or generated text. Records are prepared as in
     training. If they have labels, the metrics are printed too. The base model and all records are checked first.
     """
-    check_output(out, file)
-    if not file.exists():
+    check_output(out, file_of(file))
+    if not file_of(file).exists():
         raise ConfigError(f"{file}: there is no such file or folder")
     given, site_data = _data_settings(options.set_), dict[str, Any]()
     if options.config is not None:
         site = site_settings_of(options.config, ())
-        site_data = site.data.model_dump(mode="json", exclude_defaults=True)
-        # A column that the site chose remains its choice even if it has the default name.
-        written = site.data.model_dump(mode="json", exclude_unset=True, exclude_none=True)
-        site_data |= {key: name for key, name in written.items() if key.endswith("_column")}
+        site_data = site.data.model_dump(mode="json", exclude_unset=True, exclude_none=True)
         if base.model is None and not is_merged(adapter):
             base = replace(base, model=site.model.path or None, revision=base.revision or site.model.revision)
-    export = with_columns_of(file, read_export(adapter, site_data | given))
     set_up_logs("text", "warning")
+    export = with_columns_of(file, read_export(adapter, site_data | given))
     inference = inference_of(export, base, batch_size=options.batch_size, max_new_tokens=options.max_new_tokens)
     silence_libraries()
     survey = _checked(inference, file, given, reads_labels=not options.no_metrics)
@@ -116,12 +114,13 @@ def _data_settings(pairs: Sequence[str]) -> dict[str, Any]:
 
 def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads_labels: bool) -> "Survey":
     """Check all records. Raises DataError, also for a column that was named with --set but does not exist."""
-    from raflora.worker.trainer.prediction.records import survey_of  # noqa: PLC0415 - needs torch
+    from raflora.worker.trainer.prediction.records import survey_of, warn_unread_files  # noqa: PLC0415 - needs torch
 
     rows = _with_progress(inference.rows_in(file), "checking", None)
     survey = survey_of(rows, inference.records, reads_labels=reads_labels)
     if not survey.num_records:
         raise DataError(f"{file}: holds no records")
+    warn_unread_files(file, inference.rows_in(file))
     for key, name in given.items():
         if key.endswith("_column") and name not in survey.columns:
             raise DataError(f"data.{key}: {file} has no column {name!r}; the columns are {', '.join(survey.columns)}")

@@ -6,6 +6,9 @@ With the features' covariance C of width d and their covariance c with a target:
 
 For a label, this fit is rescaled to the log-odds of two Gaussians, those of its records and of the others. As for the
 linear discriminant, a confident head is then damped, which changes no decision and leaves the adapter a gradient.
+
+A label's c and mean(y) are means over the records in which it is known. The number of the others is the amount by which
+the label's entry on the diagonal of the second moment exceeds the sum of all labels, so it adds up over sites.
 """
 
 import numpy as np
@@ -24,6 +27,11 @@ def with_ridge_head(adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, 
     total, width = float(sums.counts.sum()), layer.num_features
     means = sums.sums[0] / max(total, 1.0)
     moment = sums.second_moment[:width] / max(total, 1.0)
+    if of_labels:
+        unknown = np.rint(np.diag(sums.second_moment)[width:] - sums.sums[0, width:].sum()).clip(0, total)
+        scale = max(total, 1.0) / np.maximum(total - unknown, 1.0)
+        means[width:] *= scale
+        moment[:, width:] *= scale
     covariance, cross = np.hsplit(moment - np.outer(means[:width], means), [width])
     if np.trace(covariance) <= _MIN_VARIANCE * np.trace(moment):
         return None
@@ -40,20 +48,28 @@ def with_ridge_head(adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, 
     return Adapter(adapter.modules, {**adapter.tensors, **{name: v.astype(np.float32) for name, v in head.items()}})
 
 
-def without_small_groups(sums: HeadStatistics, layer: OutputLayer, min_records: int) -> HeadStatistics:
+def without_small_groups(
+    sums: HeadStatistics, layer: OutputLayer, min_records: int, unknown: Numbers | None = None
+) -> HeadStatistics:
     """Return a site's statistics of label sets without what the head does not need or a few records would reveal.
 
     A label that fewer than `min_records` records have, or lack, counts as if none, or all, had it. How often two labels
-    occur together is replaced by an upper bound.
+    occur together is replaced by an upper bound. For each label, `unknown` [labels, features + 1] holds the sum of the
+    features of the records in which it is unknown, and their number.
     """
     width, total = layer.num_features, sums.counts[0]
     first, second = sums.sums.copy(), sums.second_moment.copy()
-    for place in range(width, layer.width):
-        if min(first[0, place], total - first[0, place]) < min_records:
-            is_common = float(2 * first[0, place] > total)
-            first[0, place] = is_common * total
-            second[place, :width] = second[:width, place] = is_common * first[0, :width]
-    second[width:, width:] = first[0, width:].sum() * np.eye(layer.num_targets)
+    unknown = np.zeros((layer.num_targets, width + 1)) if unknown is None else unknown
+    known = np.where(total - unknown[:, -1] < min(min_records, total), 0.0, total - unknown[:, -1])
+    mean = first[0, :width] / max(total, 1.0)
+    for place, count, others in zip(range(width, layer.width), known, unknown[:, :-1], strict=True):
+        if not count or min(first[0, place], count - first[0, place]) < min_records:
+            first[0, place] = float(2 * first[0, place] > count) * count
+            second[place, :width] = first[0, place] * mean
+        elif count < total:  # the coordinator subtracts the mean of all records, not that of the known ones
+            second[place, :width] += first[0, place] * (mean - (first[0, :width] - others) / count)
+        second[:width, place] = second[place, :width]
+    second[width:, width:] = np.diag(first[0, width:].sum() + total - known)
     return HeadStatistics(sums.counts, first, second)
 
 

@@ -8,6 +8,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -28,6 +29,7 @@ _FINEST = 0.02  # a bin holds at most this fraction of the records above it, and
 _COARSEST = 16.0
 _BYTES_PER_CLASS = 20  # about the size of one class's histograms, times the coarseness
 THRESHOLD = 0.5  # a label of a multi-label task applies above this probability
+UNKNOWN = -1.0  # in place of 0 or 1, for a label of which it is not known whether it applies
 
 Probabilities = NDArray[np.float64]  # [records, classes]
 Integers = NDArray[np.int64]
@@ -122,17 +124,18 @@ def count_entities(
 
 
 def count_label_sets(probabilities: ArrayLike, labels: ArrayLike, limits: CountLimits = CountLimits()) -> ClassCounts:
-    """Count multi-label predictions. Both arrays are [records, labels], and `labels` holds 0 and 1.
+    """Count multi-label predictions. Both arrays are [records, labels], and `labels` holds 0, 1 and UNKNOWN.
 
-    A label that too few records have, or lack, is left out altogether.
+    A label counts only where it is known. One that too few records have, or lack, is left out altogether.
     """
-    scores, true = np.asarray(probabilities, dtype=np.float64), np.asarray(labels) > 0
+    scores, marks = np.asarray(probabilities, dtype=np.float64), np.asarray(labels, dtype=np.float64)
+    true, known = marks > 0, marks != UNKNOWN
     size, minimum = scores.shape[1], max(limits.min_class_records, limits.min_cell_size)
-    smaller = np.minimum(true.sum(axis=0), (~true).sum(axis=0))
-    kept = [index for index in range(size) if not 0 < smaller[index] < minimum and len(true) >= minimum]
+    smaller = np.minimum(true.sum(axis=0), (known & ~true).sum(axis=0))
+    kept = [index for index in range(size) if not any(0 < n < minimum for n in (smaller[index], known[:, index].sum()))]
     cells = Counter[tuple[int, int]]()
     for index in kept:
-        has, found = true[:, index], scores[:, index] > THRESHOLD
+        has, found = true[:, index], known[:, index] & (scores[:, index] > THRESHOLD)
         for cell, chosen in (
             ((index, index), has & found),
             ((index, size), has & ~found),
@@ -144,11 +147,11 @@ def count_label_sets(probabilities: ArrayLike, labels: ArrayLike, limits: CountL
     bare = ClassCounts(size, confusion, of_entities=True, is_reduced=is_reduced, of_label_sets=True)
     false = {index: count for (row, index), count in confusion.items() if row == size}
     scored = replace(bare, num_scored=len(true), false_words=false)
-    return _with_scores(scored, scores, {index: true[:, index] for index in kept}, limits) or bare
+    return _with_scores(scored, scores, {index: marks[:, index] for index in kept}, limits) or bare
 
 
 def _with_scores(
-    counts: ClassCounts, scores: Probabilities, members: Mapping[int, NDArray[np.bool_]], limits: CountLimits
+    counts: ClassCounts, scores: Probabilities, members: Mapping[int, NDArray[Any]], limits: CountLimits
 ) -> ClassCounts | None:
     """Add the finest histograms that fit the size limit, given the records of each class. Return None if none fit."""
     coarseness = max(_FINEST, counts.num_classes * _BYTES_PER_CLASS / max(1, limits.max_bytes))
@@ -202,7 +205,7 @@ def _calibration(scores: Probabilities, true: Integers, minimum: int) -> tuple[i
 def _with_histograms(
     counts: ClassCounts,
     scores: Probabilities,
-    members: Mapping[int, NDArray[np.bool_]],
+    members: Mapping[int, NDArray[Any]],
     coarseness: float,
     minimum: int,
 ) -> ClassCounts:
@@ -211,7 +214,7 @@ def _with_histograms(
         with np.errstate(divide="ignore"):
             log_odds = np.log(scores[:, index]) - np.log1p(-scores[:, index])
         keys = np.rint((log_odds.clip(_LOWEST, _HIGHEST) - _LOWEST) * _STEPS_PER_LOG_ODDS).astype(np.int64)
-        for side, chosen in ((positives, keys[is_member]), (negatives, keys[~is_member])):
+        for side, chosen in ((positives, keys[is_member == 1]), (negatives, keys[is_member == 0])):
             if len(chosen):
                 side[index] = _histogram(chosen, coarseness, minimum)
     return replace(counts, positives=positives, negatives=negatives)

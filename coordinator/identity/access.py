@@ -11,6 +11,8 @@ _MONITORING_ROLES = frozenset({Role.OBSERVER, Role.OPERATOR})
 # Keyed by service, or by a single method of a service.
 ROLES: Mapping[str, frozenset[Role]] = {
     "raflora.v1.FederationService": frozenset({Role.WORKER}),
+    # A site reads what the federation asks of it before it consents and uses its token.
+    "raflora.v1.FederationService/Handshake": frozenset({Role.WORKER, Role.JOIN}),
     "raflora.v1.StatusService": _MONITORING_ROLES,
     "raflora.v1.AdminService": frozenset({Role.OPERATOR}),
     "raflora.v1.IdentityService/Enrol": frozenset({Role.JOIN}),

@@ -43,6 +43,8 @@ def set_presented_subject(subject: str) -> None:
 def own_client_id(asked: str) -> str:
     """Return the call's client ID, from the certificate if possible. Raises NotAllowed if the request names another."""
     caller = _present.get()
+    if caller is not None and caller.certificate.subject.role is Role.JOIN and asked:
+        raise NotAllowed(f"{caller.certificate.subject} may not act as client {asked[:100]!r}")
     if caller is None or caller.certificate.subject.role is not Role.WORKER:
         return asked
     subject = caller.certificate.subject

@@ -5,7 +5,7 @@ from functools import lru_cache
 
 from raflora.common.auth.certificates import Certificate, read_certificate
 from raflora.common.auth.identity import Role
-from raflora.common.errors import BadJoinToken, NotAuthenticated
+from raflora.common.errors import BadJoinToken, NotAllowed, NotAuthenticated
 from raflora.coordinator.identity.access import authorise
 from raflora.coordinator.identity.caller import Caller, set_presented_subject
 from raflora.coordinator.identity.registry import Registry, organisation_of
@@ -31,6 +31,10 @@ class Gate:
         set_presented_subject(str(certificate.subject))
         self.check(certificate)
         authorise(certificate.subject, method)
+        if certificate.subject.role is Role.JOIN and method.endswith("/Handshake"):
+            site = self._registry and self._registry.site(certificate.subject.organisation)
+            if not site or site.token.is_used_up:
+                raise NotAllowed(f"{certificate.subject} may not call Handshake: only an unused join token may")
         if self._registry is None and certificate.subject.role is Role.WORKER:
             self._remember(certificate)
         return Caller(certificate, self._registry is not None)

@@ -39,6 +39,7 @@ WORKER, OBSERVER, OPERATOR, JOIN = "worker", "observer", "operator", "join"
 # An independent, hand-written copy of the access table. The coordinator's table must agree with it.
 MAY_CALL: Mapping[str, set[str]] = {
     "raflora.v1.FederationService": {WORKER},
+    "raflora.v1.FederationService.Handshake": {WORKER, JOIN},
     "raflora.v1.StatusService": {OBSERVER, OPERATOR},
     "raflora.v1.AdminService": {OPERATOR},
     "raflora.v1.IdentityService.Enrol": {JOIN},

@@ -16,8 +16,11 @@ from raflora.cli.joining.join import RANK_WITHOUT_GPU, JoinOptions, ensure_setti
 from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
+from raflora.coordinator.identity.registry import Registry
+from raflora.worker.auth.enrollment import admit, welcome_by_token
 from raflora.worker.config import WorkerConfig
 from raflora.worker.profiling.measurement import has_gpu_device
+from raflora.worker.transport.retry import Clock, Retrier
 
 pytestmark = pytest.mark.skipif(has_gpu_device(), reason="here the rank would be measured, which takes a GPU's time")
 NOTES = "id;note;urgent\n1;Chest pain since noon;yes\n2;Asks for a copy of a letter;No\n"
@@ -186,3 +189,42 @@ async def test_head_statistics_are_announced_and_the_answer_is_kept(
         file = await ensure_settings(joining(token_at(identities, address)), declined)
     assert ("how many records you have of each class" in capsys.readouterr().out) == agrees
     assert settings_of(WorkerConfig, file).policy.may_send_head_statistics is agrees
+
+
+async def test_declining_leaves_the_token_unused(token: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="add --yes"):
+        await ensure_settings(joining(token, yes=False), ())
+    (site,) = Registry(tmp_path / "authority").sites()
+    assert not site.keys
+    assert not site.token.keys
+
+
+async def test_a_used_token_learns_nothing_about_the_federation(token: str) -> None:
+    settings = settings_of(WorkerConfig, await ensure_settings(joining(token), ()))
+    assert await welcome_by_token(settings, Clock()) is not None
+    await admit(settings, Retrier(settings.state_dir, Clock()), Clock())
+    assert await welcome_by_token(settings.model_copy(update={"state_dir": Path()}), Clock()) is None
+
+
+async def test_a_second_join_uses_its_options_and_keeps_the_other_settings(token: str) -> None:
+    file = await ensure_settings(joining(token), ("policy.max_rank=16", "data.max_length=64"))
+    await ensure_settings(joining(token, model=None, rank=4, yes=False), ("data.max_length=32",))
+    before = file.read_bytes()
+    Path("new.csv").write_text("report,flag\nChest pain since noon,yes\n")
+    with pytest.raises(ConfigError, match="add --yes"):
+        await ensure_settings(joining(token, data=Path("new.csv"), yes=False), ())
+    assert file.read_bytes() == before
+    found = settings_of(WorkerConfig, await ensure_settings(joining(token, data=Path("new.csv"), model="/m/b"), ()))
+    assert (found.data.train, found.data.text_column, found.data.label_column) == ("new.csv", "report", "flag")
+    assert (found.model.path, found.rank, found.data.max_length, found.policy.max_rank) == ("/m/b", 4, 32, 16)
+
+
+async def test_patients_are_found_before_consent_but_not_for_data_that_has_joined(token: str, capsys) -> None:
+    await ensure_settings(joining(token), ())
+    visits = "MRN,note,urgent\n" + "".join(f"{n // 2},Chest pain since day {n},yes\n" for n in range(20))
+    write_notes(visits)
+    assert settings_of(WorkerConfig, await ensure_settings(joining(token, model="/m/b"), ())).data.group_column is None
+    Path("visits.csv").write_text(visits)
+    file = await ensure_settings(joining(token, data=Path("visits.csv")), ())
+    assert settings_of(WorkerConfig, file).data.group_column == "MRN"
+    assert "10 groups by MRN" in capsys.readouterr().out

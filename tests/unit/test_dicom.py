@@ -1,11 +1,13 @@
 """DICOM images: the pixels that a viewer shows, and no header field in any message."""
 
 import logging
+from importlib.util import find_spec
 from pathlib import Path
 
 import numpy as np
 import pytest
-from pydicom import Dataset, uid
+from pydicom import Dataset, dcmread, uid
+from pydicom.data import get_testdata_file
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
@@ -13,6 +15,7 @@ from raflora.worker.trainer.prediction.records import rows_in
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.images.levels import Range
 from raflora.worker.trainer.tasks.images.reading import check_image, levels_in, read_image
+from raflora.worker.trainer.tasks.images.sets import SharedIntensityRange
 
 PATIENT = "Doe^Jane"
 CT = np.array([[0, 864, 1064, 1263, 4000]], np.uint16)  # -1024, -160, 40, 239 and 2976 Hounsfield units
@@ -136,3 +139,42 @@ def test_no_header_value_reaches_an_error_a_warning_or_the_log(tmp_path, caplog,
     assert errors[:2] == ["row 1 is a DICOM file that is damaged or holds no image; export it again"] * 2
     assert PATIENT not in "".join(errors) + caplog.text
     assert not recwarn.list
+
+
+def test_a_given_range_replaces_the_window_unless_windows_are_kept(tmp_path):
+    name = saved(tmp_path / "a.dcm", **RESCALE, **WINDOW)
+    assert seen(name, scale=SharedIntensityRange((-1024, 2976)).range) == [0, 55, 68, 81, 255]
+    assert seen(name, scale=SharedIntensityRange((-1024, 2976), keep_windows=True).range) == WINDOWED
+    assert seen(name, scale=Range(-1024, 2976)) == WINDOWED  # a measured range
+
+
+@pytest.mark.parametrize("width", [0.5, 1])
+def test_a_narrow_window_keeps_its_gray_levels(tmp_path, width):
+    pixels = (np.array([[0, 200, 1000]]) * width).astype(np.uint16)
+    name = saved(tmp_path / "a.dcm", pixels, RescaleSlope=0.001, WindowCenter=width / 2, WindowWidth=width)
+    assert seen(name) == [0, 51, 255]
+
+
+def test_floating_point_pixels_are_read(tmp_path):
+    data = dcmread(saved(tmp_path / "a.dcm", np.zeros((1, 3), np.uint16), WindowCenter=1, WindowWidth=2))
+    del data.PixelData, data.BitsStored, data.HighBit, data.PixelRepresentation
+    data.BitsAllocated, data.FloatPixelData = 32, np.array([0, 0.4, 2], "<f4").tobytes()
+    data.save_as(tmp_path / "a.dcm")
+    assert seen(str(tmp_path / "a.dcm")) == [0, 51, 255]
+
+
+def test_a_12_bit_jpeg_is_read_or_its_decoder_is_named():
+    name = get_testdata_file("JPGExtended.dcm", download=False)
+    if find_spec("libjpeg"):
+        assert levels_in(name, "row 1", Path) == (0, 264)
+    else:
+        with pytest.raises(DataError, match="pip install pylibjpeg pylibjpeg-libjpeg"):
+            check_image(name, "row 1", Path)
+
+
+def test_a_linked_patient_folder_is_read(tmp_path):
+    saved(tmp_path / "archive/a.dcm")
+    (tmp_path / "scans/ill").mkdir(parents=True)
+    (tmp_path / "scans/ill/one").symlink_to(tmp_path / "archive")
+    (tmp_path / "scans/ill/loop").symlink_to(tmp_path / "scans/ill")
+    assert len(read_source(str(tmp_path / "scans"), None, "train", offline=True)) == 1

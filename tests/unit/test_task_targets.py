@@ -11,6 +11,7 @@ import pytest
 import soundfile
 from sklearn.linear_model import Ridge
 from sklearn.metrics import f1_score, roc_auc_score
+from structlog.testing import capture_logs
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
@@ -28,7 +29,9 @@ from raflora.worker.personalization.pipeline import Gain
 from raflora.worker.personalization.scheduler import gain_fractions
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.privacy.disclosure import reported_evaluation
+from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText, Row
+from raflora.worker.trainer.prediction.records import recordings_in, warn_unread_files
 from raflora.worker.trainer.tasks.audio import read_audio
 from raflora.worker.trainer.tasks.columns.checks import Table, filled_records
 from raflora.worker.trainer.tasks.columns.detection import detect_columns, usual_settings
@@ -261,3 +264,44 @@ def test_a_gain_with_a_negative_score_is_not_sent() -> None:
 def test_the_baseline_warning_speaks_of_labels() -> None:
     report = report_of(count_label_sets(np.full((8, 2), 0.1), [[1, 0], [0, 1]] * 4))
     assert _shortfall(json.dumps(asdict(report))) == "it predicts almost no label correctly"
+
+
+def test_a_folder_gives_its_recordings_in_any_format_and_counts_other_files(tmp_path: Path) -> None:
+    (tmp_path / "day").mkdir()
+    names = {"a.mp3": None, "b.ogg": None, "c.wav": "GSM610", "day/d.flac": None}
+    for name, subtype in names.items():
+        soundfile.write(tmp_path / name, 0.5 * np.sin(np.arange(8000) / 4), 8000, subtype)
+    (tmp_path / "e.m4a").touch()
+    rows = recordings_in(tmp_path, DataConfig())
+    assert [row["audio"] for row in rows] == list(names)
+    assert [read_audio(row, "audio", 16_000).std() for row in rows] == pytest.approx([0.35] * 4, abs=0.03)
+    with capture_logs() as logs:
+        warn_unread_files(tmp_path, rows)
+    assert [log["endings"] for log in logs] == [".m4a (1)"]
+
+
+def test_common_voice_and_chexpert_tables_are_read_as_they_come(tmp_path: Path) -> None:
+    (tmp_path / "clips").mkdir()
+    (clip := tmp_path / "clips/a.mp3").touch()
+    (table := tmp_path / "train.tsv").write_text('client_id\tpath\tsentence\nf3\ta.mp3\t"Stop," she said.\n')
+    (row,) = read_rows(table)
+    assert detect_columns("speech-to-text", ["en"], [row]).columns == {
+        "audio_column": "path",
+        "text_column": "sentence",
+    }
+    assert row["sentence"] == '"Stop," she said.'
+    assert row.file("a.mp3") == row.file(f"{tmp_path.name}/clips/a.mp3") == clip
+
+
+@pytest.mark.parametrize(
+    ("task", "record", "settings"),
+    [
+        ("sequence-classification", {"text": "a", "urgent": "yes"}, {"label_column": "urgent"}),
+        ("sequence-classification", {"text": "a", "no": 0, "yes": 1}, {"one_hot": True}),
+        ("sequence-classification", {"text": "a", "age": 50}, {}),
+        ("image-classification", {"file": "a.png", "dx": "no"}, {"image_column": "file", "label_column": "dx"}),
+        ("causal-lm", {"question": "a", "output": "b"}, {"prompt_column": "question", "response_column": "output"}),
+    ],
+)
+def test_predictions_use_the_columns_that_joining_finds(task: str, record: Any, settings: Any) -> None:
+    assert usual_settings(Table(task, ["no", "yes"], [Row("", Path(), record)], DataConfig())) == settings

@@ -1,7 +1,7 @@
 """Excel workbooks as rows: sheets, titles, cell types, and files that are damaged or too large."""
 
 import zipfile
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 
 import numpy as np
 import pytest
@@ -9,13 +9,17 @@ from openpyxl import Workbook
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
+from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig
 from raflora.worker.personalization.data_digest import digests_of
 from raflora.worker.readers import xlsx_rows
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText
 from raflora.worker.trainer.prediction.records import rows_in
+from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.data import read_first
+from raflora.worker.trainer.tasks.labels import Labels
+from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader
 
 TABLE = [["text", "label"], ["good", "yes"], ["bad", "no"]]
 RECORDS = [{"text": "good", "label": "yes"}, {"text": "bad", "label": "no"}]
@@ -141,3 +145,98 @@ def test_a_flipped_byte_is_refused_or_harmless(tmp_path):
         except DataError:
             refused += 1
     assert refused > 10
+
+
+def styled(folder, rows, formats=(), merges=()):
+    book = Workbook()
+    for row in rows:
+        book.active.append(row)
+    for cell, number_format in dict(formats).items():
+        book.active[cell].number_format = number_format
+    for merged in merges:
+        book.active.merge_cells(merged)
+    book.save(folder / "book.xlsx")
+    return folder / "book.xlsx"
+
+
+@pytest.mark.parametrize(
+    ("cell", "number_format", "text"),
+    [
+        (0.605, "0%", "61%"),
+        (0.07, "0.0%", "7.0%"),
+        (60, '0"%"', "60%"),
+        (42, "00000", "00042"),
+        (42.1, "000.00", "042.10"),
+        (123456789, "000-00-0000", "123-45-6789"),
+        (7, '"E"00', "E07"),
+        (1234.5, "#,##0.00\\ [$€-407]", "1234.50 €"),
+        (-5, "0.0;[Red]0.0", "-5.0"),
+        (-5, "#,##0_);(#,##0)", "(5)"),
+        (0, '"yes";;"no"', "no"),
+        (1, '[=1]"male";[=2]"female"', "male"),
+        (2.5, 'General" mg"', "2.5 mg"),
+        (0.5, "#.##", ".5"),
+        (12345, "0.00E+00", "12345"),
+        (date(2024, 3, 1), "mm-dd-yy", "2024-03-01"),
+        (date(2024, 3, 1), "dd.mm.yyyy", "01.03.2024"),
+        (date(2024, 3, 1), "[$-409]mmm\\-yy;@", "Mar-24"),
+        (time(14, 5), "h:mm AM/PM", "2:05 PM"),
+        (timedelta(hours=26, minutes=5), "[h]:mm", "26:05"),
+    ],
+)
+def test_a_cell_reads_as_its_number_format_shows_it(tmp_path, cell, number_format, text):
+    assert values(styled(tmp_path, [TABLE[0], [cell, "yes"]], {"A2": number_format}))[0]["text"] == text
+
+
+def test_a_formatted_target_is_unrounded_and_in_the_unit_of_the_range(tmp_path):
+    table = [TABLE[0], ["a", 0.605], ["b", "45 %"], ["c", 5]]
+    rows = list(read_rows(styled(tmp_path, table, {"B2": "0%", "B4": '0" mg"'})))
+    assert [NumberReader(["ef=0..100"], DataConfig()).number(row) for row in rows] == [60.5, 45, 5]
+    assert [NumberReader(["ef=0..1"], DataConfig()).number(row) for row in rows[:2]] == [0.605, 0.45]
+    assert Labels(["10", "5"]).named_by(rows[2]["label"]) == Labels(["x", "5 mg"]).named_by(rows[2]["label"]) == 1
+
+
+def test_a_merged_value_is_in_each_of_its_records_and_columns(tmp_path):
+    table = [["Report"], ["id", "text", "a", "b"], [1, "one", 1], [None, "two", 0, 1], [2, "tall", 0, 0]]
+    path = styled(tmp_path, table, merges=["A1:D1", "A3:A4", "C3:D3", "A5:A6", "B5:B6"])
+    found = [list(record.values()) for record in values(path)]
+    assert found == [["1", "one", "1", "1"], ["1", "two", "0", "1"], ["2", "tall", "0", "0"]]
+
+
+@pytest.mark.parametrize("asked", [("text", "label"), ("Note", "Age"), ("MRN",)])
+@pytest.mark.parametrize(
+    ("header", "merges", "names"),
+    [
+        ([["Patient", None, "Report"], ["MRN", "Age", "Note", "Dx"]], ["A1:B1", "C1:D1"], "MRN,Age,Note,Dx"),
+        ([["Patient", None, "Report"], ["MRN", "Age", "Note", "Dx"]], [], "MRN,Age,Note,Dx"),
+        ([["MRN", "Age", "Report"], [None, None, "Note", "Dx"]], ["A1:A2", "B1:B2", "C1:D1"], "MRN,Age,Note,Dx"),
+        ([["MRN", "Age", "Report"], [None, None, "Note", "Dx"]], ["C1:D1"], "MRN,Age,Note,Dx"),
+        ([["L", None, "R"], ["MRN", "Dx", "Note", "Dx"]], ["A1:B1", "C1:D1"], "MRN,L Dx,Note,R Dx"),
+        (
+            [["Study"], ["All", None, None, "Result"], ["Patient", None, "Note"], ["MRN", "Age", None, "Dx"]],
+            ["A1:D1", "A2:C2", "D2:D3", "A3:B3", "C3:C4"],
+            "MRN,Age,Note,Dx",
+        ),
+        ([["MRN", None, "Note", "Dx"]], [], "MRN,column 2,Note,Dx"),
+    ],
+)
+def test_several_header_rows_name_the_columns_together(tmp_path, asked, header, merges, names):
+    records = [[f"p{n}", f"{40 + n} y", f"note {n}", ("lung", "skin")[n % 2]] for n in range(4)]
+    found = values(styled(tmp_path, [*header, *records], merges=merges), asked)
+    assert found == [dict(zip(names.split(","), record, strict=True)) for record in records]
+
+
+@pytest.mark.parametrize(("task", "labels"), [("regression", ["y=0..9"]), ("sequence-classification", ["no", "yes"])])
+@pytest.mark.parametrize("placeholder", [False, True])
+def test_a_formula_without_a_result_is_named_as_the_cause(tmp_path, task, labels, placeholder):
+    path = saved(tmp_path, one=[["text", "y"], ["good", "=1+1"], ["bad", "=1+2"]])
+    if placeholder:  # as XlsxWriter saves it
+        rewritten(path, lambda xml: xml.replace(b"<v />", b"<v>0</v>").replace(b"<v></v>", b"<v>0</v>"))
+    with pytest.raises(ConfigError, match="a formula without a saved result; open the workbook"):
+        detect_columns(task, labels, list(read_rows(path)))
+
+
+def test_an_error_cell_is_an_unknown_label_and_an_empty_cell_is_no_label(tmp_path):
+    rows = read_rows(saved(tmp_path, one=[TABLE[0], ["a", "#N/A"], ["b", "=A1"], ["c"], ["d", "skin"]]))
+    found = map(LabelSetReader(["lung", "skin"], DataConfig()).value, rows)
+    assert list(found) == [[-1, -1], [-1, -1], [0, 0], [0, 1]]

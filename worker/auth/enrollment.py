@@ -29,6 +29,7 @@ from raflora.common.version import software_version
 from raflora.worker.auth import certificates
 from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import CoordinatorAddress, TlsConfig, WorkerConfig
+from raflora.worker.messages import HandshakeResult
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 from raflora.worker.transport.retry import Clock, Retrier, pause_seconds
 
@@ -90,6 +91,25 @@ async def admit(config: WorkerConfig, contact: Retrier, clock: Clock, *, anew: b
             clock=format_timestamp(now),
         )
     return _admission(config, folder, certificate)
+
+
+async def welcome_by_token(config: WorkerConfig, clock: Clock) -> HandshakeResult | None:
+    """Fetch the welcome message without using up the join token.
+
+    Returns None if this worker has enrolled, or if it must enroll first, as with a coordinator of an earlier release.
+    """
+    where = config.coordinator
+    if where.tls is not None or where.insecure or certificates.identity_in(config.state_dir).is_complete:
+        return None
+    if (token := certificates.join_token_of(where)) is None:
+        return None
+    client = _client_with(token, config, clock)
+    try:
+        return await Retrier(config.state_dir, clock).insist(lambda: client.handshake(is_joining=False))
+    except NotAllowed:
+        return None
+    finally:
+        await client.close()
 
 
 def maintainer_of(
@@ -187,17 +207,10 @@ async def _enroll(config: WorkerConfig, folder: IdentityFolder, contact: Retrier
     token = certificates.join_token_of(config.coordinator)
     if token is None:
         raise ConfigError("coordinator: a join token is needed to enroll")
-    _check_token(token, clock.wall_time())
-    address = _address_of(config.coordinator, token.address)
-    key = await asyncio.to_thread(certificates.key_in, folder)
-    name = client_id_of(config.name)
-    request = certificates.request_for(key, name)
-    client = CoordinatorClient(
-        config.coordinator.model_copy(update={"address": address}),
-        Credentials(name, "", software_version()),
-        join_token=certificates.pem_of(token),
-    )
+    client, address = _client_with(token, config, clock), _address_of(config.coordinator, token.address)
     try:
+        key, name = await asyncio.to_thread(certificates.key_in, folder), client.client_id
+        request = certificates.request_for(key, name)
         try:
             issued = await contact.insist(lambda: client.enrol(request, name))
         except Revoked:
@@ -214,6 +227,15 @@ async def _enroll(config: WorkerConfig, folder: IdentityFolder, contact: Retrier
     certificate = await asyncio.to_thread(certificates.store_certificate, folder, issued, key, trusted)
     log.info("came in", who=str(certificate.subject), expires=format_timestamp(certificate.not_after))
     return _admission(config, folder, certificate)
+
+
+def _client_with(token: JoinToken, config: WorkerConfig, clock: Clock) -> CoordinatorClient:
+    _check_token(token, clock.wall_time())
+    return CoordinatorClient(
+        config.coordinator.model_copy(update={"address": _address_of(config.coordinator, token.address)}),
+        Credentials(client_id_of(config.name), "", software_version()),
+        join_token=certificates.pem_of(token),
+    )
 
 
 def _admission(config: WorkerConfig, folder: IdentityFolder, certificate: Certificate) -> Admission:

@@ -147,7 +147,7 @@ def held_out(data: DataConfig) -> str:
     if data.test:
         path = Path(data.test).expanduser()
         return f"{data.test} ({f'{path.stat().st_size} bytes' if path.is_file() else data.test_split})"
-    by_group = f", by {data.group_column}" if data.group_column else ""
+    by_group = f", by {by}" if (by := data.group_column or data.group_by) and data.group_by != "none" else ""
     return f"{data.holdout:g} of {data.train}{by_group}" if data.train else ""
 
 

@@ -3,6 +3,7 @@
 import csv
 import io
 import re
+from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -38,8 +39,10 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
     csv.field_size_limit(_MAX_CELL_CHARACTERS)
     with open_text(path, newline="") as file:
         dialect = _detect_dialect(file, columns, "\t" if ".tsv" in path.name.lower() else "")
+        is_unquoted = dialect.separator == "\t" and _is_unquoted(file)
         reader = csv.reader(
             _from_start(file, dialect.lines_before),
+            quoting=csv.QUOTE_NONE if is_unquoted else csv.QUOTE_MINIMAL,
             delimiter=dialect.separator,
             skipinitialspace=dialect.has_spaces,
             strict=True,
@@ -70,6 +73,15 @@ def csv_dialect(header: str) -> dict[str, Any]:
     """Detect the separator from the first line of a CSV file and return it as arguments for the csv module."""
     dialect = _detect_dialect(io.StringIO(header, newline=""), Columns(()), "")
     return {"delimiter": dialect.separator, "skipinitialspace": dialect.has_spaces}
+
+
+def _is_unquoted(file: TextIO) -> bool:
+    """Return whether a TSV file has one record per line and quotation marks as plain text, as Common Voice has."""
+    try:
+        deque(csv.reader(_from_start(file, 0), delimiter="\t", strict=True), maxlen=0)
+    except csv.Error:
+        return len({line.count("\t") for line in _from_start(file, 0) if line.strip()}) == 1
+    return False
 
 
 def _is_count(cells: Sequence[str]) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 from unicodedata import category, normalize
 
 _MOST_KEPT = 1024  # cache size, in distinct sets of column names per file
-_WITH_SHEET = re.compile(r"(.+?\.xlsx)#(.+)", re.IGNORECASE)
+_WITH_SHEET = re.compile(r"(.+?\.xls[xm])#(.+)", re.IGNORECASE)
 
 
 def normalize_name(name: str) -> str:

@@ -26,6 +26,7 @@ _READERS = {
     ".bio": conll_rows,
     ".iob2": conll_rows,
     ".conllu": conll_rows,
+    ".xlsm": xlsx_rows,
 }
 FILE_KINDS = tuple(_READERS)  # the supported results of kind_of
 _GZIP_SUFFIX = ".gz"

@@ -3,7 +3,7 @@
 import json
 from ast import literal_eval
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -21,6 +21,9 @@ _NULLS = frozenset({"", "NULL", r"\N"})  # how people and databases write a miss
 # Optional columns accept more spellings. In a required text column, these could be the text itself.
 _OPTIONAL_NULLS = _NULLS | {"null", "[NULL]", "(null)", "nan", "NaN", "None", "NA", "N/A", "#N/A", "n/a", "<NA>"}
 
+UNSAVED_FORMULA = "a formula without a saved result"
+_RECALCULATE = "open the workbook in Excel or LibreOffice, recalculate it and save it"
+_MEDIA_FOLDERS = ("images", "clips", "wavs", "audio")  # where published datasets keep the files that a table names
 _WRAPPERS = frozenset({"choices", "choice", "labels", "label", "text", "value", "rating"})  # keys that wrap one value
 
 
@@ -33,7 +36,17 @@ class ClassName(str):
 class NumberText(str):
     """A number from a spreadsheet's numeric cell. Its point is a decimal point, whatever the user's region."""
 
-    __slots__ = ()
+    unrounded: float | None = None  # set if the text follows a number format
+
+    def __float__(self) -> float:
+        """Return the number, without the rounding and the unit of its format."""
+        return float(str(self)) if self.unrounded is None else self.unrounded
+
+
+class NoValue(str):
+    """The empty text of a spreadsheet cell whose value is unknown, as opposed to a cell that was left empty."""
+
+    cause = UNSAVED_FORMULA  # or the cell's error, such as #N/A
 
 
 class DataError(RafloraError):
@@ -67,10 +80,13 @@ class Row:
 
     def file(self, name: str) -> Path:
         """Resolve a file path from a cell, relative to the data file unless absolute. Windows paths work too."""
-        path = self.folder / name
-        return _match_path(
-            self.folder / PureWindowsPath(name).as_posix() if "\\" in name and not exists(path) else path
-        )
+        name = PureWindowsPath(name).as_posix() if "\\" in name and not exists(self.folder / name) else name
+        if exists(path := _match_path(self.folder / name)):
+            return path
+        others = [self.folder / inner / name for inner in _MEDIA_FOLDERS]
+        if name.startswith(f"{self.folder.absolute().name}/"):  # CheXpert's paths begin with the table's own folder
+            others.append(self.folder.absolute().parent / name)
+        return next(filter(exists, others), path)
 
     def is_named_here(self, column: str) -> bool:
         """Return whether one of the cells is the column's name, which suggests that this row is the header."""
@@ -79,7 +95,8 @@ class Row:
     def why_missing(self, column: str) -> str:
         """Return why the record has no value in a column, with advice, as the end of a sentence."""
         if column in self.values:
-            mark = str(self.values[column] or "").strip()
+            if (mark := spelling_of(self.values[column])) == UNSAVED_FORMULA:
+                return f"holds {mark}; {_RECALCULATE}"
             return f"is empty{f' ({mark})' if mark else ''}; fill it or remove the record"
         if numbered(column, 1) in self.values:
             return (
@@ -96,6 +113,19 @@ def is_null(value: object, *, may_lack: bool = False) -> bool:
     if isinstance(value, str):
         return value.strip() in (_OPTIONAL_NULLS if may_lack else _NULLS)
     return value is None or (isinstance(value, float) and isnan(value))
+
+
+def spelling_of(cell: object) -> str:
+    """Return how a cell without a value is written, for messages."""
+    return cell.cause if isinstance(cell, NoValue) else str(cell or "").strip()
+
+
+def unsaved_formulas(rows: Iterable[Row]) -> str:
+    """Return a message with advice about the formulas without a saved result, or "" if there are none."""
+    cells = ((name, cell) for row in rows for name, cell in row.values.items() if isinstance(cell, NoValue))
+    counts = Counter(name for name, cell in cells if cell.cause == UNSAVED_FORMULA)
+    listed = ", ".join(f"{count} cell(s) of column {name!r}" for name, count in counts.items())
+    return listed and f"{listed} hold {UNSAVED_FORMULA}; {_RECALCULATE}"
 
 
 def replace_surrogates(text: str) -> str:

@@ -1,9 +1,12 @@
-"""Reader for Excel workbooks. Cells become the texts that a CSV export would hold, without its regional formats."""
+"""Reader for Excel workbooks. Cells become the texts that Excel shows, without its regional formats."""
 
+import re
 import warnings
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from datetime import date, datetime, time
+from dataclasses import dataclass
+from datetime import date, time, timedelta
 from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -13,14 +16,29 @@ import structlog
 
 from raflora.worker.readers.csv_rows import HEADER_SEARCH_RECORDS, header_in, repeats_header
 from raflora.worker.readers.names import Columns, normalize_name, split_sheet
-from raflora.worker.readers.rows import DataError, NumberText, Row
+from raflora.worker.readers.number_formats import shown_number, shown_time
+from raflora.worker.readers.rows import UNSAVED_FORMULA, DataError, NoValue, NumberText, Row
 
 MAX_UNPACKED_BYTES = 1 << 30  # a workbook's texts are all held in memory
 _MAX_ROWS = 1 << 20  # Excel's own limit
 _TOTALS = ("total", "totals", "grand total", "sum")  # how a last row of sums is labeled
 _OLD_OR_ENCRYPTED = b"\xd0\xcf\x11\xe0"
+# openpyxl's streaming reader reports neither merged ranges nor which of the saved values belong to formulas.
+_MERGED = re.compile(rb"""[<:]mergeCell\s+ref=["']([A-Z]+[0-9]+:[A-Z]+[0-9]+)""")
+_FORMULA = re.compile(rb"<(?:\w+:)?c\s([^<>]*)>\s*<(?:\w+:)?f\b[^<]*(?:</[^<]*)?(?:<(?:\w+:)?v>([^<]*))?")
+_REFERENCE = re.compile(rb"""\br=["']([A-Z]+[0-9]+)""")
 
 log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class _Line:
+    """A row of a sheet. A merged range has its value in the first of its columns, in each of its rows."""
+
+    number: int
+    cells: Sequence[str]
+    spans: Sequence[range] = ()  # the columns of each merged range
+    merged_until: int = 0  # the last row of any of these ranges
 
 
 def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
@@ -31,16 +49,26 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
         beginning = list(islice(rows, HEADER_SEARCH_RECORDS))
         if not beginning:
             return
-        place = _header_place([cells for _, cells in beginning], columns)
-        width = max(len(cells) for _, cells in beginning[place:])
-        header = _fitted(beginning[place][1], width)
-        names = columns.named(tuple(map(str.strip, header)))
-        for (number, found), following in pairwise(chain(beginning[place + 1 :], rows, [(0, [])])):
-            if not following[0] and _is_total(found):
-                log.info("skipped a last row of totals", file=str(source), row=number)
+        top = bottom = _header_place([line.cells for line in beginning], columns)
+        while _is_upper_header(beginning[bottom:], columns):
+            bottom += 1
+        while top and _is_upper_header(beginning[top - 1 :], columns):
+            top -= 1
+        width = max(len(line.cells) for line in beginning[top:])
+        header = _fitted(beginning[bottom].cells, width)
+        titles = _titles(beginning[top : bottom + 1], width)
+        names, upper = columns.named(titles), [line.cells for line in beginning[top:bottom]]
+        for line, following in pairwise(chain(beginning[bottom + 1 :], rows, [_Line(0, [])])):
+            if not following.number and _is_total(line.cells):
+                log.warning("skipped a last row of totals", file=str(source), row=line.number)
                 return
-            where, cells = f"{source}, row {number}", _fitted(found, width)
-            if any(map(str.strip, cells)) and not (cells[0] in header and repeats_header(cells, header, where)):
+            where, cells = f"{source}, row {line.number}", _fitted(line.cells, width)
+            is_header = line.cells in upper or (cells[0] in header and repeats_header(cells, header, where))
+            if any(map(_is_filled, cells)) and not is_header:
+                cells = [
+                    cell if title else cells[n]
+                    for n, (cell, title) in enumerate(zip(_spread(line, width), titles, strict=True))
+                ]
                 yield Row(where, path.parent, dict(zip(names, cells, strict=True)))
 
 
@@ -52,8 +80,45 @@ def _header_place(records: Sequence[Sequence[str]], columns: Columns) -> int:
     return next((place for place, cells in enumerate(records) if sum(map(bool, cells)) > 1), place)
 
 
+def _is_upper_header(lines: Sequence[_Line], columns: Columns) -> bool:
+    """Return whether the first row names groups of columns, and the second names the columns in these groups."""
+    if len(lines) < 2:
+        return False
+    upper, lower, *records = lines
+    if upper.merged_until >= lower.number:
+        return True
+    filled = [place for place, cell in enumerate(upper.cells) if cell]
+    recurs = any(cell and cell in line.cells[n : n + 1] for line in records for n, cell in enumerate(lower.cells))
+    if not filled or filled == [0] or (recurs and upper.cells not in [line.cells for line in records]):
+        return False
+    if upper.spans:
+        return any(sum(map(bool, lower.cells[span.start : span.stop])) > 1 for span in upper.spans)
+    is_named = all(cell and not isinstance(cell, NumberText) for cell in lower.cells)
+    return is_named and len(filled) < len(lower.cells) - filled[0] and not columns.among(upper.cells)
+
+
+def _titles(header: Sequence[_Line], width: int) -> tuple[str, ...]:
+    """Name each column by its lowest header cell, or by all of them if that alone is ambiguous."""
+    levels = [*(_spread(line, width) for line in header[:-1]), _fitted(header[-1].cells, width)]
+    stacks = [list(dict.fromkeys(filter(None, map(str.strip, cells)))) or [""] for cells in zip(*levels, strict=True)]
+    count = Counter(stack[-1] for stack in stacks)
+    return tuple(" ".join(stack) if count[stack[-1]] > 1 else stack[-1] for stack in stacks)
+
+
+def _spread(line: _Line, width: int) -> list[str]:
+    """Return the cells with each merged value in all of its columns, unless the row is only a heading or a footnote."""
+    cells = _fitted(line.cells, width)
+    for span in line.spans if len(line.cells) > 1 else ():
+        cells[span.start : span.stop] = cells[span.start : span.start + 1] * len(cells[span.start : span.stop])
+    return cells
+
+
+def _is_filled(cell: str) -> bool:
+    return bool(cell.strip()) or isinstance(cell, NoValue)
+
+
 def _is_total(cells: Sequence[str]) -> bool:
-    first, *others = filter(None, cells)
+    first, *others = [*filter(None, cells)] or [""]
     return normalize_name(first).rstrip(":") in _TOTALS and all(isinstance(cell, NumberText) for cell in others)
 
 
@@ -61,20 +126,28 @@ def _fitted(cells: Sequence[str], width: int) -> list[str]:
     return [*cells[:width], *[""] * (width - len(cells))]
 
 
-def _cells(file: BinaryIO, path: Path, name: str) -> Iterator[tuple[int, list[str]]]:
-    """Yield the number and the texts of every row that is not empty."""
+def _cells(file: BinaryIO, path: Path, name: str) -> Iterator[_Line]:
+    """Yield every row that has a value of its own."""
     try:
         with closing(_workbook(file, path)) as book:
             sheet = _sheet(book.worksheets, path, name)
             sheet.reset_dimensions()  # some programs record too small a range, which would drop rows
+            merged, unsaved = _merged_and_unsaved(book, sheet)
+            active = list[tuple[range, int, str]]()  # the columns, the last row and the value of a merged range
             for number, row in enumerate(sheet.iter_rows(), start=1):
                 if number > _MAX_ROWS:
                     raise ValueError(f"more than {_MAX_ROWS} rows")
-                cells = ["" if cell.value is None or cell.data_type == "e" else _text(cell.value) for cell in row]
-                while cells and not cells[-1].strip():
+                cells = [_text(cell, unsaved) for cell in row]
+                has_values = any(map(_is_filled, cells))
+                active = [each for each in active if each[1] >= number]
+                active += [(span, last, _fitted(cells[span.start :], 1)[0]) for span, last in merged.get(number, ())]
+                for span, _, value in active:
+                    cells = _fitted(cells, max(len(cells), span.stop))
+                    cells[span.start : span.stop] = _fitted([value], len(span))
+                while cells and not _is_filled(cells[-1]):
                     cells.pop()
-                if cells:
-                    yield number, cells
+                if has_values and cells:
+                    yield _Line(number, cells, [each[0] for each in active], max((e[1] for e in active), default=0))
     except DataError:
         raise
     except Exception as error:  # openpyxl passes on whatever zipfile, the XML parser or its own checks raise
@@ -108,15 +181,40 @@ def _sheet(sheets: Sequence[Any], path: Path, name: str) -> Any:
     )
 
 
-def _text(value: object) -> str:
+def _merged_and_unsaved(book: Any, sheet: Any) -> tuple[dict[int, list[tuple[range, int]]], set[str]]:
+    """Return the columns and the last row of the merged ranges by first row, and the formulas without a result."""
+    from openpyxl.utils.cell import range_boundaries  # noqa: PLC0415
+
+    with sheet._get_source() as source:
+        content = source.read()
+    merged: dict[int, list[tuple[range, int]]] = {}
+    for reference in _MERGED.findall(content):
+        left, top, right, bottom = range_boundaries(reference.decode())
+        merged.setdefault(top, []).append((range(left - 1, right), bottom))
+    formulas = [(cell, result) for cell, result in _FORMULA.findall(content) if b'"str"' not in cell or result]
+    # XlsxWriter, which pandas uses, saves 0 for every formula and asks Excel to recalculate.
+    is_stale = {result for _, result in formulas} == {b"0"} and any(
+        b'fullCalcOnLoad="1"' in book._archive.read(name)
+        for name in book._archive.namelist()
+        if name == "xl/workbook.xml"
+    )
+    cells = b" ".join(cell for cell, result in formulas if is_stale or not result)
+    return merged, {reference.decode() for reference in _REFERENCE.findall(cells)}
+
+
+def _text(cell: Any, unsaved: set[str]) -> str:
+    value = cell.value
+    if cell.data_type == "e" or (unsaved and getattr(cell, "coordinate", "") in unsaved):
+        found = NoValue()
+        found.cause = str(value) if cell.data_type == "e" else UNSAVED_FORMULA
+        return found
+    if value is None or isinstance(value, bool):
+        return "" if value is None else str(value).upper()
+    if isinstance(value, int | float):
+        is_plain = cell.number_format == "General"
+        return NumberText(f"{value:.15g}") if is_plain else shown_number(value, cell.number_format)
+    if isinstance(value, date | time | timedelta):
+        return shown_time(value, cell.number_format)
     from openpyxl.utils.escape import unescape  # noqa: PLC0415
 
-    if isinstance(value, bool):
-        return str(value).upper()
-    if isinstance(value, int | float):
-        return NumberText(f"{value:.15g}")  # Excel's precision, so that 0.1 + 0.2 is 0.3
-    if isinstance(value, datetime):
-        return value.isoformat(" ").removesuffix(" 00:00:00")
-    if isinstance(value, date | time):
-        return value.isoformat()
     return str(unescape(str(value)))  # Excel writes a carriage return as _x000D_

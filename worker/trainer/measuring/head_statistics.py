@@ -7,9 +7,11 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch.nn import functional
 
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.ridge_head import without_small_groups
+from raflora.common.reports.counting import UNKNOWN
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import part_of
@@ -44,12 +46,17 @@ def collect_statistics(
     classes, width, mine = layer.num_classes, layer.width, part_of(len(examples), group)
     sent = torch.tensor([label for label in range(classes) if records[label] >= max(1, min_records)], dtype=torch.long)
     counts, sums, moment = (torch.zeros(shape).double() for shape in ((classes,), (classes, width), (width, width)))
+    has_label_sets = task_spec(model.task.name).target is Target.LABEL_SET
+    unknown = torch.zeros(layer.num_targets, layer.num_features + 1).double()
     starts = mine[::batch_size]
     with evaluation_mode(model.live), _features_as_logits(model, layer):
         for step, start in enumerate(starts, start=1):
             batch = collator([examples[number] for number in range(start, min(start + batch_size, mine.stop))])
             labels = batch.pop("labels")
             found = model.live(**{name: value.to(model.device) for name, value in batch.items()}).logits
+            if has_label_sets:
+                unknown += (labels == UNKNOWN).double().T @ functional.pad(found.cpu().double(), (0, 1), value=1.0)
+                labels = labels.clamp(min=0)
             if layer.num_targets:
                 found, labels = torch.cat((found.cpu().float(), labels), dim=1), torch.zeros(len(labels)).long()
             labels = labels.flatten()
@@ -60,11 +67,10 @@ def collect_statistics(
             moment.addmm_(features.T, features)
             report(step, len(starts), 0.0)
     group.agree()
-    for tensor in (counts, sums, moment):
+    for tensor in (counts, sums, moment, *([unknown] if has_label_sets else [])):
         group.add_up(tensor)
     statistics = HeadStatistics(counts.numpy(), sums.numpy(), moment.numpy())
-    has_label_sets = task_spec(model.task.name).target is Target.LABEL_SET
-    return without_small_groups(statistics, layer, min_records) if has_label_sets else statistics
+    return without_small_groups(statistics, layer, min_records, unknown.numpy()) if has_label_sets else statistics
 
 
 @contextmanager

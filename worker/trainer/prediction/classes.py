@@ -14,6 +14,8 @@ from raflora.worker.trainer.prediction.batches import by_length, logits_of
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import ClassTally, TermTally
+from raflora.worker.trainer.tasks.columns.label_map import with_mapped_labels
+from raflora.worker.trainer.tasks.data_warnings import warn_truncated
 from raflora.worker.trainer.tasks.images.reading import check_image
 from raflora.worker.trainer.tasks.kinds import HeadTask, task_named
 from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader, target_reader
@@ -44,6 +46,7 @@ class ClassRecords:
 
     def reference(self, row: Row) -> Any:
         """See TaskRecords."""
+        row = with_mapped_labels(row, self.labels, self.config)
         if not self.target.is_given(row):
             return None
         return self.target.number(row) if isinstance(self.target, NumberReader) else self.target.value(row)
@@ -66,10 +69,21 @@ class Classifier:
         self._task: HeadTask = task
         self._model, self._labels = model, records.labels
         self._preparation = task.prepare(model.folder, model.base, records.labels, records.config)
+        self._has_texts = task_spec(records.task).input is Input.TEXT
+        self._num_cut = self._num_records = 0
+
+    def warn_truncated(self) -> None:
+        """Warn about the texts that were truncated since the last call."""
+        if self._num_cut:
+            longest = self._preparation.preprocessing().max_length
+            warn_truncated(num_cut=self._num_cut, num_records=self._num_records, max_length=longest)
+        self._num_cut = self._num_records = 0
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: Any = None) -> list[Prediction]:
         """See TaskModel."""
         examples = [self._preparation.inputs(row) for row in rows]
+        self._num_cut += sum(map(self._preparation.is_truncated, rows, examples)) if self._has_texts else 0
+        self._num_records += len(rows)
         logits = np.empty((len(rows), len(self._labels)))
         with evaluation_mode(self._model.live):
             for numbers in by_length(examples, batch_size):

@@ -20,7 +20,14 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.prediction.classes import Classifier, ClassRecords
 from raflora.worker.trainer.prediction.model import ExportedModel, labels_of, load_for_inference, verified_folder
-from raflora.worker.trainer.prediction.records import TaskRecords, check_record, is_skipped, recordings_in, rows_in
+from raflora.worker.trainer.prediction.records import (
+    TaskRecords,
+    check_record,
+    is_skipped,
+    recordings_in,
+    rows_in,
+    warn_unread_files,
+)
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, EntityTally, TermTally
 from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
@@ -122,6 +129,8 @@ class Inference:
                     raise
                 raise ModelError(f"out of memory with batches of {self._batch_size}; lower the batch size") from None
             yield from ((row, None if skip else next(found)) for row, skip in zip(window, skips, strict=True))
+        if isinstance(model, Classifier):
+            model.warn_truncated()
 
 
 class Predictor:
@@ -216,7 +225,10 @@ class Predictor:
         Examples:
             >>> labels = [each.label for each in raflora.load("adapter").predict_file("reviews.csv")]
         """
-        return self._predictions(self._inference.rows_in(Path(path).expanduser()))
+        source = Path(path).expanduser()
+        if source.is_dir():
+            warn_unread_files(source, self._inference.rows_in(source))
+        return self._predictions(self._inference.rows_in(source))
 
     def _predictions(self, rows: Iterable[Row]) -> Iterator[Prediction]:
         return (found or Prediction() for _, found in self._inference.run(map(self._checked, rows)))

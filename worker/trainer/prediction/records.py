@@ -11,9 +11,14 @@ from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
 from raflora.worker.trainer.tasks.columns.checks import setting
 from raflora.worker.trainer.tasks.columns.contents import holds_media, holds_strings, holds_text
 from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.images.class_folders import images_of, is_image
+from raflora.worker.trainer.tasks.data_warnings import warn_skipped_files
+from raflora.worker.trainer.tasks.images.class_folders import files_in, images_of, is_image
 
 MAX_COLUMNS = 16_000  # about a spreadsheet's limit
+_AUDIO_SUFFIXES = frozenset(
+    {".wav", ".wave", ".flac", ".mp3", ".ogg", ".oga", ".opus", ".aif", ".aiff", ".aifc", ".au", ".snd", ".caf"}
+    | {".sph", ".nist", ".w64", ".rf64", ".voc"}
+)
 
 
 class TaskRecords(Protocol):
@@ -59,10 +64,19 @@ def rows_in(path: Path, config: DataConfig, *, has_images: bool) -> Iterator[Row
 
 
 def recordings_in(path: Path, config: DataConfig) -> list[Row]:
-    """Return a record for a WAV or FLAC file, or for each one in a folder."""
-    files = sorted(path.iterdir()) if path.is_dir() else [path]
-    found = [each for each in files if each.suffix.lower() in (".wav", ".flac") and not each.name.startswith(".")]
-    return [Row(str(each), each.parent, {config.audio_column: each.name}) for each in found]
+    """Return a record for a recording, or for each one in a folder and its subfolders. A table gives none."""
+    if not path.is_dir():
+        is_recording = path.is_file() and kind_of(path) not in FILE_KINDS
+        return [Row(str(path), path.parent, {config.audio_column: path.name})] if is_recording else []
+    found = [each for each in files_in(path) if each.suffix.lower() in _AUDIO_SUFFIXES]
+    return [Row(str(each), path, {config.audio_column: each.relative_to(path).as_posix()}) for each in found]
+
+
+def warn_unread_files(path: Path, rows: Iterable[Row]) -> None:
+    """Warn about the files of a folder that none of its records stands for."""
+    if path.is_dir():
+        read = {row.where for row in rows}
+        warn_skipped_files([each for each in files_in(path) if str(each) not in read], "input to predict")
 
 
 def is_skipped(row: Row, records: TaskRecords) -> bool:

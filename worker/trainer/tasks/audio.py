@@ -31,7 +31,8 @@ def check_audio(row: Row, column: str) -> None:
 def read_audio(row: Row, column: str, rate: int) -> NDArray[np.float32]:
     """Return the mean of the recording's channels at this sample rate. Raises DataError."""
     with _opened(row, column) as sound:
-        samples = sound.read(dtype="float32", always_2d=True).mean(axis=1)
+        # Compressed telephone formats such as GSM cannot seek, so the number of frames must be given.
+        samples = sound.read(sound.frames, dtype="float32", always_2d=True).mean(axis=1)
         if not len(samples) or not np.isfinite(samples).all():
             raise DataError(f"{_where(row, column)} has no samples, or samples that are not finite")
         samples /= max(1.0, float(np.abs(samples).max()))  # some programs store floats in the range of integers

@@ -20,10 +20,22 @@ from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import drop_rejected
-from raflora.worker.readers.rows import ClassName, DataError, Row
-from raflora.worker.trainer.tasks.columns.checks import Table, check_class_order, filled_records, unread_input
+from raflora.worker.readers.rows import ClassName, DataError, Row, unsaved_formulas
+from raflora.worker.trainer.tasks.columns.checks import (
+    Table,
+    check_class_order,
+    filled_records,
+    known_records,
+    mapped_table,
+    unread_input,
+)
 from raflora.worker.trainer.tasks.columns.detection import suggested_settings
-from raflora.worker.trainer.tasks.data_warnings import warn_empty_records, warn_skipped_files, warn_unread_input
+from raflora.worker.trainer.tasks.data_warnings import (
+    warn_empty_records,
+    warn_skipped_files,
+    warn_unknown_values,
+    warn_unread_input,
+)
 from raflora.worker.trainer.tasks.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
 from raflora.worker.trainer.tasks.summary import Split, TextLengths, summary_of
@@ -204,10 +216,15 @@ def load_data(
 def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
     """Check the table's columns, and return the records to use. Raises DataError."""
     config = table.config
+    warn_unknown_values(source, unsaved_formulas(table.rows))
     if flags := suggested_settings(table):
         raise DataError(
             f"{source}: the columns are {', '.join(table.names)}, not those that [data] names; use: {flags}"
         )
+    table = mapped_table(table)
+    known, unknown = known_records(table)
+    warn_unknown_values(source, unknown)
+    table = replace(table, rows=known)
     check_class_order(table)
     warn_unread_input(source, unread_input(table))
     if not config.skip_empty:  # an empty record outside the sample does no harm

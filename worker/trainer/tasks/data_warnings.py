@@ -59,12 +59,12 @@ def warn_missing_classes(found: Collection[str], known: Sequence[str], *, is_tra
         )
 
 
-def warn_skipped_files(files: Sequence[Path]) -> None:
-    """Warn about files in an image folder that are not images or belong to no class."""
+def warn_skipped_files(files: Sequence[Path], wanted: str = "picture of a class") -> None:
+    """Warn about the files in a folder that are not read, because they are not what is `wanted`."""
     if files:
         kinds = Counter(path.suffix.lower() or "no extension" for path in files)
         log.warning(
-            "files that are no picture of a class are passed over",
+            f"files that are no {wanted} are passed over",
             files=len(files),
             endings=", ".join(f"{kind} ({count})" for kind, count in kinds.most_common(_SHOWN)),
         )
@@ -74,6 +74,12 @@ def warn_unread_input(source: str, problem: str) -> None:
     """Warn about columns that look like model input but are not read. `problem` is empty if there are none."""
     if problem:
         log.warning("columns that look like model input are not read", data=source, why=problem)
+
+
+def warn_unknown_values(source: str, problem: str) -> None:
+    """Warn about labels and cells whose value is unknown. `problem` is empty if there are none."""
+    if problem:
+        log.warning("unknown labels or values", data=source, why=problem)
 
 
 def warn_empty_records(source: str, *, num_skipped: int, num_records: int) -> None:

@@ -4,11 +4,10 @@ Without duplicates and groups, the split depends only on the number of records a
 avoided is logged with a count.
 """
 
-import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from hashlib import blake2b
-from typing import Any, TypeAlias, TypeVar
+from typing import TypeAlias, TypeVar
 from unicodedata import normalize
 
 import numpy as np
@@ -16,8 +15,8 @@ import structlog
 from numpy.typing import NDArray
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.names import normalize_name
-from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.tasks.groups import groups_of, likely_grouping
 
 # A key that two records share if one leaks information about the other; None if unknown.
 Fingerprint: TypeAlias = Hashable | None
@@ -28,15 +27,7 @@ Fingerprinter: TypeAlias = Callable[
 ]  # fingerprints the model input of each record
 
 _INVISIBLE = dict.fromkeys(map(ord, "\u00ad\u200b\u200c\u200d\u200e\u200f\u2060\ufeff"))
-# Names of columns that identify the subject of a record, with word separators removed.
-_OWNERS = re.compile(
-    r"(patient|subject|participant|proband|speaker|donor|group)s?|mrn|"
-    r"(pat|patient|subject|participant|proband|speaker|donor|group|person|user|customer|author|family|household|animal|case"
-    r"|study|scan|slide|lesion|video|document|doc|conversation|patienten|probanden|fall)(u?id|no|nr|num|number|nummer|key)"
-)
-_FEWEST_OWNERS = 5  # a value that covers over a fifth of the records is more likely a category than a subject
 _MOST_ANSWERS = 16  # per question; a prompt with more answers is treated as a shared instruction
-_SHOWN = 3  # the maximum number of columns to suggest
 
 log = structlog.get_logger()
 
@@ -78,24 +69,24 @@ def split_rows(
             f"{config.train}: {len(rows)} record(s) are too few to hold out {config.holdout:.0%} for evaluation; "
             "provide more data or a test file"
         )
-    copies, groups = given(rows), _groups_in(rows, config.group_column)
+    copies, groups = given(rows), _groups_in(rows, config)
     by_group, components = _components(groups), _components(copies, groups)
-    if config.group_column is not None and _largest(components) > max(2 * wanted, _largest(by_group)):
+    if any(groups) and _largest(components) > max(2 * wanted, _largest(by_group)):
         components = by_group  # a text that many groups share would merge those groups
     held = _choose(components, order, wanted)
     most = min(len(rows) - 1, max(wanted + wanted // 2, len(rows) // 3))
     if len(held) > most:  # with a few often repeated texts, too little would be left for training
         held = _choose(by_group, order, wanted)
     if len(held) == len(rows):
+        by = f"data.group_column {config.group_column!r}" if config.group_column else "data.group_by"
         raise DataError(
-            f"{config.train}: data.group_column {config.group_column!r} has the same group for all {len(rows)} "
-            "records, so none can be held out; set data.test to a test file"
+            f"{config.train}: {by} has the same group for all {len(rows)} records, so none can be held out; set "
+            "data.test to a test file"
         )
     is_held = np.zeros(len(rows), dtype=bool)
     is_held[held] = True
     _log_split(copies, is_held, wanted)
-    if config.group_column is None:
-        _suggest_group_column(rows, is_held, config)
+    _suggest_grouping(rows, is_held, config)
     return [row for row, out in zip(rows, is_held, strict=True) if not out], [rows[n] for n in np.flatnonzero(is_held)]
 
 
@@ -111,12 +102,10 @@ def warn_overlap(train: Sequence[Row], test: Sequence[Row], config: DataConfig, 
             of=len(test),
             why="the evaluation measures memorization; remove them from data.train or data.test",
         )
-    if config.group_column is None:
-        _suggest_group_column(rows, is_test, config)
-    elif shared := _on_both_sides(_groups_in(rows, config.group_column), is_test):
-        log.warning(
-            "test records are of groups that are trained on", records=shared, of=len(test), column=config.group_column
-        )
+    _suggest_grouping(rows, is_test, config)
+    if shared := _on_both_sides(_groups_in(rows, config), is_test):
+        column = config.group_column or config.group_by
+        log.warning("test records are of groups that are trained on", records=shared, of=len(test), column=column)
 
 
 def _largest(components: Sequence[int]) -> int:
@@ -159,24 +148,16 @@ def _components(*key_lists: Sequence[Fingerprint]) -> list[int]:
     return [root(record) for record in range(len(parent))]
 
 
-def _groups_in(rows: Sequence[Row], column: str | None) -> list[Fingerprint]:
-    """Return each record's group, if a group column is set. Raises DataError if no record has a group."""
-    if column is None:
-        return [None] * len(rows)
-    groups: list[Fingerprint] = [_group(row.values.get(column)) for row in rows]
-    if rows and not any(groups):
-        _ = rows[0][column]
-    if missing := groups.count(None):
+def _groups_in(rows: Sequence[Row], config: DataConfig) -> Sequence[Fingerprint]:
+    """Return each record's group, if groups are set. Raises DataError if no record has one in the group column."""
+    groups, column = groups_of(rows, config), config.group_column or config.group_by
+    if rows and config.group_column is not None and not any(groups):
+        _ = rows[0][config.group_column]
+    if (missing := groups.count(None)) and (config.group_column or config.group_by in ("path", "dicom")):
         log.warning(
             "records without a group", column=column, records=missing, of=len(rows), why="each is a separate group"
         )
     return groups
-
-
-def _group(value: Any) -> str | None:
-    if is_null(value, may_lack=True):
-        return None
-    return normalize_name(str(int(value) if isinstance(value, float) and value.is_integer() else value))
 
 
 def _on_both_sides(keys: Iterable[Fingerprint], is_test: SplitMask) -> int:
@@ -201,17 +182,12 @@ def _log_split(copies: Sequence[Fingerprint], is_held: SplitMask, wanted: int) -
         log.warning("another share than data.holdout is held out", records=held, wanted=wanted, of=total)
 
 
-def _suggest_group_column(rows: Sequence[Row], is_test: SplitMask, config: DataConfig) -> None:
-    """Suggest a group column if a column identifies subjects and a subject has records in both splits."""
-    read = {value for key, value in config if key.endswith("_column")}
-    columns = (str(name) for name in rows[0].values if name not in read)
-    for name in [name for name in columns if _OWNERS.fullmatch(re.sub(r"\W|_", "", name).lower())][:_SHOWN]:
-        groups = [_group(row.values.get(name)) for row in rows]
-        shared = _on_both_sides(groups, is_test)
-        if shared and max(Counter(groups).values()) * _FEWEST_OWNERS <= len(rows):
-            log.warning(
-                f"test records of one {name} with training records",
-                records=shared,
-                of=int(sum(is_test)),
-                why=f'set data.group_column = "{name}" to keep each group in a single split',
-            )
+def _suggest_grouping(rows: Sequence[Row], is_test: SplitMask, config: DataConfig) -> None:
+    """Warn if no groups are set, but a subject has records in both splits."""
+    if (found := likely_grouping(rows, config)) and (shared := _on_both_sides(found.groups, is_test)):
+        log.warning(
+            f"test records of one {found.name} with training records",
+            records=shared,
+            of=int(sum(is_test)),
+            why=f'the scores are too good; set data.{found.key} = "{found.value}" to keep each group in a single split',
+        )

@@ -276,6 +276,10 @@ class _Texts(_HeadPreparation):
         """See DescribesPreprocessing."""
         return Preprocessing(max_length=self._max_length, text_pair=len(self._columns) > 1)
 
+    def is_truncated(self, row: Row, example: Example) -> bool:
+        """Return whether the example lacks a part of the record's text."""
+        return self._full_length(example["input_ids"], row) > self._max_length
+
     def _full_length(self, ids: Sequence[int], row: Row) -> int:
         if len(ids) < self._max_length:
             return len(ids)
@@ -292,7 +296,7 @@ class _Images(_HeadPreparation):
         self._target = target
         self._column = config.image_column
         self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
-        self._scans = SharedIntensityRange(config.image_range)
+        self._scans = SharedIntensityRange(config.image_range, keep_windows=config.keep_windows)
         self._size, self._has_range = config.image_size or 0, config.image_range is not None
         self.collator: Collator = default_data_collator
 

@@ -13,7 +13,7 @@ from math import inf
 from typing import Any, TypeVar
 
 from raflora.worker.readers.names import normalize_name
-from raflora.worker.readers.rows import ClassName, DataError, Row, is_null, parse_literal, unwrapped
+from raflora.worker.readers.rows import ClassName, DataError, NumberText, Row, is_null, parse_literal, unwrapped
 from raflora.worker.trainer.tasks.columns.one_hot import marked_class
 
 Value = TypeVar("Value", bound=Hashable)
@@ -60,6 +60,8 @@ class Labels:
         is_place = may_be_place and not isinstance(value, bool | ClassName) and value is cell
         is_number = isinstance(value, int | float | Decimal) and not isinstance(value, bool)
         found = self.number_of(str(value), is_place=is_place, is_number=is_number)
+        if found is None and isinstance(value, NumberText) and value.unrounded is not None:  # "5 mg" for the class 5
+            return self.number_of(f"{value.unrounded:.15g}", is_place=is_place and "%" not in value, is_number=True)
         if found is None and isinstance(value, str) and value.lstrip()[:1] in ("[", "{"):  # CSV cells are strings
             inner = unwrapped(parse_literal(value))
             return None if inner == value else self.named_by(inner, may_be_place=False)

@@ -8,7 +8,7 @@ import torch
 from torch.nn import functional
 from transformers import EvalPrediction
 
-from raflora.common.reports.counting import THRESHOLD, Probabilities, count_label_sets, sigmoid
+from raflora.common.reports.counting import THRESHOLD, UNKNOWN, Probabilities, count_label_sets, sigmoid
 from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.common.reports.sums import LABELS_PER_RECORD
 from raflora.worker.trainer.measuring.record_scores import RecordScores, match_scores
@@ -22,7 +22,9 @@ class _MultiLabelTrainer(ExampleLossTrainer):
     def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
         # A sum, because a mean would shrink the gradient with the number of labels, of which few apply to a record.
         logits = live(**{name: value for name, value in inputs.items() if name != "labels"}).logits.float()
-        return functional.binary_cross_entropy_with_logits(logits, inputs["labels"], reduction="none").sum(1), logits
+        labels = inputs["labels"]
+        losses = functional.binary_cross_entropy_with_logits(logits, labels.clamp(min=0), reduction="none")
+        return (losses * (labels != UNKNOWN)).sum(1), logits
 
 
 class _MultiLabel(ScoredTask):
@@ -53,8 +55,9 @@ class _MultiLabel(ScoredTask):
         return Prediction(probabilities=shares, labels=tuple(name for name in labels if shares[name] > THRESHOLD))
 
     def _decisions(self, prediction: EvalPrediction) -> tuple[Probabilities, Probabilities]:
-        found = self.scores(prediction.predictions) > THRESHOLD
-        return np.asarray(prediction.label_ids, np.float64), found.astype(np.float64)
+        labels = np.asarray(prediction.label_ids, np.float64)
+        found = (self.scores(prediction.predictions) > THRESHOLD) & (labels != UNKNOWN)
+        return labels.clip(min=0), found.astype(np.float64)
 
 
 class TextMultiLabel(TextInput, _MultiLabel):

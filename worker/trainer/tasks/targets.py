@@ -11,10 +11,11 @@ from typing import Any, Protocol
 import structlog
 
 from raflora.common.lora.target_range import target_range
+from raflora.common.reports.counting import UNKNOWN
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, NumberText, Row, is_null, parse_literal, unwrapped
-from raflora.worker.trainer.tasks.columns.one_hot import class_columns, is_unmarked, marks_of
+from raflora.worker.readers.rows import DataError, NumberText, Row, is_null, parse_literal, spelling_of, unwrapped
+from raflora.worker.trainer.tasks.columns.one_hot import class_columns, is_masked, is_unknown, is_unmarked, marks_of
 from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 
@@ -89,32 +90,40 @@ class ClassReader(TargetReader):
 
 
 class LabelSetReader(TargetReader):
-    """Any number of labels per record, as 0 or 1 for each label. An empty cell means that none applies."""
+    """Any number of labels per record, as 0, 1 or UNKNOWN for each label. An empty list means that none applies."""
 
     def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
         self._labels, self._config = Labels(labels), config
 
     def value(self, row: Row) -> list[float]:
         """See TargetReader."""
-        found = self.indices(row)
-        return [float(index in found) for index in range(len(self._labels.names))]
+        found, unknown = self.indices(row), self.unknown(row)
+        return [UNKNOWN if index in unknown else float(index in found) for index in range(len(self._labels.names))]
 
     def is_given(self, row: Row) -> bool:
         """See TargetReader."""
         if self._config.one_hot:
-            return bool(class_columns(tuple(row.values), self._labels.names))
+            return bool(class_columns(tuple(row.values), self._labels.names)) and not self.is_missing(row)
         return self._config.label_column in row.values and not self.is_missing(row)
 
     def is_missing(self, row: Row) -> bool:
-        """Return whether the record's labels are unknown: its cell holds a word such as NA, which names no label."""
+        """Return whether all of the record's labels are unknown."""
+        return len(self.unknown(row)) == len(self._labels.names)
+
+    def unknown(self, row: Row) -> Mapping[int, str]:
+        """Return the indices of the labels that may or may not apply, each with what its cell holds, such as NA."""
+        if self._config.one_hot:
+            cells = {n: row.values[name] for name, n in class_columns(tuple(row.values), self._labels.names).items()}
+            return {index: spelling_of(cell) for index, cell in cells.items() if is_masked(cell)}
         cell = unwrapped(row.values.get(self._config.label_column))
-        return (
-            isinstance(cell, str) and bool(cell.strip()) and is_null(cell, may_lack=True) and not self._is_label(cell)
-        )
+        is_missing = is_unknown(cell) and not self._is_label(cell)
+        return dict.fromkeys(range(len(self._labels.names)) if is_missing else (), spelling_of(cell))
 
     def shown(self, row: Row) -> str:
         """See TargetReader."""
-        return "; ".join(self._labels.names[index] for index in sorted(self.indices(row))) or "(no label)"
+        names = self._labels.names
+        unknown = [f"({names[index]} unknown)" for index in self.unknown(row)]
+        return "; ".join([*(names[index] for index in sorted(self.indices(row))), *unknown]) or "(no label)"
 
     def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
         """See TargetReader."""
@@ -125,24 +134,22 @@ class LabelSetReader(TargetReader):
         """Return the indices of the record's labels. Raises DataError."""
         column, names = self._config.label_column, self._labels.names
         if self._config.one_hot:
-            marks = marks_of(row, names)
+            marks = marks_of(row, names, may_mask=True)
             if missing := [name for index, name in enumerate(names) if index not in marks]:
                 raise DataError(f"{row.where}: there is no column for the label {missing[0]!r}; add one with 0 and 1")
             return {index for index, is_marked in marks.items() if is_marked}
         if column not in row.values:
             raise DataError(f"{row.where}: column {column!r} {row.why_missing(column)}")
         if self.is_missing(row):
-            raise DataError(
-                f"{row.where}: column {column!r} holds {row.values[column]!r}, which marks a missing value; leave the "
-                "cell empty if no label applies, or skip such records with --set data.skip_empty=true"
-            )
+            return set()
         parts = self._parts(row.values[column])
         # Only names count: as indices, [0, 1] could be two labels or a mark for each label.
         found = [self._labels.named_by(part, may_be_place=False) for part in parts]
         if None in found:
             raise DataError(
                 f"{row.where}: column {column!r} holds {parts[found.index(None)]!r:.60}, which is none of the "
-                f"federation's labels ({', '.join(names):.200}); list label names, separated by ; or |"
+                f"federation's labels ({', '.join(names):.200}); list label names, separated by ; or |, or map "
+                "other values with data.label_map"
             )
         if len(set(found)) < len(found):
             raise DataError(
@@ -226,6 +233,8 @@ class NumberReader(TargetReader):
         """Return the record's target in its own units. Raises DataError."""
         cell = unwrapped(row[self._column])
         found, where = readings_of(cell), f"{row.where}: column {self._column!r} holds {cell!r:.60}"
+        if isinstance(cell, str) and "%" in cell and self._range.high <= 1:  # the federation's target is a fraction
+            found = {separator: number / 100 for separator, number in found.items()}
         if not found:
             raise DataError(f"{where}; a finite number without a unit is expected")
         if self._separator is not None and self._separator not in found:
@@ -264,7 +273,11 @@ def readings_of(cell: Any) -> Mapping[str, float]:
     if isinstance(cell, int | float | Decimal | NumberText) and not isinstance(cell, bool):
         with suppress(OverflowError, ValueError):
             return dict.fromkeys(".,", float(cell)) if math.isfinite(float(cell)) else {}
-    text = _SPACED_GROUP.sub("", cell.strip()).replace("\u2212", "-") if isinstance(cell, str) else ""
+    text = (
+        _SPACED_GROUP.sub("", cell.strip().removesuffix("%").strip()).replace("\u2212", "-")
+        if isinstance(cell, str)
+        else ""
+    )
     found = {}
     for point, group in (".,", ",."):
         whole = f"[0-9]*|[1-9][0-9]{{0,2}}(?:[{group}][0-9]{{3}})+"

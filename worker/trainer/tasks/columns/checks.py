@@ -8,9 +8,8 @@ import shlex
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
-from itertools import filterfalse
 
 from raflora.common.tasks import Input, Target, TaskSpec, task_spec
 from raflora.worker.config import DataConfig
@@ -24,6 +23,7 @@ from raflora.worker.trainer.tasks.columns.contents import (
     holds_strings,
     strings_in,
 )
+from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
 from raflora.worker.trainer.tasks.columns.one_hot import class_columns, indicator_columns, is_unmarked
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer.tasks.language.conversations import (
@@ -155,6 +155,32 @@ def check_class_order(table: Table) -> None:
         )
 
 
+def mapped_table(table: Table) -> Table:
+    """Return the table with its labels replaced according to `data.label_map` and its own conventions."""
+    label_map = label_map_for(table.task, table.labels, table.rows, table.config)
+    config = table.config.model_copy(update={"label_map": label_map})
+    return replace(table, rows=[with_mapped_labels(row, table.labels, config) for row in table.rows])
+
+
+def known_records(table: Table) -> tuple[list[Row], str]:
+    """Return the records that have a known label, and a message that counts the unknown labels, or else "".
+
+    Raises DataError if no label is known.
+    """
+    if table.spec.target is not Target.LABEL_SET:
+        return list(table.rows), ""
+    unknown = list(map(LabelSetReader(table.labels, table.config).unknown, table.rows))
+    kept = [row for row, each in zip(table.rows, unknown, strict=True) if len(each) < len(table.labels)]
+    counts = Counter(table.labels[index] for each in unknown if len(each) < len(table.labels) for index in each)
+    written = ", ".join(sorted({spelling for each in unknown for spelling in each.values()}))
+    if table.rows and not kept:
+        raise DataError(f"{table.rows[0].where} and all following records: every label is a missing value ({written})")
+    found = [f"{name} is masked in {count}" for name, count in counts.items()]
+    found += [f"all are unknown in {left_out}, which are left out"] if (left_out := len(unknown) - len(kept)) else []
+    advice = "data.label_map can give such a value, or an empty cell, another meaning"
+    return kept, written and f"missing values ({written}) in {len(unknown)} records: {', '.join(found)}; {advice}"
+
+
 def filled_records(table: Table) -> list[Row]:
     """Return the records that fill every required column. Raises DataError for another, unless `data.skip_empty`.
 
@@ -165,8 +191,6 @@ def filled_records(table: Table) -> list[Row]:
     rows = table.rows
     if table.spec.target is Target.LABEL_SET:  # a record may have no label
         required = [name for name in required if name != config.label_column]
-        if config.skip_empty and not config.one_hot:  # if no record is left, reading the first one reports why
-            rows = list(filterfalse(LabelSetReader(table.labels, config).is_missing, rows)) or rows
     skips_unmarked = config.skip_empty and config.one_hot and table.has_classes
 
     def empty_column(row: Row) -> str | None:

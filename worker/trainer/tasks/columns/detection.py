@@ -14,17 +14,21 @@ from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import Input, Target
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import normalize_name, numbered
-from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.readers.rows import DataError, Row, is_null, unsaved_formulas
 from raflora.worker.trainer.tasks.columns import checks, contents
 from raflora.worker.trainer.tasks.columns.checks import (
     CAUSAL_LM,
     Table,
     check_class_order,
     filled_records,
+    known_records,
+    mapped_table,
     setting,
     unread_input,
 )
+from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
 from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, indicator_columns
+from raflora.worker.trainer.tasks.groups import likely_grouping
 from raflora.worker.trainer.tasks.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 from raflora.worker.trainer.tasks.targets import LabelSetReader, number_texts, readings_of, separator_in, target_reader
@@ -67,7 +71,9 @@ def detect_columns(
     _check_chosen(chosen, table.names)
     try:
         found = _detect(table, chosen)
-        table = replace(table, config=found.applied_to(table.config))
+        table = mapped_table(replace(table, config=found.applied_to(table.config)))
+        if len(rows) < _SAMPLE:  # in a longer file, later records may have known labels
+            known_records(table)
         check_class_order(table)
         if not all(is_null(row.values.get(name)) for row in rows for name in table.required):
             table = replace(table, rows=filled_records(table))
@@ -76,8 +82,11 @@ def detect_columns(
             reader.look_at(table.rows)
             for row in table.rows:
                 reader.value(row)
-    except DataError as error:
-        raise ConfigError(str(error)) from None
+    except (ConfigError, DataError) as error:
+        cause = "" if "formula" in str(error) else unsaved_formulas(rows)
+        raise ConfigError(f"{error}{cause and f'; {cause}'}") from None
+    if grouping := likely_grouping(table.rows, table.config):  # a column `subject` may hold IDs and not input
+        table = replace(table, config=table.config.model_copy(update={grouping.key: grouping.value}))
     if problem := unread_input(table):
         raise ConfigError(f"data: {problem}")
     return replace(found, unread=table.unread if table.required else ())
@@ -115,11 +124,29 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
         column = found["prompt_column"] or found["chosen_column"]
         if config.messages_column not in table.names and isinstance(table.rows[0].values.get(column), list):
             found["messages_column"] = column
-    if spec.target is Target.LABEL_SET and config.label_column not in table.names:
-        with suppress(ConfigError):
-            found["label_column"] = _label_set_column(table, table.names)
+    is_settled = config.one_hot or "label_column" in chosen or config.label_column in table.names
+    if spec.target in (Target.CLASS, Target.LABEL_SET) and not is_settled:
+        with suppress(ConfigError, DataError):
+            found["label_column"] = _target_column(table, free)
             found["one_hot"] = not found["label_column"]
+    if spec.target is Target.LABEL_SET:
+        found["label_map"] = label_map_for(table.task, table.labels, table.rows, config.model_copy(update=found))
+    found |= _usual_inputs(table, free)
     return {key: value for key, value in found.items() if value and value != getattr(config, key)}
+
+
+def _usual_inputs(table: Table, free: Sequence[str]) -> Mapping[str, str]:
+    """Return the input columns that joining would choose by their names, if those of the settings do not exist."""
+    config, names = table.config, table.names
+    if table.spec.input is Input.IMAGE and config.image_column not in names:
+        return {"image_column": next((name for name in free if contents.holds_media(table.rows, name)), "")}
+    if table.spec.input is Input.TEXT and config.text_pair_column not in (None, *names):
+        pairs = ([_first_named((word,), free) for word in pair] for pair in contents.TEXT_PAIRS)
+        return dict(zip(("text_column", "text_pair_column"), next(filter(all, pairs), ()), strict=False))
+    if table.task == CAUSAL_LM and {config.prompt_column, config.messages_column}.isdisjoint(names):
+        with suppress(ConfigError):
+            return _language_columns(table, {}, free).columns
+    return {}
 
 
 def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
@@ -141,10 +168,9 @@ def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
         return _language_columns(table, chosen, free)
     if table.spec.columns:
         return _named_columns(table, chosen, free)
-    find = {Target.CLASS: _class_column, Target.LABEL_SET: _label_set_column, Target.NUMBER: _number_column}
-    if table.spec.target not in find or table.spec.input is Input.FEATURES:
+    if table.spec.target not in (Target.CLASS, Target.LABEL_SET, Target.NUMBER) or table.spec.input is Input.FEATURES:
         return DetectedColumns(one_hot=table.config.one_hot)
-    target = "" if table.config.one_hot else chosen.get("label_column") or find[table.spec.target](table, free)
+    target = "" if table.config.one_hot else chosen.get("label_column") or _target_column(table, free)
     columns = {"label_column": target} if target else {}
     targets = [target] if target else indicator_columns(table.rows, free, table.labels)
     free = [name for name in free if name not in targets]
@@ -155,6 +181,15 @@ def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
         return DetectedColumns(columns, one_hot=not target)
     texts = _text_columns(table, chosen, free)
     return DetectedColumns(texts | columns, texts["text_column"], target, one_hot=not target)
+
+
+def _target_column(table: Table, names: Sequence[str]) -> str:
+    """Return the column with the target, or "" if each label has its own. Raises ConfigError or DataError."""
+    label_map = label_map_for(table.task, table.labels, table.rows, table.config)
+    config = table.config.model_copy(update={"label_map": label_map})
+    table = replace(table, rows=[with_mapped_labels(row, table.labels, config, names) for row in table.rows])
+    find = {Target.CLASS: _class_column, Target.LABEL_SET: _label_set_column, Target.NUMBER: _number_column}
+    return find[table.spec.target](table, names)
 
 
 def _first_named(words: Iterable[str], names: Iterable[str]) -> str:

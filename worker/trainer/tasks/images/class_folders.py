@@ -3,7 +3,7 @@
 The layout is `photos/apple/1.jpg`, or with splits `photos/train/apple/1.jpg` and `photos/test/apple/1.jpg`.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,11 +19,11 @@ _SPLITS = frozenset({"train", "training", "test", "testing", "validation", "vali
 
 
 def is_image(path: Path) -> bool:
-    """Return whether a file is an image. Scanners often name DICOM files by a number, without an extension."""
+    """Return whether a file is an image. Scanners give DICOM files any extension, such as .IMA, or none."""
     if path.name.startswith("."):  # operating systems leave hidden files such as ._1.jpg, which are not images
         return False
-    if path.suffix and not path.suffix[1:].isdigit():
-        return path.suffix.lower() in _IMAGE_SUFFIXES
+    if path.suffix.lower() in _IMAGE_SUFFIXES:
+        return True
     with suppress(OSError):
         if path.is_file() and path.name != "DICOMDIR":  # an index of other files
             with path.open("rb") as file:
@@ -56,18 +56,24 @@ def images_of(folder: Path, part: str) -> list[tuple[Path, str]]:
 
 def skipped_files(folder: Path) -> list[Path]:
     """Return the files that are not images or are outside the class folders, except for system files."""
-    return [
-        path
-        for path in folder.rglob("*")
-        if (not is_image(path) or path.parent == folder)
-        and not (path.name[0] == "." or path.name.lower() in _SYSTEM_FILES or path.is_dir())
-    ]
+    return [path for path in files_in(folder) if not is_image(path) or path.parent == folder]
+
+
+def files_in(folder: Path, above: tuple[Path, ...] = ()) -> Iterator[Path]:
+    """Yield the files at any depth, also in linked folders, except for hidden and system files."""
+    if (real := folder.resolve()) in above:
+        return
+    for path in sorted(folder.iterdir()):
+        if path.is_dir():
+            yield from files_in(path, (*above, real))
+        elif path.name[0] != "." and path.name.lower() not in _SYSTEM_FILES:
+            yield path
 
 
 def _by_folder(folder: Path) -> dict[str, list[Path]]:
     """Return the images under each subfolder, with both folders and images sorted by name."""
     found = {}
     for inner in sorted(path for path in folder.iterdir() if path.is_dir() and not path.name.startswith(".")):
-        if paths := sorted(filter(is_image, inner.rglob("*"))):
+        if paths := sorted(filter(is_image, files_in(inner))):
             found[inner.name] = paths
     return found

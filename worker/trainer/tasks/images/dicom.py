@@ -1,7 +1,7 @@
 """DICOM images, as a viewer shows them: rescaled, windowed, and inverted if they are MONOCHROME1.
 
-A header identifies the patient. Only the fields that describe the pixels are parsed, and because pydicom quotes values
-in its errors, warnings and log, none of those is passed on.
+A header identifies the patient. Only the fields that describe the pixels are parsed here, and because pydicom quotes
+values in its errors, warnings and log, none of those is passed on.
 """
 
 import io
@@ -30,6 +30,7 @@ _DESCRIPTION = (
 )
 # An enhanced CT or MR image keeps its rescale and window here.
 _GROUPS = ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence")
+_PIXELS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
 _INVERTED, _GRAY, _PALETTE = "MONOCHROME1", "MONOCHROME2", "PALETTE COLOR"
 
 
@@ -47,12 +48,12 @@ def dicom_extremes(file: BinaryIO, where: str) -> tuple[float, float]:
 
 
 def read_dicom(file: BinaryIO, where: str, scale: Range) -> Image.Image:
-    """Return the image with 8 bits per channel. `scale` applies if it needs a shared range. Raises DataError."""
+    """Return the image with 8 bits per channel. `scale` may stand in for a window. Raises DataError."""
     with _decoding(where):
         data = _dataset(file, where)
         if data.PhotometricInterpretation not in (_INVERTED, _GRAY):
             levels, scale = _colors(data)
-        elif _needs_range(data):
+        elif _needs_range(data) or (scale.replaces_windows and _is_deep(data)):
             levels = _rescaled(data)
         else:
             levels, scale = _windowed(data)
@@ -79,12 +80,18 @@ def _decoding(where: str) -> Iterator[None]:
 
 def _dataset(file: BinaryIO, where: str, *, with_pixels: bool = True) -> Any:
     from pydicom import dcmread  # noqa: PLC0415
+    from pydicom.pixels.decoders.base import get_decoder  # noqa: PLC0415
+    from pydicom.uid import JPEGExtended12Bit  # noqa: PLC0415
 
     if file.seek(0, io.SEEK_END) > MAX_BYTES:
         raise DataError(f"{where} is a DICOM file of more than {MAX_BYTES >> 20} MiB; export a single, smaller image")
-    _check_compression(file, where)
+    syntax = _checked_syntax(file, where)
     file.seek(0)
-    data = dcmread(file, stop_before_pixels=not with_pixels, specific_tags=[*_DESCRIPTION, *_GROUPS, "PixelData"])
+    data = dcmread(file, stop_before_pixels=not with_pixels, specific_tags=[*_DESCRIPTION, *_GROUPS, *_PIXELS])
+    if "BitsStored" not in data:  # floating-point pixels, as in parametric maps
+        data.BitsStored, data.PixelRepresentation = data.BitsAllocated, 0
+    if syntax == JPEGExtended12Bit and data.BitsStored > 8 and "pylibjpeg" not in get_decoder(syntax).available_plugins:
+        raise _no_decoder(where)  # Pillow and GDCM offer this compression, but only for 8 bits
     if int(data.get("NumberOfFrames") or 1) > 1:
         raise DataError(f"{where} is a DICOM file with several frames; export each frame that you need as its own file")
     if data.Rows * data.Columns > MAX_PIXELS:
@@ -95,7 +102,7 @@ def _dataset(file: BinaryIO, where: str, *, with_pixels: bool = True) -> Any:
     return data
 
 
-def _check_compression(file: BinaryIO, where: str) -> None:
+def _checked_syntax(file: BinaryIO, where: str) -> Any:
     from pydicom.filereader import read_dataset  # noqa: PLC0415
     from pydicom.pixels.decoders.base import get_decoder  # noqa: PLC0415
 
@@ -104,26 +111,41 @@ def _check_compression(file: BinaryIO, where: str) -> None:
     if syntax.is_deflated:  # pydicom would inflate all of it, to any size
         raise DataError(f"{where} is a deflated DICOM file; export it uncompressed, or as JPEG 2000")
     if not get_decoder(syntax).is_available:
-        raise DataError(
-            f"{where} is a DICOM file whose compression needs a decoder; run `pip install python-gdcm`, or export it "
-            "uncompressed"
-        )
+        raise _no_decoder(where)
+    return syntax
+
+
+def _no_decoder(where: str) -> DataError:
+    return DataError(
+        f"{where} is a DICOM file whose compression needs a decoder; run `pip install pylibjpeg pylibjpeg-libjpeg "
+        "pylibjpeg-openjpeg`, or export it uncompressed"
+    )
+
+
+def _first(value: Any) -> float:
+    return float(np.ravel(value)[0])
 
 
 def _has_window(data: Any) -> bool:
-    return data.get("WindowCenter") is not None and bool(data.get("WindowWidth"))
+    return data.get("WindowCenter") is not None and _first(data.get("WindowWidth") or 0) > 0
 
 
 def _needs_range(data: Any) -> bool:
     if data.PhotometricInterpretation not in (_INVERTED, _GRAY) or _has_window(data) or data.get("VOILUTSequence"):
         return False
+    return _is_deep(data)
+
+
+def _is_deep(data: Any) -> bool:
     return bool(data.BitsStored > 8 or data.PixelRepresentation)
 
 
 def _rescaled(data: Any) -> Levels:
     from pydicom.pixels.processing import apply_modality_lut  # noqa: PLC0415
 
-    return np.asarray(apply_modality_lut(data.pixel_array, data))
+    for name, neutral in (("RescaleSlope", 1), ("RescaleIntercept", 0)):  # devices omit one, or leave it empty
+        setattr(data, name, data.get(name) or neutral)
+    return np.nan_to_num(apply_modality_lut(data.pixel_array, data), posinf=0.0, neginf=0.0)
 
 
 def _windowed(data: Any) -> tuple[Levels, Range]:
@@ -131,8 +153,15 @@ def _windowed(data: Any) -> tuple[Levels, Range]:
     from pydicom.pixels.processing import apply_voi, apply_windowing  # noqa: PLC0415
 
     if _has_window(data):
+        center, width = _first(data.WindowCenter), _first(data.WindowWidth)
+        data.VOILUTFunction = data.get("VOILUTFunction") or "LINEAR"
+        # The standard's linear window assumes whole numbers, and turns a width of 1 into a threshold.
+        has_fractions = abs(data.get("RescaleSlope") or 1) < 1 or "PixelData" not in data
+        if data.VOILUTFunction != "SIGMOID" and (width < 1 or has_fractions):
+            return _rescaled(data), Range(center - width / 2, center + width / 2)
+        levels = _rescaled(data)
         ends = apply_windowing(np.array([-np.inf, np.inf]), data)  # its output range follows the rescale and bit depth
-        return apply_windowing(_rescaled(data), data), Range(*map(float, ends))
+        return apply_windowing(levels, data), Range(*map(float, ends))
     if data.get("VOILUTSequence"):
         bits = data.VOILUTSequence[0].LUTDescriptor[2]
         return apply_voi(np.round(_rescaled(data)).astype(np.int32), data), Range(0, 2**bits - 1)

@@ -5,7 +5,7 @@ All images of a site share one intensity range, because brightness is meaningful
 
 import sys
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, BinaryIO, TypeAlias
 
 import numpy as np
@@ -28,6 +28,7 @@ class Range:
 
     black: float = 0.0
     white: float = 65_535.0  # the 16-bit maximum
+    replaces_windows: bool = field(default=False, compare=False)  # of DICOM files
 
 
 def has_high_bit_depth(image: Image.Image) -> bool:

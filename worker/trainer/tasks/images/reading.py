@@ -23,7 +23,7 @@ from raflora.worker.trainer.tasks.images.dicom_signature import is_dicom
 from raflora.worker.trainer.tasks.images.levels import Range, extremes_of, has_high_bit_depth, in_eight_bits
 
 GRAY_LEVELS = 255
-_FORMATS = ("PNG", "JPEG", "TIFF")  # deliberately few, to limit the decoders exposed to untrusted files
+_FORMATS = ("PNG", "JPEG", "TIFF", "BMP")  # deliberately few, to limit the decoders exposed to untrusted files
 _DATA_URL = "data:image/"
 _IN_BASE64 = ("iVBORw0KGgo", "/9j/", "SUkqA", "TU0AK")  # the signatures of PNG, JPEG and TIFF
 # The same signatures in hexadecimal, which is how databases export bytes to CSV.

@@ -25,8 +25,8 @@ log = structlog.get_logger()
 class SharedIntensityRange:
     """The shared intensity range of images of more than 8 bits, either configured by the site or measured."""
 
-    def __init__(self, wanted: tuple[float, float] | None) -> None:
-        self.range = Range() if wanted is None else Range(*wanted)
+    def __init__(self, wanted: tuple[float, float] | None, *, keep_windows: bool = False) -> None:
+        self.range = Range() if wanted is None else Range(*wanted, replaces_windows=not keep_windows)
         self._is_named = wanted is not None
         self._extremes: list[tuple[float, float]] = []
 
