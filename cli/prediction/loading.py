@@ -113,6 +113,7 @@ def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
     if origin.task == CUSTOM:
         raise ConfigError(f"{folder}: was trained by a custom script; load it with PEFT, as its README.md shows")
     recorded = _recorded_settings(origin)
+    recorded |= {"keep_windows": False} if "image_range" in overrides else {}
     if overrides.get("chat"):
         recorded.pop("prompt_template", None)
     elif overrides.get("prompt_template", "{prompt}") != "{prompt}":

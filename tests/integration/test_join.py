@@ -38,8 +38,8 @@ async def token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         yield token_at(identities, address)
 
 
-def write_notes(text: str) -> None:
-    Path("notes.csv").write_text(text)
+def write_notes(text: str, name: str = "notes.csv") -> None:
+    Path(name).write_text(text)
 
 
 def is_written() -> bool:
@@ -210,7 +210,7 @@ async def test_a_second_join_uses_its_options_and_keeps_the_other_settings(token
     file = await ensure_settings(joining(token), ("policy.max_rank=16", "data.max_length=64"))
     await ensure_settings(joining(token, model=None, rank=4, yes=False), ("data.max_length=32",))
     before = file.read_bytes()
-    Path("new.csv").write_text("report,flag\nChest pain since noon,yes\n")
+    write_notes("report,flag\nChest pain since noon,yes\n", "new.csv")
     with pytest.raises(ConfigError, match="add --yes"):
         await ensure_settings(joining(token, data=Path("new.csv"), yes=False), ())
     assert file.read_bytes() == before
@@ -224,7 +224,7 @@ async def test_patients_are_found_before_consent_but_not_for_data_that_has_joine
     visits = "MRN,note,urgent\n" + "".join(f"{n // 2},Chest pain since day {n},yes\n" for n in range(20))
     write_notes(visits)
     assert settings_of(WorkerConfig, await ensure_settings(joining(token, model="/m/b"), ())).data.group_column is None
-    Path("visits.csv").write_text(visits)
+    write_notes(visits, "visits.csv")
     file = await ensure_settings(joining(token, data=Path("visits.csv")), ())
     assert settings_of(WorkerConfig, file).data.group_column == "MRN"
     assert "10 groups by MRN" in capsys.readouterr().out

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from openpyxl import Workbook
 from PIL import Image
 from random_exports import exported
 from sklearn.metrics import balanced_accuracy_score, f1_score, roc_auc_score
@@ -239,3 +240,18 @@ def test_the_only_column_with_free_text_replaces_an_absent_default_column(
     assert main([*command, "--set", "data.text_column=text"]) == 2
     source.write_text("note,remark\na very good film,a very bad book\n")
     assert main(command) == 2
+
+
+def test_a_named_sheet_is_scored_by_its_label_column_and_truncation_is_counted(
+    texts: tuple[Path, Any], tmp_path: Path, capsys: Capture
+) -> None:
+    book = Workbook()
+    sheet = book.create_sheet("New")
+    for row in (["text", "mood"], ["good " * 6, MOODS[0]], ["good " * 7, MOODS[1]]):
+        sheet.append(row)
+    book.save(tmp_path / "book.xlsx")
+    source, out = f"{tmp_path}/book.xlsx#New", str(tmp_path / "out.csv")
+    assert main(["predict", str(texts[0] / "adapter"), source, "--out", out, "--format", "json"]) == 0
+    said = capsys.readouterr()
+    assert json.loads(said.out)["num_labeled"] == 2
+    assert "end_cut_off=1 " in said.err

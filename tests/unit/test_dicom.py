@@ -8,9 +8,11 @@ import numpy as np
 import pytest
 from pydicom import Dataset, dcmread, uid
 from pydicom.data import get_testdata_file
+from structlog.testing import capture_logs
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.prediction.classes import ClassRecords
 from raflora.worker.trainer.prediction.records import rows_in
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.images.levels import Range
@@ -178,3 +180,13 @@ def test_a_linked_patient_folder_is_read(tmp_path):
     (tmp_path / "scans/ill/one").symlink_to(tmp_path / "archive")
     (tmp_path / "scans/ill/loop").symlink_to(tmp_path / "scans/ill")
     assert len(read_source(str(tmp_path / "scans"), None, "train", offline=True)) == 1
+
+
+def test_predictions_say_when_the_range_of_an_export_replaces_windows(tmp_path):
+    row = Row("row 1", tmp_path, {"image": saved(tmp_path / "a.dcm", **WINDOW)})
+    for settings, warnings in (({}, 1), ({"keep_windows": False}, 0)):
+        records = ClassRecords("image-classification", ["ill", "well"], DataConfig(image_range=(0, 9), **settings))
+        with capture_logs() as logs:
+            records.check(row)
+            records.check(row)
+        assert len(logs) == warnings

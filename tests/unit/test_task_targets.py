@@ -33,7 +33,7 @@ from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText, Row
 from raflora.worker.trainer.prediction.records import recordings_in, warn_unread_files
 from raflora.worker.trainer.tasks.audio import read_audio
-from raflora.worker.trainer.tasks.columns.checks import Table, filled_records
+from raflora.worker.trainer.tasks.columns.checks import Table, known_records
 from raflora.worker.trainer.tasks.columns.detection import detect_columns, usual_settings
 from raflora.worker.trainer.tasks.regression import regression_metrics
 from raflora.worker.trainer.tasks.speech import SpeechToText
@@ -244,9 +244,8 @@ def test_contradicting_separators_are_refused(splits: list[tuple[str, ...]], sai
 def test_missing_labels_are_not_an_empty_label_set(cell: str) -> None:
     reader, rows = LabelSetReader(CODES, DataConfig()), rows_of(cell, "", "I10")
     assert list(map(reader.is_given, rows)) == [False, True, True]
-    with pytest.raises(DataError, match="marks a missing value"):
-        reader.value(rows[0])
-    assert filled_records(Table("multi-label-classification", CODES, rows, DataConfig(skip_empty=True))) == rows[1:]
+    assert reader.value(rows[0]) == [-1, -1, -1]
+    assert known_records(Table("multi-label-classification", CODES, rows, DataConfig()))[0] == rows[1:]
     assert LabelSetReader((cell, "I10"), DataConfig()).indices(rows[0]) == {0}
 
 

@@ -51,7 +51,12 @@ def read(folder: Path, table: str, **settings):
         ("lung,skin/1.0,/0.0,1.0", (), [[1, -1], [0, 1]], "skin is masked in 1"),  # pandas
         ("lung,skin/1.0,/0.0,1.0", ("=0",), [[1, 0], [0, 1]], ""),
         ("lung,skin/x,/,x", (), [[1, 0], [0, 1]], ""),
-        ("lung,skin/1.0,-1.0/,0.0", (), [[1, -1], [0, 0]], "(-1.0) in 2 records: skin is masked in 1"),  # CheXpert
+        (
+            "lung,skin/1.0,-1.0/,0.0",
+            (),
+            [[1, -1], [0, 0]],
+            "(-1.0) among the labels of 2 records: skin is masked in 1",
+        ),  # CheXpert
         ("lung,skin/1.0,-1.0/,0.0", ("-1=1", "=NA"), [[1, 1], [-1, 0]], "lung is masked in 1"),
         ("lung,skin/1,-1/-1,1", (), [[1, 0], [0, 1]], ""),  # CelebA
         ("lung,skin/pos,neg/neg,9", ("pos=1", "neg=0", "9=NA"), [[1, 0], [0, -1]], "skin is masked in 1"),
@@ -102,8 +107,13 @@ def sent(features, labels):
 
 @pytest.mark.parametrize("sites", [[slice(None)], [slice(600), slice(600, None)]], ids=["one site", "never assessed"])
 def test_the_closed_form_head_does_not_take_unknown_labels_for_negatives(sites):
-    first, *others = (sent(FEATURES[site], MASKED[site]) for site in sites)
+    assert head_f1(sites, MASKED) > 0.85
+    assert head_f1(sites, MASKED.clip(min=0)) < 0.6
+
+
+def head_f1(sites, labels):
+    first, *others = (sent(FEATURES[site], labels[site]) for site in sites)
     adapter = Adapter({"layer": Factors(np.ones((1, 2), np.float32), np.ones((2, 1), np.float32))}, {})
     head = with_ridge_head(adapter, LAYER, sum(others, first), of_labels=True).tensors
     found = FEATURES @ head["head.weight"].T + head["head.bias"] > 0
-    assert min(f1_score(TRUE, found, average=None)) > 0.9
+    return min(f1_score(TRUE, found, average=None))

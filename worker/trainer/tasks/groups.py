@@ -91,7 +91,8 @@ def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, 
     if any((name := _file_name(row, config)) and patient_in(row.file(name)) for row in rows[:: len(rows) // 20 + 1]):
         yield "group_by", "dicom", True
     yield "group_by", "path", True
-    yield from (("group_column", name, False) for name in names if _OTHER.fullmatch(plain[name]))
+    others = (name for name in names if _OTHER.fullmatch(plain[name]))
+    yield from (("group_column", name, False) for name in sorted(others, key=lambda name: "subj" not in plain[name]))
 
 
 def _file_name(row: Row, config: DataConfig) -> str:

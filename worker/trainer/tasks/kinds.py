@@ -278,7 +278,7 @@ class _Texts(_HeadPreparation):
 
     def is_truncated(self, row: Row, example: Example) -> bool:
         """Return whether the example lacks a part of the record's text."""
-        return self._full_length(example["input_ids"], row) > self._max_length
+        return bool(self._full_length(example["input_ids"], row) > self._max_length)
 
     def _full_length(self, ids: Sequence[int], row: Row) -> int:
         if len(ids) < self._max_length:

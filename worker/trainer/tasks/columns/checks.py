@@ -178,7 +178,11 @@ def known_records(table: Table) -> tuple[list[Row], str]:
     found = [f"{name} is masked in {count}" for name, count in counts.items()]
     found += [f"all are unknown in {left_out}, which are left out"] if (left_out := len(unknown) - len(kept)) else []
     advice = "data.label_map can give such a value, or an empty cell, another meaning"
-    return kept, written and f"missing values ({written}) in {len(unknown)} records: {', '.join(found)}; {advice}"
+    return (
+        kept,
+        written
+        and f"missing values ({written}) among the labels of {len(unknown)} records: {', '.join(found)}; {advice}",
+    )
 
 
 def filled_records(table: Table) -> list[Row]:

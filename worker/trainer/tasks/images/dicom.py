@@ -40,6 +40,12 @@ def needs_shared_range(file: BinaryIO, where: str) -> bool:
         return _needs_range(_dataset(file, where, with_pixels=False))
 
 
+def is_windowed(file: BinaryIO, where: str) -> bool:
+    """Return whether the image has more than 8 bits and a window. Raises DataError."""
+    with _decoding(where):
+        return _is_deep(data := _dataset(file, where, with_pixels=False)) and _has_window(data)
+
+
 def dicom_extremes(file: BinaryIO, where: str) -> tuple[float, float]:
     """Return the lowest and the highest rescaled value. Raises DataError."""
     with _decoding(where):
@@ -145,7 +151,7 @@ def _rescaled(data: Any) -> Levels:
 
     for name, neutral in (("RescaleSlope", 1), ("RescaleIntercept", 0)):  # devices omit one, or leave it empty
         setattr(data, name, data.get(name) or neutral)
-    return np.nan_to_num(apply_modality_lut(data.pixel_array, data), posinf=0.0, neginf=0.0)
+    return np.nan_to_num(np.asarray(apply_modality_lut(data.pixel_array, data)), posinf=0.0, neginf=0.0)
 
 
 def _windowed(data: Any) -> tuple[Levels, Range]:
@@ -161,7 +167,7 @@ def _windowed(data: Any) -> tuple[Levels, Range]:
             return _rescaled(data), Range(center - width / 2, center + width / 2)
         levels = _rescaled(data)
         ends = apply_windowing(np.array([-np.inf, np.inf]), data)  # its output range follows the rescale and bit depth
-        return apply_windowing(levels, data), Range(*map(float, ends))
+        return apply_windowing(levels, data), Range(float(ends[0]), float(ends[1]))
     if data.get("VOILUTSequence"):
         bits = data.VOILUTSequence[0].LUTDescriptor[2]
         return apply_voi(np.round(_rescaled(data)).astype(np.int32), data), Range(0, 2**bits - 1)

@@ -18,7 +18,7 @@ import numpy as np
 from PIL import ExifTags, Image, UnidentifiedImageError
 
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.images.dicom import dicom_extremes, needs_shared_range, read_dicom
+from raflora.worker.trainer.tasks.images.dicom import dicom_extremes, is_windowed, needs_shared_range, read_dicom
 from raflora.worker.trainer.tasks.images.dicom_signature import is_dicom
 from raflora.worker.trainer.tasks.images.levels import Range, extremes_of, has_high_bit_depth, in_eight_bits
 
@@ -51,6 +51,12 @@ def check_image(value: object, where: str, find: Callable[[str], Path]) -> bool:
         if isinstance(source, Image.Image):
             return False
         return needs_shared_range(source, where) if is_dicom(source) else has_high_bit_depth(_opened(source, where))
+
+
+def has_own_window(value: object, where: str, find: Callable[[str], Path]) -> bool:
+    """Return whether the image is a DICOM file whose window `data.image_range` replaces. Raises DataError."""
+    with _source(value, where, find) as source:
+        return not isinstance(source, Image.Image) and is_dicom(source) and is_windowed(source, where)
 
 
 def read_image(
