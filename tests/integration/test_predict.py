@@ -247,7 +247,7 @@ def test_a_named_sheet_is_scored_by_its_label_column_and_truncation_is_counted(
 ) -> None:
     book = Workbook()
     sheet = book.create_sheet("New")
-    for row in (["text", "mood"], ["good " * 6, MOODS[0]], ["good " * 7, MOODS[1]]):
+    for row in (["text", "mood"], ["good " * 3, MOODS[0]], ["good " * 12, MOODS[1]]):
         sheet.append(row)
     book.save(tmp_path / "book.xlsx")
     source, out = f"{tmp_path}/book.xlsx#New", str(tmp_path / "out.csv")

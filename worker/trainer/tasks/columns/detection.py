@@ -27,7 +27,7 @@ from raflora.worker.trainer.tasks.columns.checks import (
     unread_input,
 )
 from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
-from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, indicator_columns
+from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, class_columns, indicator_columns
 from raflora.worker.trainer.tasks.groups import likely_grouping
 from raflora.worker.trainer.tasks.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
@@ -127,7 +127,11 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
     is_settled = config.one_hot or "label_column" in chosen or config.label_column in table.names
     if spec.target in (Target.CLASS, Target.LABEL_SET) and not is_settled:
         with suppress(ConfigError, DataError):
-            found["label_column"] = _target_column(table, free)
+            # A constant number is more likely a version or a batch than a class index.
+            varied = [n for n in free if len({str(row.values.get(n)) for row in table.rows}) > 1]
+            named = class_columns(tuple(free), tuple(table.labels))
+            fitting = [n for n in free if n in varied or n in named or contents.has_letters(table.rows, n)]
+            found["label_column"] = _target_column(table, fitting)
             found["one_hot"] = not found["label_column"]
     if spec.target is Target.LABEL_SET:
         found["label_map"] = label_map_for(table.task, table.labels, table.rows, config.model_copy(update=found))
