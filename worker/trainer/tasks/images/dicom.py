@@ -151,7 +151,7 @@ def _rescaled(data: Any) -> Levels:
 
     for name, neutral in (("RescaleSlope", 1), ("RescaleIntercept", 0)):  # devices omit one, or leave it empty
         setattr(data, name, data.get(name) or neutral)
-    return np.nan_to_num(np.asarray(apply_modality_lut(data.pixel_array, data)), posinf=0.0, neginf=0.0)
+    return np.asarray(np.nan_to_num(apply_modality_lut(data.pixel_array, data), posinf=0.0, neginf=0.0))
 
 
 def _windowed(data: Any) -> tuple[Levels, Range]:
