@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
+import structlog
 
 from raflora.common.reports.counting import count_label_sets, count_predictions
 from raflora.common.tasks import Input, task_spec
@@ -14,9 +15,13 @@ from raflora.worker.trainer.prediction.batches import by_length, logits_of
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import ClassTally, TermTally
-from raflora.worker.trainer.tasks.images.reading import check_image
+from raflora.worker.trainer.tasks.columns.label_map import with_mapped_labels
+from raflora.worker.trainer.tasks.data_warnings import warn_truncated
+from raflora.worker.trainer.tasks.images.reading import check_image, has_own_window
 from raflora.worker.trainer.tasks.kinds import HeadTask, task_named
 from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader, target_reader
+
+log = structlog.get_logger()
 
 
 class ClassRecords:
@@ -25,6 +30,8 @@ class ClassRecords:
     def __init__(self, task: str, labels: Sequence[str], config: DataConfig) -> None:
         self.task, self.labels, self.config = task, labels, config
         self._input, self.target = task_spec(task).input, target_reader(task, labels, config)
+        # An export does not record whether its range replaced the windows in training.
+        self._checks_windows = config.image_range is not None and "keep_windows" not in config.model_fields_set
 
     def inputs(self, row: Row) -> Sequence[str]:  # noqa: ARG002
         """See TaskRecords."""
@@ -41,9 +48,14 @@ class ClassRecords:
                     f"{where}: the image has more than 8 bits, but the export records no intensity range; name the one "
                     "used in training, for example with --set 'data.image_range=[0, 4095]'"
                 )
+            if self._input is Input.IMAGE and self._checks_windows and has_own_window(cell, where, row.file):
+                self._checks_windows = False
+                why = "if the sites trained with the windows, set data.keep_windows to true"
+                log.warning("the export's image range replaces the DICOM windows", first=row.where, why=why)
 
     def reference(self, row: Row) -> Any:
         """See TaskRecords."""
+        row = with_mapped_labels(row, self.labels, self.config)
         if not self.target.is_given(row):
             return None
         return self.target.number(row) if isinstance(self.target, NumberReader) else self.target.value(row)
@@ -66,10 +78,21 @@ class Classifier:
         self._task: HeadTask = task
         self._model, self._labels = model, records.labels
         self._preparation = task.prepare(model.folder, model.base, records.labels, records.config)
+        self._has_texts = task_spec(records.task).input is Input.TEXT
+        self._num_cut = self._num_records = 0
+
+    def warn_truncated(self) -> None:
+        """Warn about the texts that were truncated since the last call."""
+        if self._num_cut:
+            longest = self._preparation.preprocessing().max_length
+            warn_truncated(num_cut=self._num_cut, num_records=self._num_records, max_length=longest)
+        self._num_cut = self._num_records = 0
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: Any = None) -> list[Prediction]:
         """See TaskModel."""
         examples = [self._preparation.inputs(row) for row in rows]
+        self._num_cut += sum(map(self._preparation.is_truncated, rows, examples)) if self._has_texts else 0
+        self._num_records += len(rows)
         logits = np.empty((len(rows), len(self._labels)))
         with evaluation_mode(self._model.live):
             for numbers in by_length(examples, batch_size):
