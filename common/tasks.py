@@ -6,8 +6,11 @@ Each entry names the class that implements the task in the trainer. CONTRIBUTING
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from typing import Any
 
 CUSTOM = "custom"  # the task in which every site runs a custom training script
+SEQ2SEQ = "seq2seq"
+WHISPER_TOKENS = 444  # of a transcript: the decoder's 448 positions without its start tokens
 _LANGUAGE_MODEL = "AutoModelForCausalLM"
 
 
@@ -95,6 +98,8 @@ _SOURCES = ("source", "src", "source_text", "input_text", *_PROMPTS, "document",
 _TARGETS = ("target", "tgt", "target_text", "response", "output", "summary", "highlights", "translation", "answer")
 _RECORDINGS = ("audio", "audio_path", "audio_filepath", "file_name", "path", "file", "wav")
 _TRANSCRIPTS = ("text", "transcript", "transcription", "sentence")
+_CHOSEN = ("chosen", "preferred", "response_chosen", "chosen_response", "preferred_output", "response_j")
+_REJECTED = ("rejected", "dispreferred", "response_rejected", "rejected_response", "non_preferred_output", "response_k")
 _LABELS_PER_RECORD = "the mean number of true and predicted labels per test record"
 _MOMENTS = "the mean and the standard deviation of the test records' targets"
 
@@ -118,7 +123,7 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              Input.TEXT, Target.NUMBER, *_TEXTS, "r2", "rmse", minimized=("mae", "rmse"), sends=_MOMENTS),
     TaskSpec("image-regression", "regression on images", "regression:ImageRegression",
              Input.IMAGE, Target.NUMBER, *_IMAGES, "r2", "rmse", minimized=("mae", "rmse"), sends=_MOMENTS),
-    TaskSpec("seq2seq", "summarization or translation", "seq2seq:Seq2Seq",
+    TaskSpec(SEQ2SEQ, "summarization or translation", "seq2seq:Seq2Seq",
              Input.PROMPT, Target.TEXT, "AutoModelForSeq2SeqLM", "text2text-generation", "rouge_l", "rouge_l",
              columns={"prompt_column": _SOURCES, "response_column": _TARGETS}),
     TaskSpec("speech-to-text", "speech to text", "speech:SpeechToText",
@@ -127,8 +132,8 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              sends="the mean number of words per test transcript"),
     TaskSpec("dpo", "preference tuning", "preferences:PreferenceTuning",
              Input.PROMPT, Target.PREFERENCE, _LANGUAGE_MODEL, "text-generation", "preference_accuracy",
-             columns={"prompt_column": _PROMPTS, "chosen_column": ("chosen", "preferred", "response_chosen"),
-                      "rejected_column": ("rejected", "dispreferred", "response_rejected")}),
+             columns={"prompt_column": (*_PROMPTS, "conversations"), "chosen_column": _CHOSEN,
+                      "rejected_column": _REJECTED}),
     TaskSpec(CUSTOM, "a custom training script", "", Input.TEXT, Target.UNKNOWN, "", "", init_metric="eval_loss"),
 )}
 # fmt: on
@@ -143,3 +148,14 @@ def first_with_model_of(name: str) -> str:
     """Return the first task that has this task's model class, and therefore the same head layers."""
     auto_class = task_spec(name).auto_class
     return next((spec.name for spec in TASKS.values() if auto_class and spec.auto_class == auto_class), name)
+
+
+def whisper_suppression(settings: Mapping[str, Any]) -> dict[str, list[int]]:
+    """Return Whisper's generation settings without their ban on characters such as / and :, which transcripts need.
+
+    Only the special tokens stay suppressed. They follow the end-of-text token.
+    """
+    ends = settings.get("eos_token_id") or 0
+    first = min(ends) if isinstance(ends, list) else ends
+    names = ("suppress_tokens", "begin_suppress_tokens")
+    return {name: [token for token in settings[name] if token >= first] for name in names if settings.get(name)}

@@ -109,7 +109,8 @@ class BaseModelConfig(Section):
     """Type of task to train. With `custom`, each site runs a custom training script (see `raflora docs python`)."""
     labels: tuple[str, ...] = ()
     """Class names, in the order of their label IDs. For a regression, the target and its range, as `NAME=LOW..HIGH`.
-    For speech to text, the code of the spoken language. Leave this empty for other tasks that write text."""
+    For speech to text, the code of the spoken language. For a translation, the codes of the source and the target
+    language. Leave this empty for other tasks that write text."""
     prefer_chat: bool = False
     """For a language model with a chat template: apply it to prompt-response data at every site that sets neither
     `data.chat` nor `data.prompt_template`. `raflora init` sets this."""
@@ -160,8 +161,8 @@ class AdapterConfig(Section):
     worker to join determines them."""
     initial: Path | None = None
     """Warm start: a PEFT folder with a LoRA adapter for the same base model, from which training starts. Its head is
-    kept and trained, whatever `head` says. The folder is read only until the federation is initialized. Unset: training
-    starts from the base model."""
+    kept and trained, whatever `head` says, its chat template is followed, and it is the reference of DPO. The folder is
+    read only until the federation is initialized. Unset: training starts from the base model."""
     initial_digest: str = Field(default="", pattern="^([0-9a-f]{64})?$")
     """SHA-256 that `adapter_model.safetensors` in `adapter.initial` must have. `raflora init` writes it.
     Empty: any."""

@@ -8,7 +8,7 @@ import json
 import tomllib
 from typing import Any, Literal
 
-from raflora.common.tasks import CUSTOM, task_spec
+from raflora.common.tasks import CUSTOM, WHISPER_TOKENS, Input, task_spec
 from raflora.common.telemetry.metric_names import POOLED
 
 _CORRECTED_TASKS = ("causal-lm",)  # below a closed-form head, drift correction gains nothing
@@ -62,7 +62,7 @@ final_fraction = {final:<16} # the last round's share of the learning rate
 _GENERATION = """\
 method = "generation"             # the model writes a text for each test record
 match = "exact"
-max_new_tokens = 128              # raise it if the targets are longer
+max_new_tokens = {most}              # {why}
 """
 
 
@@ -104,7 +104,10 @@ def evaluation_section(task: str) -> str:
     if spec.init_metric in POOLED:
         remark = "; every class counts equally, however rare"
     metric = f"metric = {json.dumps(spec.init_metric):<24} # selects the best adapter{remark}\n"
-    return f"\n[evaluation]\n{_GENERATION if spec.is_encoder_decoder else ''}{metric}"
+    generation = _GENERATION.format(most=128, why="raise it if the targets are longer")
+    if spec.input is Input.AUDIO:
+        generation = _GENERATION.format(most=WHISPER_TOKENS, why="the most that Whisper writes for one recording")
+    return f"\n[evaluation]\n{generation if spec.is_encoder_decoder else ''}{metric}"
 
 
 def default_settings(narrowest_layer: int = 0, task: str = "") -> dict[str, dict[str, Any]]:

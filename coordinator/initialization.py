@@ -30,7 +30,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.rounds import Kind
-from raflora.coordinator.manifest import Manifest, check_unchanged, read_spec_file
+from raflora.coordinator.manifest import Manifest, WarmStart, check_unchanged, read_spec_file
 from raflora.coordinator.settings_checks import (
     check_core,
     check_download,
@@ -94,10 +94,22 @@ class CoordinatorContext:
             self._spec = read_spec(config, config.adapter.spec)
 
     @property
+    def warm_start(self) -> WarmStart | None:
+        """The warm start, as far as it is known yet, or None if training starts from the base model."""
+        if self._given is not None:
+            return self._given.start_of(self.config.model.task)
+        return self.manifest.warm_start if self.manifest else None
+
+    @property
     def initial_digest(self) -> str:
         """The digest of the adapter of a warm start, or an empty string."""
-        source = self._given or (self.manifest and self.manifest.warm_start)
-        return source.digest if source else ""
+        return start.digest if (start := self.warm_start) else ""
+
+    @property
+    def reference_digest(self) -> str:
+        """The digest of the global adapter that is DPO's reference, or an empty string."""
+        start, initial = self.warm_start, self.engine.state.initial
+        return initial.adapter_digest if start and start.is_reference and initial else ""
 
     @property
     def is_founding(self) -> bool:
@@ -217,7 +229,8 @@ class CoordinatorContext:
         if self.manifest is None or self.engine.has_ended:
             return []
         state = self.engine.state
-        self.slices.keep_only(state.adapter_digest, state.start_digest, state.best.adapter_digest if state.best else "")
+        best = state.best.adapter_digest if state.best else ""
+        self.slices.keep_only(state.adapter_digest, state.start_digest, best, self.reference_digest)
         return self.blobs.set_aside(self.blobs.digests() - self._needed())
 
     def _needed(self) -> set[str]:

@@ -88,6 +88,8 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("aggregation", "max_change"): None,
 }
 
+_NEWER_WARM_START_FIELDS = ("chat_template", "is_reference")
+
 # For these settings, the manifest holds the initial value and the rules hold the current one.
 _MAY_CHANGE = {("rounds", "num_rounds")}
 # The training settings that `raflora set` changes. The manifest holds their initial values.
@@ -103,6 +105,9 @@ class WarmStart:
     energy_lost: float  # the fraction that truncation to the global rank removed
     has_head: bool
     added_labels: tuple[str, ...] = ()
+    # The manifest omits these two when they are unset, so that an older federation keeps its digest.
+    chat_template: str = ""  # the adapter's own, which replaces the base model's
+    is_reference: bool = False  # it is DPO's reference
 
     @property
     def sentence(self) -> str:
@@ -110,7 +115,14 @@ class WarmStart:
         lost = f", of whose energy {100 * self.energy_lost:.3g} % is lost by truncation" if self.energy_lost else ""
         added = f" and {len(self.added_labels)} new {'class' if len(self.added_labels) == 1 else 'classes'}"
         head = f", with its head{added if self.added_labels else ''}" if self.has_head else ""
-        return f"adapter {self.digest[:12]} of rank {self.rank}{lost}{head}"
+        template = ", with its own chat template" if self.chat_template else ""
+        reference = "; it is the reference model of DPO" if self.is_reference else ""
+        return f"adapter {self.digest[:12]} of rank {self.rank}{lost}{head}{template}{reference}"
+
+    @property
+    def content(self) -> dict[str, Any]:
+        """The fields that the manifest holds."""
+        return {key: value for key, value in asdict(self).items() if value or key not in _NEWER_WARM_START_FIELDS}
 
 
 @dataclass(frozen=True)
@@ -148,7 +160,7 @@ class Manifest:
                 "modules": [[m.name, m.out_features, m.in_features] for m in self.spec.modules],
                 "tensors": [[t.name, list(t.shape)] for t in self.spec.tensors],
                 **_frozen_settings(self),
-                **({"warm_start": asdict(self.warm_start)} if self.warm_start else {}),
+                **({"warm_start": self.warm_start.content} if self.warm_start else {}),
             },
             sort_keys=True,
             separators=(",", ":"),

@@ -12,11 +12,12 @@ import structlog
 from raflora.common.errors import NotFinite, RafloraError, StaleRound, StorageFailed, TooBusy
 from raflora.common.lora.adapter import Adapter
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.reports.protection import Protection
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
 from raflora.coordinator.federation.schedule import Change
-from raflora.coordinator.federation.state import Membership
+from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending
 from raflora.coordinator.head_exchange import compute_head
 from raflora.coordinator.initialization import CoordinatorContext
@@ -42,6 +43,21 @@ class PublishedAdapter:
     preprocessing: Preprocessing | None = None  # that of the most training examples; None if no site reported one
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
     changes: tuple[Change, ...] = ()
+    protection: Protection | None = None
+
+
+def protection_of(manifest: Manifest, state: State) -> Protection:
+    """Return the protection of the updates so far, with the budgets that their sites claimed when they last joined."""
+    sites = [client for client in state.clients.values() if client.rounds_contributed]
+    claims = [site.profile.privacy for site in sites if site.profile.privacy is not None]
+    return Protection(
+        secure_aggregation=manifest.aggregation.masked,
+        min_organisations=manifest.aggregation.min_organisations if manifest.aggregation.masked else 0,
+        num_sites=len(sites),
+        num_private_sites=len(claims),
+        max_epsilon=max((claim.epsilon for claim in claims), default=None),
+        max_delta=max((claim.delta for claim in claims), default=None),
+    )
 
 
 class Publisher:
@@ -230,8 +246,10 @@ class Publisher:
             reach("adapter.exporting")
             state = foundation.engine.state
             used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
-            num_rounds = state.known_rules.num_rounds
-            published = PublishedAdapter(adapter, manifest, number, num_rounds, used, differs, state.changes)
+            num_rounds, protection = state.known_rules.num_rounds, protection_of(manifest, state)
+            published = PublishedAdapter(
+                adapter, manifest, number, num_rounds, used, differs, state.changes, protection
+            )
             await foundation.on_disk(export, published)
             reach("adapter.exported")
         except StorageFailed:

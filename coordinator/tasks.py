@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import target_range
-from raflora.common.tasks import CUSTOM, TASKS, Input, Target, task_spec
+from raflora.common.tasks import CUSTOM, SEQ2SEQ, TASKS, Input, Target, task_spec
+from raflora.common.text.languages import LANGUAGE_CODE
 
 if TYPE_CHECKING:
     Task: TypeAlias = str
@@ -22,6 +23,9 @@ def labels_error(task: str, labels: Sequence[str]) -> str:
     if spec.input is Input.AUDIO:
         is_code = len(labels) == 1 and re.fullmatch("[a-z]{2,3}", labels[0])
         return "" if is_code else f"labels: task {task!r} needs the code of the spoken language, such as en or de"
+    if task == SEQ2SEQ:
+        is_pair = len(set(labels)) == len(labels) <= 2 and all(map(LANGUAGE_CODE.fullmatch, labels))
+        return "" if is_pair else f"labels: task {task!r} has no classes, only a source and a target language: de,en"
     if labels and not spec.has_head and task != CUSTOM:
         return f"labels: task {task!r} has no classes; remove the labels"
     if spec.has_head and len(labels) < 2:

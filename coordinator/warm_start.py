@@ -4,7 +4,7 @@ This module knows no file format. `raflora coordinator` reads the PEFT folder (c
 """
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import TypeAlias
 
@@ -16,6 +16,7 @@ from raflora.common.lora.adapter import Adapter, Array, Factors, MixedRankAdapte
 from raflora.common.lora.core_matrix import directions, name_of_core
 from raflora.common.lora.head_statistics import output_layer_of
 from raflora.common.lora.target_range import in_standard_units
+from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
 from raflora.coordinator.aggregation.stacking import canonical
 from raflora.coordinator.config import CoordinatorConfig
@@ -36,6 +37,13 @@ class GivenAdapter:
     base_model: str = ""  # this field and the next two are empty if the folder does not say
     base_model_digest: str = ""
     labels: tuple[str, ...] = ()
+    chat_template: str = ""  # empty if the folder has none
+
+    def start_of(self, task: str) -> WarmStart:
+        """Return what is known of a warm start from this adapter before the federation's layers are."""
+        spec = task_spec(task)
+        template, is_reference = self.chat_template if spec.is_language_model else "", spec.target is Target.PREFERENCE
+        return WarmStart(self.digest, self.factors.rank, 0.0, False, (), template, is_reference)
 
 
 AdapterReader: TypeAlias = Callable[[Path], GivenAdapter]
@@ -103,7 +111,8 @@ def warm_adapter(given: GivenAdapter, manifest: Manifest) -> tuple[Adapter, Warm
         check_slices(adapter, manifest, ())
     except AdapterDiverged:
         raise ConfigError(f"{given.name}: its values are too large to train from; its training has diverged") from None
-    return adapter, WarmStart(given.digest, given.factors.rank, lost, bool(head), added)
+    start = given.start_of(manifest.model.task)
+    return adapter, replace(start, energy_lost=lost, has_head=bool(head), added_labels=added)
 
 
 def _short_name(model: str) -> str:

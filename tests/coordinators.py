@@ -69,11 +69,11 @@ def config_of(folder: Path, **changes: Any) -> CoordinatorConfig:
 
 
 @asynccontextmanager
-async def serving(config: CoordinatorConfig) -> AsyncIterator[str]:
+async def serving(config: CoordinatorConfig, **callbacks: Any) -> AsyncIterator[str]:
     """Run a coordinator in this process and yield its address."""
     listening: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     running = asyncio.create_task(
-        run_coordinator(config, on_listening=listening.set_result, read_adapter=read_initial_adapter)
+        run_coordinator(config, on_listening=listening.set_result, read_adapter=read_initial_adapter, **callbacks)
     )
     await asyncio.wait({running, listening}, return_when=asyncio.FIRST_COMPLETED)
     try:

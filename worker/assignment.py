@@ -14,6 +14,7 @@ from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import check_file, digest_of
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress
@@ -37,8 +38,9 @@ from raflora.worker.result_cache import TrainingResult, blob_of, load_result, sa
 from raflora.worker.secure_aggregation.participant import Participant
 from raflora.worker.secure_aggregation.vector import KeptTraining
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
-from raflora.worker.trainer_protocol import Evaluate, ProgressMade, RemainderFile, Train
+from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, Train, to_line
 from raflora.worker.transport import uploads
+from raflora.worker.transport.downloads import SliceCache
 
 NOTHING_TO_EVALUATE = "no_test_data"  # failure reason of a site that cannot evaluate; a retry would not help
 
@@ -309,12 +311,24 @@ class Assignment:
         return found
 
     async def _fetch(self) -> tuple[Path, RemainderFile | None]:
-        """Download the task's slice and its remainder, if any."""
-        context, remainder = self._context, self._task.remainder
-        slice_path = await self._with_timeout(context.slices.fetch(self._task.adapter), "download")
+        """Download the task's slice and its remainder, if any, and DPO's reference unless it is on disk."""
+        context, task, terms = self._context, self._task, self._terms
+        if task.reference is not None:
+            file = context.config.state_dir.absolute() / REFERENCE_FILE
+            cache = SliceCache(file.parent, context.transfers, context.contact, "reference")
+            path, rest = await self._download((cache, task.reference), (cache, task.reference_remainder))
+            found = Evaluate(str(path), task.lora_rank, task.scaling, terms.wire_dtype.value, remainder=rest)
+            await asyncio.to_thread(write_durably, file, to_line(replace(found, trains_core=terms.trains_core)))
+        return await self._download((context.slices, task.adapter), (context.remainders, task.remainder))
+
+    async def _download(
+        self, own: tuple[SliceCache, Blob], rest: tuple[SliceCache, Blob | None]
+    ) -> tuple[Path, RemainderFile | None]:
+        (slices, adapter), (remainders, remainder) = own, rest
+        slice_path = await self._with_timeout(slices.fetch(adapter), "download")
         if remainder is None:
             return slice_path, None
-        path = await self._with_timeout(context.remainders.fetch(remainder), "download")
+        path = await self._with_timeout(remainders.fetch(remainder), "download")
         return slice_path, RemainderFile(str(path.absolute()), self._terms.global_rank)
 
     async def _with_timeout(self, transfer: Coroutine[Any, Any, Result], what: str) -> Result:

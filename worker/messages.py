@@ -55,6 +55,8 @@ class ModelRequest:
     global_rank: int
     seed: int
     prefers_chat: bool = False
+    chat_template: str = ""  # replaces the base model's; empty: none
+    has_reference: bool = False  # DPO's reference is the initial adapter, which comes with every task
 
     def __post_init__(self) -> None:
         # The name is for display only. The site's own settings decide which model is loaded.
@@ -103,6 +105,8 @@ class HandshakeResult:
             trains_core=self.trains_core,
             core_beside=self.core_beside,
             prefers_chat=model.prefers_chat,
+            chat_template=model.chat_template,
+            has_reference=model.has_reference,
         )
 
 
@@ -221,6 +225,8 @@ class Task:
     max_count_bytes: int = 0  # the size limit of an evaluation's class counts; 0: none are wanted
     steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
     discarded_rounds: tuple[int, ...] = ()  # by rollbacks
+    reference: Blob | None = None  # DPO's reference, in the form of `adapter`; None: the base model
+    reference_remainder: Blob | None = None
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))

@@ -3,8 +3,10 @@
 This module imports neither torch nor PEFT, so an adapter can be exported where neither is installed.
 """
 
+import hashlib
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from math import inf, nextafter, sqrt
 from pathlib import Path, PurePath
 from typing import Any
@@ -20,6 +22,7 @@ from raflora.common.tasks import task_spec
 
 CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"
+CHAT_TEMPLATE_FILE = "chat_template.jinja"  # transformers prefers it to a template in tokenizer_config.json
 PREFIX = "base_model.model."
 _LORA_A, _LORA_B = ".lora_A.weight", ".lora_B.weight"
 # LoraConfig options with which a layer computes something other than scaling * lora_B @ lora_A.
@@ -201,3 +204,29 @@ def write_files(folder: Path, adapter: Adapter, config: Mapping[str, Any]) -> No
     # Each file is replaced atomically, so a reader never sees a partial file.
     write_durably(folder / WEIGHTS_FILE, save(state, metadata={"format": "pt"}))
     write_durably(folder / CONFIG_FILE, (json.dumps(config, indent=2) + "\n").encode())
+
+
+def write_chat_template(folder: Path, template: str) -> None:
+    """Write the template with which the folder's adapter was trained. Empty means the base model's, and writes none."""
+    if template:
+        write_durably(folder / CHAT_TEMPLATE_FILE, template.encode())
+
+
+def chat_template_in(folder: Path) -> str:
+    """Return the template that `write_chat_template` wrote, or an empty string."""
+    path = folder / CHAT_TEMPLATE_FILE
+    return path.read_text(encoding="utf-8", errors="replace") if path.is_file() else ""
+
+
+def with_chat_template(model: Path, template: str, scratch: Path) -> Path:
+    """Return a folder in `scratch` that links to the model's files but has this chat template, or else `model`."""
+    if not template:
+        return model
+    folder = scratch / hashlib.sha256(f"{model.resolve()}\n{template}".encode()).hexdigest()[:16]
+    folder.mkdir(parents=True, exist_ok=True)
+    for path in model.resolve().iterdir():
+        if "chat_template" not in path.name:
+            with suppress(FileExistsError):  # from an earlier start, or from another process of the group
+                (folder / path.name).symlink_to(path)
+    write_chat_template(folder, template)
+    return folder

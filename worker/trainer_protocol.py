@@ -17,6 +17,8 @@ from raflora.common.reports.preprocessing import Preprocessing, preprocessing_fr
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
 SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
+# In the state folder: an Evaluate line that locates DPO's reference, which personalization needs after the last task.
+REFERENCE_FILE = "reference/location.json"
 MAX_LINE_BYTES = 4 << 20  # enough for a spec with thousands of modules; a longer line is not a valid message
 
 
@@ -33,6 +35,8 @@ class ModelOrder:
     trains_core: bool = False  # train a core matrix of this rank per layer instead of LoRA factors
     core_beside: int = 0  # rank of the core matrix trained in addition to the factors; 0: none
     prefers_chat: bool = False  # the default of data.chat, if the tokenizer has a chat template
+    chat_template: str = ""  # replaces the base model's; empty: none
+    has_reference: bool = False  # DPO's reference is the adapter that REFERENCE_FILE names, not the base model
 
     @property
     def first_rank(self) -> int:

@@ -117,6 +117,7 @@ def _loading(origin: Origin, edition: ExportDetails) -> Iterator[str]:
 
 def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     yield from ("## Model details", "", "| | |", "|---|---|")
+    protection, unknown = origin.protection, "not recorded"
     facts = {
         "Base model": escaped(origin.base_model),
         "Base model weights (SHA-256, as printed by `raflora spec`)": f"`{plain(origin.base_model_digest)}`",
@@ -125,6 +126,8 @@ def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
             task_spec(origin.task).target, "Labels"
         ): _listed(origin.labels),
         "Aggregation method": escaped(origin.method),
+        "Secure aggregation": protection.aggregation_in_words if protection else unknown,
+        "Differential privacy": protection.budgets_in_words if protection else unknown,
         "Round": f"{origin.round} of {origin.num_rounds}",
         "Warm start from adapter (SHA-256)": _digest(origin.initial_adapter_digest),
         "Changes during training": ". ".join(escaped(one[:1].upper() + one[1:]) for one in origin.changes),
@@ -235,7 +238,7 @@ def _prompt_format(origin: Origin) -> str:
     if origin.asked is None:
         return ""
     if origin.asked.chat:
-        return "the tokenizer's chat template"
+        return "this folder's chat template" if origin.chat_template else "the tokenizer's chat template"
     return escaped(json.dumps(origin.asked.prompt_template, ensure_ascii=False))
 
 

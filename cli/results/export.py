@@ -61,7 +61,14 @@ from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import ModelConfig, WorkerConfig
-from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE, public_name, read_peft_folder, write_peft_folder
+from raflora.worker.peft_format import (
+    CHAT_TEMPLATE_FILE,
+    CONFIG_FILE,
+    WEIGHTS_FILE,
+    public_name,
+    read_peft_folder,
+    write_peft_folder,
+)
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_first
 from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, format_of, is_chat
@@ -72,7 +79,7 @@ _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  
 # Files from an earlier export that must be deleted: transformers would load a leftover adapter next to a model, and
 # would prefer a leftover single weights file to new shards.
 _EXPORT_FILE_PATTERNS = (
-    *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE, *CURVE_FILES),
+    *(CONFIG_FILE, WEIGHTS_FILE, CARD_FILE, RECORD_FILE, CHAT_TEMPLATE_FILE, *CURVE_FILES),
     *("config.json", "generation_config.json", "model*.safetensors", "model.safetensors.index.json"),
 )
 
@@ -313,7 +320,7 @@ def _stop_tokens(origin: Origin, base: BaseModelOptions) -> Mapping[str, int]:
     silence_libraries()  # must run before the next import loads them
     from raflora.worker.trainer.model.merge import named_answer_ends  # noqa: PLC0415 - importing torch is slow
 
-    return named_answer_ends(ModelConfig(path=base.model, revision=base.revision, offline=True))
+    return named_answer_ends(ModelConfig(path=base.model, revision=base.revision, offline=True), origin.chat_template)
 
 
 def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> str:
@@ -332,6 +339,7 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
         task=origin.task,
         labels=origin.labels,
         modules_to_save=origin.modules_to_save,
+        chat_template=origin.chat_template,
     )
     try:
         dtype = merge(request, into)
@@ -355,6 +363,7 @@ def _usage(folder: Path, origin: Origin, edition: ExportDetails, form: ExportOpt
     if form.merged:
         return Usage(load, tuple(serve_merged_lines(str(folder), origin)), (*unknown, *unknown_request(origin)))
     server = Server(plain(here.base_model), edition.written_rank, tuple(origin.answer_ends.values()), origin.asked)
+    server = replace(server, has_chat_template=bool(origin.chat_template))
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
     return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)
 

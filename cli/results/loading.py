@@ -9,7 +9,8 @@ from raflora.cli.results.origin import Origin
 from raflora.cli.results.preprocessing import encoding_lines
 from raflora.cli.support.formatting import plain
 from raflora.common.lora.target_range import output_names
-from raflora.common.tasks import Input, Target, task_spec
+from raflora.common.tasks import SEQ2SEQ, WHISPER_TOKENS, Input, Target, task_spec
+from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
 
 _NAMESPACED_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
 FEATURES = "feature-classification"
@@ -48,9 +49,20 @@ def loading_lines(origin: Origin, place: ModelLocation) -> list[str]:
         return []
     return [
         *(_merged_lines if place.merged else _adapter_lines)(origin, place),
+        *_language_lines(origin),
         *encoding_lines(origin),
         *_decoding_lines(origin),
     ]
+
+
+def _language_lines(origin: Origin) -> Iterator[str]:
+    """Yield the lines that select the languages of a multilingual model, as `follow_languages` does in training."""
+    if origin.task == SEQ2SEQ and origin.labels:
+        yield f"tokenizer.src_lang, tokenizer.tgt_lang = {plain(origin.labels[0])!r}, {plain(origin.labels[-1])!r}"
+        yield "*first, last = tokenizer(text_target='').input_ids  # a multilingual model adds its language token"
+        yield "start = dict(forced_bos_token_id=first[0]) if last == tokenizer.eos_token_id and first else {}"
+        yield "start = dict(decoder_start_token_id=last) if type(tokenizer).__name__ == 'MBartTokenizer' else start"
+        yield "model.generation_config.update(**start)"
 
 
 def _decoding_lines(origin: Origin) -> Iterator[str]:
@@ -64,6 +76,11 @@ def _decoding_lines(origin: Origin) -> Iterator[str]:
         yield "def encode(samples): return processor(samples, sampling_rate=16000, return_tensors='pt')  # mono, 16 kHz"
         yield "is_multilingual = getattr(model.generation_config, 'is_multilingual', False)"
         yield f"options = dict(language={plain(origin.labels[0])!r}, task='transcribe') if is_multilingual else {{}}"
+        yield "# Whisper's defaults forbid characters such as / and :, which transcripts may contain"
+        yield "config = model.generation_config"
+        yield "def special(tokens): return [each for each in tokens or () if each >= processor.tokenizer.eos_token_id]"
+        yield "options.update({k: special(getattr(config, k)) for k in ('suppress_tokens', 'begin_suppress_tokens')})"
+        yield f"options['max_new_tokens'] = min({WHISPER_TOKENS}, model.config.max_target_positions - 4)"
         yield "# processor.batch_decode(model.generate(**encode(samples), **options), skip_special_tokens=True)"
 
 
@@ -116,6 +133,10 @@ def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
     ]
     if spec.processor:
         lines.append(f"{_variable_of(spec.processor)} = {spec.processor}.from_pretrained({base})")
+    if origin.chat_template:
+        lines += ["from pathlib import Path", "from transformers.utils import cached_file"]
+        file = f"cached_file({plain(place.where)!r}, {CHAT_TEMPLATE_FILE!r})"
+        lines.append(f"tokenizer.chat_template = Path({file}).read_text(encoding='utf-8')")
     if spec.input is Input.TEXT and spec.target is not Target.TAGS:
         # As in training: a generative base model that is used as a classifier has no padding token.
         lines += [

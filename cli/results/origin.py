@@ -14,10 +14,11 @@ from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest
 from raflora.common.reports.preprocessing import CHAT, Preprocessing, check_preprocessing, preprocessing_from
+from raflora.common.reports.protection import Protection
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
-from raflora.v1 import status_pb2
-from raflora.worker.peft_format import public_name
+from raflora.v1 import federation_pb2, status_pb2
+from raflora.worker.peft_format import public_name, write_chat_template
 
 if TYPE_CHECKING:
     from raflora.coordinator.publishing import PublishedAdapter
@@ -114,6 +115,8 @@ class Origin:
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
     initial_adapter_digest: str = ""  # for a warm start, the SHA-256 of the weights file that training started from
     changes: tuple[str, ...] = ()  # the changes of settings and the rollbacks before this adapter
+    protection: Protection | None = None  # None if it is not recorded
+    chat_template: str = ""  # which replaces the base model's; the folder also holds it as chat_template.jinja
 
     def __post_init__(self) -> None:
         used = self.preprocessing
@@ -169,6 +172,8 @@ def origin_of(
         preprocessing_differs=tuple(header.preprocessing_differs),
         initial_adapter_digest=status.warm_start.digest,
         changes=tuple(change.sentence for change in status.changes if change.after_round < header.round),
+        protection=_protection(header.protection) if header.HasField("protection") else None,
+        chat_template=header.chat_template,
     )
 
 
@@ -195,11 +200,14 @@ def origin_of_published(published: "PublishedAdapter") -> Origin:
         preprocessing_differs=published.preprocessing_differs,
         initial_adapter_digest=manifest.warm_start.digest if manifest.warm_start else "",
         changes=tuple(change.sentence for change in published.changes if change.after_round < published.round),
+        protection=published.protection,
+        chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
     )
 
 
 def write_origin(folder: Path, origin: Origin) -> None:
-    """Write raflora.json to the folder atomically."""
+    """Write raflora.json, and the chat template if the adapter has its own, to the folder atomically."""
+    write_chat_template(folder, origin.chat_template)
     write_durably(folder / RECORD_FILE, TypeAdapter(Origin).dump_json(origin, indent=2) + b"\n")
 
 
@@ -269,6 +277,11 @@ def _report_record(report: status_pb2.MetricsReport, *, with_client_names: bool)
     for omission in () if with_client_names else record.get("omissions", ()):
         omission["names"] = f"{omission['sites']} of the sites"
     return record
+
+
+def _protection(told: federation_pb2.Protection) -> Protection:
+    budget = (told.max_epsilon, told.max_delta) if told.HasField("max_epsilon") else ()
+    return Protection(told.secure_aggregation, told.min_organisations, told.num_sites, told.num_private_sites, *budget)
 
 
 def _best(best: status_pb2.BestAdapter) -> Best:

@@ -8,7 +8,7 @@ from typing import Any
 from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
-from raflora.common.tasks import Input, Target, task_spec
+from raflora.common.tasks import SEQ2SEQ, Input, Target, task_spec, whisper_suppression
 
 _WITH_CONTEXT = "  # put a context after the prompt and an empty line"
 
@@ -68,8 +68,11 @@ def write_into_merged(folder: Path, origin: Origin) -> None:
     """Make the tokenizer or image processor of a merged model truncate or resize as in training."""
     used, spec = origin.preprocessing, task_spec(origin.task)
     if spec.input is Input.AUDIO and (path := folder / "generation_config.json").is_file():
-        is_multilingual = json.loads(path.read_text(encoding="utf-8")).get("is_multilingual")
-        _update(path, {"language": origin.labels[0], "task": "transcribe"} if is_multilingual else {})
+        settings = json.loads(path.read_text(encoding="utf-8"))
+        language = {"language": origin.labels[0], "task": "transcribe"} if settings.get("is_multilingual") else {}
+        _update(path, language | whisper_suppression(settings))
+    if origin.task == SEQ2SEQ and origin.labels:
+        _update(folder / "tokenizer_config.json", {"src_lang": origin.labels[0], "tgt_lang": origin.labels[-1]})
     if used is None:
         return
     # A language model's length is not limited, because its answers may be longer than those in training.

@@ -16,6 +16,7 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.tasks import task_spec
+from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
 
 ACCEPTED_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # values of --max-lora-rank; newer versions also accept 1
 LANGUAGE_MODEL = "causal-lm"
@@ -101,14 +102,16 @@ class Server:
     rank: int  # of the adapter's tensors
     answer_ends: tuple[int, ...] = ()  # stop token IDs; for a merged model, vLLM reads them from the folder
     asked: PromptFormat | None = None  # the training prompt format; None if unknown
+    has_chat_template: bool = False  # the folder has its own
 
 
 def serve_lines(name: str, folder: str, server: Server) -> list[str]:
     """Return the command that serves the base model with the adapter, and an example request."""
     model = served_name(name)
+    template = f" --chat-template {quote(f'{folder}/{CHAT_TEMPLATE_FILE}')}" if server.has_chat_template else ""
     return [
         f"vllm serve {quote(server.base_model)} --enable-lora --max-lora-rank {server.rank} "
-        f"--lora-modules {quote(f'{model}={folder}')}",
+        f"--lora-modules {quote(f'{model}={folder}')}{template}",
         _request(model, server.asked, server.answer_ends),
     ]
 

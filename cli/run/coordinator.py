@@ -15,6 +15,8 @@ from raflora.cli.results.origin import origin_of_published, write_origin
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
+from raflora.common.lora.adapter import slice_adapter
+from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.target_range import in_target_units
 from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
 from raflora.common.system.durable import sweep_parts
@@ -80,12 +82,17 @@ def restart_process() -> NoReturn:
 
 def _export(folder: Path, published: "PublishedAdapter") -> None:
     """Write an adapter as a standard PEFT folder, replacing the previous one. `raflora export --from` can read it."""
-    manifest = published.manifest
+    manifest, rank = published.manifest, published.adapter.rank
+    # The sites train and evaluate with values in the wire dtype, and `raflora export` receives them. The rounding is
+    # not negligible for a closed-form head, whose large weights nearly cancel.
+    scaling, dtype = manifest.scaling(rank), manifest.adapter.wire_dtype
+    content = encode(slice_adapter(published.adapter, rank, scaling=scaling), dtype)
+    adapter = decode(content, Layout(manifest.spec, rank, dtype), whose="the global adapter")
     sweep_parts(folder)  # left by an export that a crash interrupted
     write_peft_folder(
         folder,
-        in_target_units(published.adapter, manifest.model.task, manifest.model.labels),
-        scaling=1.0,
+        in_target_units(adapter, manifest.model.task, manifest.model.labels),
+        scaling=scaling,
         base_model=manifest.model.base_model,
         task=manifest.model.task,
         modules_to_save=manifest.adapter.modules_to_save,

@@ -7,7 +7,7 @@ import time
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -16,6 +16,7 @@ from cyclopts.types import UInt16
 from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
+from raflora.cli.results.origin import Origin
 from raflora.cli.setup.init_model import (
     EXAMPLE,
     UNKNOWN_HEAD,
@@ -84,8 +85,11 @@ class UpdateOptions:
 
     method: Literal["raflora", "core"] = "raflora"
     """The aggregation method. With `core`, all sites train the same small matrix per layer (`raflora docs ranks`)."""
-    masked: Annotated[bool, Parameter(name=("--secure-aggregation", "--masked"))] = False
-    """Use secure aggregation: the coordinator sees only the sum of the updates. Needs at least three organizations."""
+    masked: Annotated[
+        bool | None, Parameter(name=("--secure-aggregation", "--masked"), negative="--no-secure-aggregation")
+    ] = None
+    """Use secure aggregation: the coordinator sees only the sum of the updates. Needs at least three organizations.
+    Default: only if the adapter of --from-adapter was trained with it."""
 
 
 def init(
@@ -161,11 +165,16 @@ def _place_settings(
     return {key: json.dumps(value) for key, value in values.items()}
 
 
-def _settings(place: Mapping[str, str], sections: ModelSections, updates: UpdateOptions) -> str:
+def _settings(
+    place: Mapping[str, str], sections: ModelSections, updates: UpdateOptions, fewest: int = MIN_ORGANISATIONS
+) -> str:
     """Return the text of federation.toml."""
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
-    defaults = default_sections(updates.method, masked=updates.masked, narrowest_layer=sections.narrowest, task=task)
+    masked = bool(updates.masked)
+    defaults = default_sections(updates.method, masked=masked, narrowest_layer=sections.narrowest, task=task)
+    if masked and fewest > MIN_ORGANISATIONS:
+        defaults["aggregation"] += f"min_organisations = {fewest}\n"
     usual_rate = tomllib.loads(defaults["training"])["learning_rate"]
     if "initial" in chosen["adapter"]:
         defaults["adapter"] = re.sub(r"(?m)^head = .*\n", "", defaults["adapter"])  # a warm start never computes it
@@ -176,7 +185,7 @@ def _settings(place: Mapping[str, str], sections: ModelSections, updates: Update
         **defaults,
         model=sections.text,
         evaluation=evaluation_section(task),
-        fewest=MIN_ORGANISATIONS if updates.masked else 2,
+        fewest=fewest if masked else 2,
         usual_rate=usual_rate,
     )
 
@@ -186,14 +195,34 @@ def _warm_settings(
 ) -> tuple[str, str]:
     """Return the text of federation.toml for a warm start, and a line on what is kept. Raises ConfigError."""
     folder = read_folder(path.resolve())
-    text = _settings(place, warm_sections(folder, subject), updates)
+    fewest, notes = _earlier_protection(folder.origin)
+    if fewest and updates.masked is None:
+        updates = replace(updates, masked=True)
+        notes.append("Secure aggregation stays on, as for this adapter; --no-secure-aggregation turns it off.")
+    elif fewest and not updates.masked:
+        notes.append("Secure aggregation is turned off: unlike for this adapter, the coordinator sees every update.")
+    text = _settings(place, warm_sections(folder, subject), updates, max(fewest, MIN_ORGANISATIONS))
     try:
         config = CoordinatorConfig.model_validate(tomllib.loads(text))
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
         raise ConfigError(f"--from-adapter {path}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from None
     start = rehearse(folder.given, config, subject.model or folder.given.base_model)
-    return text, f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}\n"
+    return text, "\n".join([f"Warm start at global rank {config.adapter.global_rank}: {start.sentence}", *notes, ""])
+
+
+def _earlier_protection(origin: Origin | None) -> tuple[int, list[str]]:
+    """Return the organizations in an export's secure sums (0: it had none), and notes on what `init` cannot keep."""
+    if origin is None:
+        return 0, []
+    budget = "A privacy budget is each site's own setting (policy.privacy), which `raflora init` cannot carry over."
+    if (known := origin.protection) is None:
+        unknown = "This export does not record whether secure aggregation or differential privacy protected it."
+        is_masked = origin.method == "raflora-factors"  # the method that `init` writes only for secure aggregation
+        advice = "Its method is that of secure aggregation." if is_masked else "Pass --secure-aggregation to use that."
+        return MIN_ORGANISATIONS if is_masked else 0, [f"{unknown} {advice}", budget]
+    notes = [f"Differential privacy: {known.budgets_in_words}.", budget] if known.num_private_sites else []
+    return max(known.min_organisations, MIN_ORGANISATIONS) if known.secure_aggregation else 0, notes
 
 
 def _name_for(folder: Path, host: str) -> str:

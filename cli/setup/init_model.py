@@ -10,6 +10,7 @@ from pathlib import Path
 
 from cyclopts import Parameter
 
+from raflora.cli.setup.conventions import translation_languages
 from raflora.cli.setup.model_families import ENCODERS, model_refusal
 from raflora.cli.setup.model_files import MetadataUnavailable, ModelMetadata, read_metadata, read_tensor_names
 from raflora.cli.setup.model_heads import (
@@ -26,7 +27,7 @@ from raflora.cli.setup.model_layers import ALL_LINEAR, PLAIN_FAMILIES, AdaptedLa
 from raflora.cli.support.formatting import named, plain
 from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.tasks import TASKS, Input, Target, task_spec
+from raflora.common.tasks import SEQ2SEQ, TASKS, Input, Target, task_spec
 from raflora.coordinator.tasks import labels_error
 from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
@@ -74,6 +75,10 @@ class ModelOptions:
     """For regression: the target's column and the range of nearly all its values, such as length_of_stay=0..30."""
     language: str = ""
     """For speech-to-text: the code of the spoken language. Default: en."""
+    source_language: str = ""
+    """For a translation: the code of the source language, as the model spells it: de, de_DE or deu_Latn."""
+    target_language: str = ""
+    """For a translation: the code of the target language."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +108,7 @@ def model_sections(subject: ModelOptions, *, ask: bool = False) -> ModelSections
         subject = prompt_for_model()
     if not subject.model and (subject.task or subject.labels or subject.head):
         raise ConfigError("--task, --labels and --head need a base model; name it with --model")
-    if not subject.model and (subject.target or subject.language):
+    if not subject.model and (subject.target or subject.language or subject.source_language or subject.target_language):
         raise ConfigError("--target and --language need a base model; name it with --model")
     if not subject.model:
         return ModelSections(EXAMPLE)
@@ -130,6 +135,8 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
     labels = _labels_for(task, subject)
     if refused := model_refusal(task, about):
         raise ConfigError(f"--model {subject.model}: {refused}")
+    if task == SEQ2SEQ:
+        labels = translation_languages(subject.model, about.family, labels)
     head = _head_line(subject, task, labels, about, unknown)
     saved = tuple(name for name in tomllib.loads(head).get("modules_to_save", ()) if name != "?")
     layers = _layers_of(subject.model, ModelOrder(task, labels, ALL_LINEAR, saved, lora_rank=1, seed=0), about)
@@ -148,7 +155,7 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
 
 
 def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
-    """Return model.labels, which also holds a regression's target and the language of speech. Raises ConfigError."""
+    """Return model.labels, which also holds a regression's target and a task's languages. Raises ConfigError."""
     spec, flag, labels = task_spec(task), "labels", _split(subject.labels)
     if spec.target is Target.NUMBER:
         flag, labels = "target", (subject.target,) if subject.target else labels
@@ -156,9 +163,16 @@ def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
         flag, labels = "language", (subject.language,) if subject.language else labels or ("en",)
     elif spec.target is Target.TAGS and labels and "O" not in labels:  # expand entity types to BIO tags
         labels = ("O", *(f"{letter}-{kind}" for kind in labels for letter in "BI"))
-    for other in {"target", "language"} - {flag}:
+    pair = {"source_language": subject.source_language, "target_language": subject.target_language}
+    if task == SEQ2SEQ and any(pair.values()):
+        if not all(pair.values()):
+            raise ConfigError("--source-language and --target-language: a translation needs both")
+        flag, labels = "source-language, --target-language", tuple(dict.fromkeys(pair.values()))
+    for other in {"target", "language", *(pair if task != SEQ2SEQ else ())} - {flag}:
         if getattr(subject, other):
-            raise ConfigError(f"--{other}: task {task!r} has no use for it; choose the task with --task")
+            raise ConfigError(
+                f"--{other.replace('_', '-')}: task {task!r} has no use for it; choose the task with --task"
+            )
     if refused := labels_error(task, labels):
         raise ConfigError(f"--{flag}{refused.removeprefix('labels')}")
     return labels

@@ -5,12 +5,13 @@ import json
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from raflora.cli.results.origin import RECORD_FILE, read_origin
+from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
+from raflora.cli.setup.conventions import check_vocabulary, languages_in, read_chat_template
 from raflora.cli.setup.init_model import ModelOptions, ModelSections, model_sections
 from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
 from raflora.common.errors import AdapterMismatch, ConfigError, NotFinite, RafloraError
@@ -28,6 +29,7 @@ _REPLACED = ("target_modules", "modules_to_save", "#")  # the lines of [adapter]
 _OTHER_WORDS = (  # the reader's messages speak of merging adapters
     ("cannot be merged", "cannot start a federation"),
     ("can be merged", "can start a federation"),
+    ("with trainable_token_indices", "with added or retrained tokens (trainable_token_indices)"),
     ("with use_dora", "with DoRA (use_dora)"),
     ("trained with init_lora_weights='pissa", "trained with PiSSA, init_lora_weights='pissa"),
 )
@@ -40,6 +42,8 @@ class AdapterFolder:
     given: GivenAdapter
     task: str  # empty if unknown
     modules_to_save: tuple[str, ...]
+    origin: Origin | None = None  # None unless it is an export
+    shapes: Mapping[str, tuple[int, ...]] = field(default_factory=dict)  # of its tensors besides the factors
 
 
 def read_initial_adapter(folder: Path) -> GivenAdapter:
@@ -63,12 +67,14 @@ def read_folder(folder: Path) -> AdapterFolder:
     # PEFT saves the frozen weight of an adapted output layer next to its factors.
     tensors = {name: tensor for name, tensor in peft.factors.tensors.items() if ".base_layer." not in name}
     given = GivenAdapter(str(folder), MixedRankAdapter(peft.factors.modules, tensors), digest, peft.base_model)
+    given = replace(given, chat_template=read_chat_template(folder))
+    shapes = {name: tensor.shape for name, tensor in peft.factors.tensors.items()}
     task, saved = _PEFT_TASKS.get(str(peft.config.get("task_type")), ""), _modules_of(tensors, peft.config)
     if not (folder / RECORD_FILE).exists():
-        return AdapterFolder(given, task, saved)
+        return AdapterFolder(given, task, saved, None, shapes)
     origin = read_origin(folder)
     given = replace(given, base_model_digest=origin.base_model_digest, labels=origin.labels)
-    return AdapterFolder(given, origin.task, saved)
+    return AdapterFolder(given, origin.task, saved, origin, shapes)
 
 
 def warm_sections(folder: AdapterFolder, subject: ModelOptions) -> ModelSections:
@@ -78,6 +84,9 @@ def warm_sections(folder: AdapterFolder, subject: ModelOptions) -> ModelSections
         raise ConfigError(f"{given.name}: does not name its base model; name it with --model")
     check_base_name(given, str(Path(model).resolve()) if Path(model).is_dir() and not Path(model).name else model)
     subject = replace(subject, model=model, task=subject.task or folder.task, labels=subject.labels or given.labels)
+    check_vocabulary(Path(given.name), folder.shapes, model)
+    if not (subject.labels or subject.source_language) and (languages := languages_in(given.name)):
+        subject = replace(subject, source_language=languages[0], target_language=languages[-1])
     if subject.task == CUSTOM or folder.modules_to_save:
         subject = replace(subject, head=subject.head or folder.modules_to_save)
     first, _, adapter = model_sections(subject).text.partition("\n[adapter]\n")

@@ -6,6 +6,7 @@ The files come from a local folder or the Hugging Face Hub. Hub requests are ano
 import json
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
@@ -66,6 +67,26 @@ def _narrowest(config: Mapping[str, Any]) -> int:
     shared = number("num_key_value_heads") * (number("head_dim") or (width // heads if heads else 0))
     inner = (number(name) for name in ("intermediate_size", "hidden_dim", "n_inner", "shared_expert_intermediate_size"))
     return min((size for size in (width, shared, *inner) if size), default=0)
+
+
+def read_settings(model: str, name: str) -> Mapping[str, Any]:
+    """Return one of a model's or an adapter's JSON files, or nothing if it cannot be read."""
+    try:
+        return _content_of(model, name)
+    except MetadataUnavailable:
+        return {}
+
+
+def has_only_pickled_weights(model: str) -> bool:
+    """Return whether the model's weights are known to exist, but not as safetensors."""
+
+    def exists(name: str) -> bool:
+        with suppress(MetadataUnavailable, HTTPException, OSError), _opened(model, name):
+            return True
+        return False
+
+    pickled, safe = ((name, f"{name}.index.json") for name in ("pytorch_model.bin", "model.safetensors"))
+    return any(map(exists, pickled)) and not any(map(exists, safe))
 
 
 def read_tensor_names(model: str) -> frozenset[str]:

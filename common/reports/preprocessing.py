@@ -14,6 +14,7 @@ from raflora.common.errors import InvalidRequest
 
 CHAT, TEMPLATE, PLAIN_TEXT = "chat", "template", "text"
 MAX_TEMPLATE_CHARACTERS = 16_384
+MAX_CHAT_TEMPLATE_CHARACTERS = 65_536
 # Differences between sites. Exports store them, and messages show them after "the sites differ in".
 PROMPT_FORMAT = "prompt format (data.format, data.chat, data.prompt_template)"
 UNREPORTED = "unknown settings (sites that did not report their preprocessing)"

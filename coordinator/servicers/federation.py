@@ -21,6 +21,7 @@ from raflora.common.reports.data_summary import DataSummary, check_summary, summ
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
+from raflora.common.tasks import SEQ2SEQ
 from raflora.common.text.formatting import plain
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
@@ -92,7 +93,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         config, manifest = self._service.config, self._service.foundation.manifest
         digest = manifest.base_model_digest if manifest else config.model.base_model_digest
         response = handshake_response(config, digest, protocol)
-        response.initial_adapter_digest = self._service.foundation.initial_digest
+        if (start := self._service.foundation.warm_start) is not None:
+            response.initial_adapter_digest = start.digest
+            response.model.chat_template, response.model.has_reference = start.chat_template, start.is_reference
         if (training := self._service.engine.state.training) is not None:
             response.batch_size = training.batch_size
         return response
@@ -152,11 +155,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         task = await self._service.next_task(
             request.client_id, request.enrol_key, request.wait_seconds, request.session, request.takes_fine_remainder
         )
-        if task is not None:
+        message = None if task is None else self._message_of(task)
+        if message is not None:
+            await self._add_reference(message, takes_fine=request.takes_fine_remainder)
             reach("task.answering")
         is_finished = self._service.engine.state.phase is Phase.FINISHED
         return pb.PollTaskResponse(
-            task=None if task is None else self._message_of(task),
+            task=message,
             finished=is_finished,
             result=await self._result_for(request) if is_finished and request.wants_result else None,
             # Explain only the absence of a task: the explanation scans the whole cohort, which polls all at once.
@@ -325,6 +330,14 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             scaling=foundation.known_manifest.scaling(rank),
         )
 
+    async def _add_reference(self, task: pb.Task, *, takes_fine: bool) -> None:
+        """Add DPO's reference: the initial adapter, exactly as a client of this rank computes with it."""
+        if digest := self._service.foundation.reference_digest:
+            slices = self._service.foundation.slices
+            task.reference.CopyFrom(_reference(await slices.slice_of(digest, task.lora_rank)))
+            if remainder := await slices.remainder_of(digest, task.lora_rank, takes_fine=takes_fine):
+                task.reference_remainder.CopyFrom(_reference(remainder))
+
     def _check_capabilities(self, request: pb.JoinRequest) -> None:
         """Raise ProtocolTooOld if the worker lacks a feature that this federation requires."""
         config, lacks = self._service.config, ""
@@ -336,6 +349,11 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lacks = "train a core matrix, which this federation requires (aggregation.method)"
         if config.adapter.core and not request.trains_cores_beside:
             lacks = "train a core matrix alongside its slice, which this federation requires (adapter.core)"
+        start, has_languages = self._service.foundation.warm_start, config.model.task == SEQ2SEQ and config.model.labels
+        if (
+            has_languages or (start and (start.chat_template or start.is_reference))
+        ) and not request.follows_conventions:
+            lacks = "follow this federation's languages, or its initial adapter as a DPO reference or chat template"
         if lacks:
             raise ProtocolTooOld(f"{_worker_of(request.software_version)} cannot {lacks}; upgrade the worker")
 

@@ -12,6 +12,7 @@ from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
+from raflora.coordinator.publishing import protection_of
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, rounds_of
@@ -102,6 +103,8 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             labels=manifest.model.labels,
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
+            protection=federation_pb2.Protection(**asdict(protection_of(manifest, self._service.engine.state))),
+            chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
             skipped_rounds=sorted(set(range(1, found.round)) - self._service.engine.state.lineage_of(found.round)),
         )
 

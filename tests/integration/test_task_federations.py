@@ -2,18 +2,28 @@
 
 import asyncio
 import json
+import math
 import socket
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from coordinators import serving
 from exporting import printed_lines
+from peft import LoraConfig, get_peft_model
 from task_cases import CASES
+from tiny_models import FOREIGN_END, FOREIGN_TEMPLATE, tiny_llama
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from raflora import load
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
+from raflora.cli.results.origin import read_origin
+from raflora.cli.run.coordinator import _export
 from raflora.cli.support.roles import settings_of
+from raflora.common.reports.protection import Protection
 from raflora.common.tasks import TASKS, Input, Target
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import WorkerConfig
@@ -22,6 +32,7 @@ from raflora.worker.run import work
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 # Other tests run whole federations of the first five tasks.
 NEWER = [name for name in list(TASKS)[5:] if TASKS[name].auto_class]
+EXPORT = partial(_export, Path("fed/adapter"))  # what `raflora coordinator` does with export_dir
 PRIVATE = ("policy.privacy.epsilon=8", 'policy.privacy.metrics="exact"')
 
 
@@ -48,7 +59,9 @@ async def test_a_task_needs_no_written_settings(
     short = ("rounds.num_rounds=2", "evaluation.max_new_tokens=4", "training.batch_size=4")
     # In the default mode, one site trains with DP-SGD and the other personalizes afterwards.
     sites = dict.fromkeys("abc", ('home="off"',)) if is_secure else {"a": (), "b": (*PRIVATE, 'home="off"')}
-    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short)):
+    async with serving(
+        settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short), on_published=EXPORT
+    ):
         files = []
         for place, (name, settings) in enumerate(sites.items()):
             token = (await run(capsys, "site", "add", name, "--folder", "fed")).strip()
@@ -62,6 +75,11 @@ async def test_a_task_needs_no_written_settings(
         code = printed_lines(await run(capsys, "export", "adapter", "--model", model, *operator))
         await run(capsys, "export", "merged", "--merged", "--model", model, *operator)
     assert len(last["contributions"]) == len(sites)
+    for name in ("adapter_model.safetensors", "adapter_config.json"):
+        assert (tmp_path / "fed/adapter" / name).read_bytes() == (tmp_path / "adapter" / name).read_bytes()
+    protection = Protection(True, 3, 3, 0) if is_secure else Protection(False, 0, 2, 1, 8.0, ANY)
+    assert read_origin(Path("adapter")).protection == read_origin(Path("fed/adapter")).protection == protection
+    assert f"| Secure aggregation | {'yes' if is_secure else 'no'}" in (tmp_path / "adapter/README.md").read_text()
     assert (tmp_path / "a/home/adapter_config.json").is_file() != is_secure
     assert ("offers head statistics" in (tmp_path / "a/egress.jsonl").read_text()) == spec.has_head
 
@@ -82,3 +100,40 @@ async def test_a_task_needs_no_written_settings(
         first = json.loads((tmp_path / "out.jsonl").read_text().splitlines()[0])
         logit = stock["model"](**stock["encode"](first["note"])).logits.item()
         assert logit == pytest.approx(first["prediction"], rel=1e-5)
+
+
+async def test_dpo_follows_the_initial_adapter_as_its_reference_and_its_chat_template(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    model = str(tiny_llama(tmp_path / "model", chat_template=False))
+    lora = LoraConfig(r=4, lora_alpha=64, target_modules="all-linear", init_lora_weights=False)
+    get_peft_model(AutoModelForCausalLM.from_pretrained(model), lora).save_pretrained("sft")
+    AutoTokenizer.from_pretrained(model, chat_template=FOREIGN_TEMPLATE).save_pretrained("sft")
+    with socket.create_server(("", 0)) as probe:
+        flags = ["--name", "localhost", "--port", str(probe.getsockname()[1])]
+    await run(capsys, "init", "fed", "--from-adapter", "sft", "--task", "dpo", *flags)
+    short = ("rounds.num_rounds=2", "rounds.min_clients=1", "rounds.quorum=1", "training.learning_rate=3e-3")
+    async with serving(
+        settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short), on_published=EXPORT
+    ):
+        token = (await run(capsys, "site", "add", "a", "--folder", "fed")).strip()
+        data = CASES["dpo"].write(tmp_path / "data/a.jsonl", range(16))
+        file = await ensure_settings(JoinOptions(token, data, model, rank=2, yes=True), (f"data.test='{data}'",))
+        await work(settings_of(WorkerConfig, file))
+        operator = ("--identity", "fed/operator")
+        rounds = json.loads(await run(capsys, "rounds", *operator, "--format", "json"))
+        code = printed_lines(await run(capsys, "export", "adapter", "--model", model, *operator))
+        await run(capsys, "export", "merged", "--merged", "--model", model, *operator)
+    assert rounds["initial_round"]["federated_metrics"]["eval_loss"] == pytest.approx(math.log(2), abs=1e-4)
+    assert rounds["rounds"][-1]["federated_metrics"]["eval_loss"] < math.log(2) - 1e-3
+
+    for folder in ("adapter", "merged", "fed/adapter", "a/home"):
+        assert (tmp_path / folder / "chat_template.jinja").read_text() == FOREIGN_TEMPLATE
+    assert FOREIGN_END in read_origin(Path("merged")).answer_ends
+    stock: dict[str, Any] = {}
+    exec("\n".join(code), stock)  # noqa: S102
+    prompt = stock["encode"]("How many?")
+    tokens = stock["model"].generate(**prompt, max_new_tokens=4)[0, prompt["input_ids"].shape[1] :]
+    for export in (load("adapter", model=model, max_new_tokens=4), load("merged", max_new_tokens=4)):
+        assert export.predict("How many?").text == stock["tokenizer"].decode(tokens, skip_special_tokens=True)

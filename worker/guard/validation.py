@@ -12,6 +12,7 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.core_matrix import MAX_MUON_STEP
 from raflora.common.lora.head_statistics import MIN_SKEW_FACTOR
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.worker.config import KNOWN_TASKS, LAYER_NAME, LAYER_PATTERN
@@ -77,6 +78,9 @@ def check_task(task: Task) -> None:
     check_digest(task.adapter.digest, f"round {task.round}: slice")
     if task.remainder is not None:
         check_digest(task.remainder.digest, f"round {task.round}: remainder")
+    for blob, usual in ((task.reference, task.adapter), (task.reference_remainder, task.remainder)):
+        if blob is not None and (usual is None or blob.size_bytes != usual.size_bytes):
+            raise _invalid(f"round {task.round}: size of the reference", blob.size_bytes, "that of the task's adapter")
     if not 0 < task.scaling <= MAX_SCALING:
         raise _invalid(f"round {task.round}: scaling", task.scaling, f"up to {MAX_SCALING:g}, above 0")
     if not (task.max_change == 0 or 1 <= task.max_change < math.inf):
@@ -135,6 +139,8 @@ def _check_model(model: ModelRequest) -> None:
         check_digest(model.base_model_digest, "handshake: base model")
     if model.task not in KNOWN_TASKS:
         raise _invalid("handshake: task", model.task, ", ".join(KNOWN_TASKS))
+    if len(model.chat_template) > MAX_CHAT_TEMPLATE_CHARACTERS:
+        raise _invalid("handshake: chat template", model.chat_template, f"{MAX_CHAT_TEMPLATE_CHARACTERS} characters")
     if model.global_rank < 1:
         raise InvalidRequest(f"handshake: global rank {model.global_rank}, expected at least 1")
     if len(model.labels) > MAX_LABELS or sum(map(len, model.labels)) > MAX_LABELS_CHARACTERS:

@@ -16,7 +16,7 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.worker.messages import printable
-from raflora.worker.peft_format import public_name, write_peft_folder
+from raflora.worker.peft_format import public_name, write_chat_template, write_peft_folder
 from raflora.worker.personalization.history import TrainingHistory
 from raflora.worker.personalization.selection import Adapter as Kept
 from raflora.worker.personalization.selection import Personalization
@@ -88,6 +88,7 @@ def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory
         task=order.task,
         modules_to_save=order.modules_to_save,
     )
+    write_chat_template(folder, order.chat_template)
     record = json.dumps(_record(made, past), indent=2, ensure_ascii=False)
     write_durably(folder / _RECORD, record.encode() + b"\n")
     write_durably(folder / _CARD, _card(folder, made, past).encode())
@@ -112,6 +113,7 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "global_rank": made.adapter.rank,
         "rank": made.adapter.rank,
         "software_version": software_version(),
+        "chat_template": federation.load.order.chat_template,
         **({} if made.preprocessing is None else {"preprocessing": asdict(made.preprocessing)}),
     }
 

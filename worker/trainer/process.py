@@ -16,9 +16,10 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, NoReturn, TypeVar
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypeVar
 
 from pydantic import ValidationError
 
@@ -32,9 +33,10 @@ from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import WorkerConfig
+from raflora.worker.peft_format import with_chat_template
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
-from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
+from raflora.worker.trainer.model.task_files import locate_reference, read_drift, read_remainder, read_slice
 from raflora.worker.trainer.out_of_memory import MicroBatch, free_memory, is_out_of_memory, load_within_memory
 from raflora.worker.trainer.progress import Progress, SendAnswer, Stopped, memory_bytes
 from raflora.worker.trainer.quiet import silence_libraries
@@ -89,6 +91,8 @@ class _Session:
     seed: int  # the federation's seed
     training: MicroBatch
     evaluating: MicroBatch
+    has_reference: bool = False  # as in ModelOrder
+    reference: dict[Evaluate, list[Any]] = field(default_factory=dict)  # its hooks on the model, by its location
 
 
 def run() -> NoReturn:
@@ -209,6 +213,7 @@ class _Trainer:
         if is_private:
             check_quantization(model.live)  # before the agent records a training in the privacy ledger
         launched.log_ignored_options(asked, model, self._group)
+        model.folder = with_chat_template(model.folder, request.order.chat_template, config.state_dir / "tokenizer")
         config = with_chat_default(config, request.order, model.folder)
         preparation, data = prepare_data(config, model, request.order.seed)
         preprocessing = data.preprocessing
@@ -217,7 +222,9 @@ class _Trainer:
 
             preparation, data = keep_frozen(model, preparation, data, self._size)
         limits = MicroBatch(config.batch_size), MicroBatch()
-        self._session = _Session(config, model, preparation, data, request.order.seed, *limits)
+        self._session = _Session(
+            config, model, preparation, data, request.order.seed, *limits, request.order.has_reference
+        )
         # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
         gc.freeze()
@@ -238,8 +245,13 @@ class _Trainer:
     def _preview(self, request: Preview) -> Previewed:
         config = self._reset(request.config_json)
         from raflora.worker.trainer.measuring.data_preview import preview_data  # noqa: PLC0415
+        from raflora.worker.trainer.model.base_model import resolve_folder  # noqa: PLC0415
 
-        return Previewed(preview_data(config, request.order))
+        with TemporaryDirectory() as scratch:
+            if template := request.order.chat_template:
+                folder = with_chat_template(resolve_folder(config.model), template, Path(scratch))
+                config = config.model_copy(update={"model": config.model.model_copy(update={"path": str(folder)})})
+            return Previewed(preview_data(config, request.order))
 
     def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:
         """Release the loaded model and data, and apply these settings."""
@@ -391,11 +403,16 @@ class _Trainer:
     def _load_slice(self, request: Train | Evaluate) -> _Session:
         """Load the adapter from the request's file into the model."""
         from raflora.worker.trainer.accelerator import limit_memory  # noqa: PLC0415
-        from raflora.worker.trainer.model.adapter import write_adapter  # noqa: PLC0415
+        from raflora.worker.trainer.model.adapter import add_reference, write_adapter  # noqa: PLC0415
 
         session = self._session_for(request)
         model = session.model
         limit_memory(model.device)
+        if session.has_reference and (found := locate_reference(session.config.state_dir)) not in session.reference:
+            own, remainder = read_slice(found, model.spec), read_remainder(found, model.spec)
+            for hook in session.reference.popitem()[1] if session.reference else ():  # the site's rank has changed
+                hook.remove()
+            session.reference[found] = add_reference(model, own, scaling=found.scaling, remainder=remainder)
         own, remainder = read_slice(request, model.spec), read_remainder(request, model.spec)
         trains_core = isinstance(request, Train) and bool(request.core_beside) and request.privacy is None
         drift = read_drift(request, model.spec)

@@ -42,6 +42,8 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
             global_rank=answer.model.global_rank,
             seed=answer.model.seed,
             prefers_chat=answer.model.prefers_chat,
+            chat_template=answer.model.chat_template,
+            has_reference=answer.model.has_reference,
         ),
         batch_size=answer.batch_size,
         lora_dropout=answer.lora_dropout,
@@ -72,6 +74,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         masks_updates=True,
         trains_cores=True,
         trains_cores_beside=True,
+        follows_conventions=True,
         reading=enrolment.reading,
         data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
         preprocessing=None if enrolment.preprocessing is None else pb.Preprocessing(**asdict(enrolment.preprocessing)),
@@ -199,6 +202,8 @@ def task_of(task: pb.Task) -> Task:
         steps_changed=task.steps_changed,
         discarded_rounds=tuple(task.discarded_rounds),
         max_count_bytes=task.evaluation.max_count_bytes,
+        reference=_blob_of(task.reference) if task.HasField("reference") else None,
+        reference_remainder=_blob_of(task.reference_remainder) if task.HasField("reference_remainder") else None,
     )
 
 

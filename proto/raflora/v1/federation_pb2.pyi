@@ -89,7 +89,7 @@ class TensorShape(_message.Message):
     def __init__(self, name: _Optional[str] = ..., shape: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ModelRequest(_message.Message):
-    __slots__ = ("base_model", "base_model_digest", "task", "labels", "target_modules", "modules_to_save", "global_rank", "seed", "prefers_chat")
+    __slots__ = ("base_model", "base_model_digest", "task", "labels", "target_modules", "modules_to_save", "global_rank", "seed", "prefers_chat", "chat_template", "has_reference")
     BASE_MODEL_FIELD_NUMBER: _ClassVar[int]
     BASE_MODEL_DIGEST_FIELD_NUMBER: _ClassVar[int]
     TASK_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +99,8 @@ class ModelRequest(_message.Message):
     GLOBAL_RANK_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     PREFERS_CHAT_FIELD_NUMBER: _ClassVar[int]
+    CHAT_TEMPLATE_FIELD_NUMBER: _ClassVar[int]
+    HAS_REFERENCE_FIELD_NUMBER: _ClassVar[int]
     base_model: str
     base_model_digest: str
     task: str
@@ -108,7 +110,9 @@ class ModelRequest(_message.Message):
     global_rank: int
     seed: int
     prefers_chat: bool
-    def __init__(self, base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., labels: _Optional[_Iterable[str]] = ..., target_modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., global_rank: _Optional[int] = ..., seed: _Optional[int] = ..., prefers_chat: bool = ...) -> None: ...
+    chat_template: str
+    has_reference: bool
+    def __init__(self, base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., labels: _Optional[_Iterable[str]] = ..., target_modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., global_rank: _Optional[int] = ..., seed: _Optional[int] = ..., prefers_chat: bool = ..., chat_template: _Optional[str] = ..., has_reference: bool = ...) -> None: ...
 
 class HandshakeRequest(_message.Message):
     __slots__ = ("protocol_min", "protocol_max", "software_version", "client_id")
@@ -190,6 +194,22 @@ class PrivacyClaim(_message.Message):
     delta: float
     def __init__(self, epsilon: _Optional[float] = ..., delta: _Optional[float] = ...) -> None: ...
 
+class Protection(_message.Message):
+    __slots__ = ("secure_aggregation", "min_organisations", "num_sites", "num_private_sites", "max_epsilon", "max_delta")
+    SECURE_AGGREGATION_FIELD_NUMBER: _ClassVar[int]
+    MIN_ORGANISATIONS_FIELD_NUMBER: _ClassVar[int]
+    NUM_SITES_FIELD_NUMBER: _ClassVar[int]
+    NUM_PRIVATE_SITES_FIELD_NUMBER: _ClassVar[int]
+    MAX_EPSILON_FIELD_NUMBER: _ClassVar[int]
+    MAX_DELTA_FIELD_NUMBER: _ClassVar[int]
+    secure_aggregation: bool
+    min_organisations: int
+    num_sites: int
+    num_private_sites: int
+    max_epsilon: float
+    max_delta: float
+    def __init__(self, secure_aggregation: bool = ..., min_organisations: _Optional[int] = ..., num_sites: _Optional[int] = ..., num_private_sites: _Optional[int] = ..., max_epsilon: _Optional[float] = ..., max_delta: _Optional[float] = ...) -> None: ...
+
 class MemoryMeasurement(_message.Message):
     __slots__ = ("base_bytes", "bytes_per_rank", "micro_batch", "quantization")
     BASE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -203,7 +223,7 @@ class MemoryMeasurement(_message.Message):
     def __init__(self, base_bytes: _Optional[int] = ..., bytes_per_rank: _Optional[int] = ..., micro_batch: _Optional[int] = ..., quantization: _Optional[str] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data", "preprocessing")
+    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data", "preprocessing", "follows_conventions")
     class ReadingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -225,6 +245,7 @@ class JoinRequest(_message.Message):
     TRAINS_CORES_BESIDE_FIELD_NUMBER: _ClassVar[int]
     DATA_FIELD_NUMBER: _ClassVar[int]
     PREPROCESSING_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_CONVENTIONS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     client_id: str
     enrol_key: str
@@ -239,7 +260,8 @@ class JoinRequest(_message.Message):
     trains_cores_beside: bool
     data: DataSummary
     preprocessing: Preprocessing
-    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ...) -> None: ...
+    follows_conventions: bool
+    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ..., follows_conventions: bool = ...) -> None: ...
 
 class Preprocessing(_message.Message):
     __slots__ = ("max_length", "text_pair", "prompt_format", "prompt_template", "has_context", "chat_date", "strips_eos", "image_size", "image_crop", "image_mode", "image_range")
@@ -356,7 +378,7 @@ class Result(_message.Message):
     def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds")
+    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -374,6 +396,8 @@ class Task(_message.Message):
     MAX_CHANGE_FIELD_NUMBER: _ClassVar[int]
     STEPS_CHANGED_FIELD_NUMBER: _ClassVar[int]
     DISCARDED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    REFERENCE_FIELD_NUMBER: _ClassVar[int]
+    REFERENCE_REMAINDER_FIELD_NUMBER: _ClassVar[int]
     kind: TaskKind
     round: int
     attempt: int
@@ -391,7 +415,9 @@ class Task(_message.Message):
     max_change: float
     steps_changed: bool
     discarded_rounds: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ...) -> None: ...
+    reference: BlobReference
+    reference_remainder: BlobReference
+    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
     __slots__ = ("step", "min_organisations", "members")

@@ -736,7 +736,7 @@ class FetchAdapterResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[AdapterHeader, _Mapping]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class AdapterHeader(_message.Message):
-    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs", "skipped_rounds")
+    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs", "protection", "chat_template", "skipped_rounds")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -750,6 +750,8 @@ class AdapterHeader(_message.Message):
     LABELS_FIELD_NUMBER: _ClassVar[int]
     PREPROCESSING_FIELD_NUMBER: _ClassVar[int]
     PREPROCESSING_DIFFERS_FIELD_NUMBER: _ClassVar[int]
+    PROTECTION_FIELD_NUMBER: _ClassVar[int]
+    CHAT_TEMPLATE_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     digest: str
     size_bytes: int
@@ -764,5 +766,7 @@ class AdapterHeader(_message.Message):
     labels: _containers.RepeatedScalarFieldContainer[str]
     preprocessing: _federation_pb2.Preprocessing
     preprocessing_differs: _containers.RepeatedScalarFieldContainer[str]
+    protection: _federation_pb2.Protection
+    chat_template: str
     skipped_rounds: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., skipped_rounds: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., protection: _Optional[_Union[_federation_pb2.Protection, _Mapping]] = ..., chat_template: _Optional[str] = ..., skipped_rounds: _Optional[_Iterable[int]] = ...) -> None: ...

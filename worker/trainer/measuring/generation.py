@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
 
+import structlog
 import torch
 from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
 
@@ -21,6 +22,8 @@ Tokens = Sequence[int]
 _START_TOKENS = 4  # with which a decoder begins, at most
 # A checkpoint's start tokens are kept, but not the lengths and penalties that suited its earlier task.
 _GREEDY = {"do_sample": False, "num_beams": 1, "min_length": 0, "no_repeat_ngram_size": 0, "repetition_penalty": 1.0}
+
+log = structlog.get_logger()
 
 
 class LanguageModel(Protocol):
@@ -57,12 +60,18 @@ class PromptedAnswer:
 
 
 def generate(
-    model: LanguageModel, prompts: Sequence[Tokens], *, writer: DecodingOptions, batch: int, report: Report
+    model: LanguageModel,
+    prompts: Sequence[Tokens],
+    *,
+    writer: DecodingOptions,
+    batch: int,
+    report: Report,
+    references: Sequence[str] = (),
 ) -> list[str]:
     """Generate a text for each prompt by greedy decoding, up to a stop token or `max_new_tokens`.
 
     A prompt that leaves no room for the answer is truncated on the left. `report` is called after every token and can
-    abort generation by raising.
+    abort generation by raising. Whatever is cut is counted in the log, as are the `references` that are too long.
     """
     tokenizer, max_new_tokens = writer.tokenizer, writer.max_new_tokens
     ends = _end_tokens(model, writer)
@@ -76,7 +85,8 @@ def generate(
         pad_token_id=pad_id,
     )
     room = longest_input(model.base) - max_new_tokens
-    outputs = [""] * len(prompts)
+    _warn_cut_prompts([len(prompt) for prompt in prompts], room)
+    outputs, num_cut = [""] * len(prompts), 0
     batches = _batches([len(prompt) for prompt in prompts], batch)
     with evaluation_mode(model.live), _default_generation_config(model.base):
         for done, numbers in enumerate(batches):
@@ -91,7 +101,10 @@ def generate(
             )
             for number, tokens in zip(numbers, out[:, ids.shape[1] :].tolist(), strict=True):
                 outputs[number] = tokenizer.decode(_until(tokens, ends), skip_special_tokens=True)
+                num_cut += len(_until(tokens, ends)) == max_new_tokens
             report(done + 1, len(batches), 0.0)
+    lengths = [len(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]) for text in references]
+    _warn_cut_texts(num_cut=num_cut, num_texts=len(prompts), references=lengths, limit=max_new_tokens)
     return outputs
 
 
@@ -100,19 +113,29 @@ def write_texts(
 ) -> list[str]:
     """Generate an encoder-decoder model's text for each example by greedy decoding. `collator` is a Seq2SeqCollator."""
     longest = getattr(model.base.config, "max_target_positions", None) or longest_input(model.base)
-    options = {"max_new_tokens": min(max_new_tokens, longest - _START_TOKENS), "use_cache": True, **collator.generating}
-    texts, starts = list[str](), range(0, len(examples), batch)
+    limit, tokenizer = min(max_new_tokens, longest - _START_TOKENS), collator.tokenizer
+    # A forced language token counts as new, but is no part of the text. A forced end would hide that a text was cut.
+    num_forced = int(collator.generating.get("forced_bos_token_id") is not None)
+    options = {"max_new_tokens": limit + num_forced, "forced_eos_token_id": None, "use_cache": True}
+    texts, starts, num_cut, lengths = list[str](), range(0, len(examples), batch), 0, list[int]()
     with evaluation_mode(model.live):
         for done, start in enumerate(starts):
-            inputs = collator([examples[number] for number in range(start, min(start + batch, len(examples)))])
+            some = [examples[number] for number in range(start, min(start + batch, len(examples)))]
+            inputs, callback = collator(some), _TokenCallback(partial(report, done, len(starts), 0.0))
             tokens = model.base.generate(
                 **{name: value.to(model.device) for name, value in inputs.items() if name != "labels"},
                 **options,
+                **collator.generating,
                 **_GREEDY,
-                stopping_criteria=StoppingCriteriaList([_TokenCallback(partial(report, done, len(starts), 0.0))]),
+                stopping_criteria=StoppingCriteriaList([callback]),
                 synced_gpus=False,
             )
-            texts += [text.strip() for text in collator.tokenizer.batch_decode(tokens, skip_special_tokens=True)]
+            tokens = tokens[:, 2 * num_forced :]  # M2M-100's tokenizer would decode its language token
+            texts += [text.strip() for text in tokenizer.batch_decode(tokens, skip_special_tokens=True)]
+            # Not from `tokens`, because Whisper removes the end token.
+            num_cut += sum(tokenizer.eos_token_id not in written for written in callback.written.tolist())
+            lengths += [collator.length_of(one["reference"]) for one in some if "reference" in one]
+    _warn_cut_texts(num_cut=num_cut, num_texts=len(texts), references=lengths, limit=limit)
     return texts
 
 
@@ -122,6 +145,7 @@ def log_likelihoods(
     """Return the natural log of each answer's probability given its prompt. `report` is called after every batch."""
     longest = longest_input(model.base)
     texts = [[*one.prompt, *one.answer][-longest:] for one in given]
+    _warn_cut_prompts([len(one.prompt) + len(one.answer) for one in given], longest)
     found = [0.0] * len(given)
     batches = _batches([len(text) for text in texts], batch)
     with evaluation_mode(model.live):
@@ -137,15 +161,30 @@ def log_likelihoods(
     return found
 
 
+def _warn_cut_prompts(lengths: Sequence[int], room: int) -> None:
+    if num_cut := sum(length > room for length in lengths):
+        log.warning("prompts too long for the model", start_cut_off=num_cut, of=len(lengths), max_tokens=room)
+
+
+def _warn_cut_texts(*, num_cut: int, num_texts: int, references: Sequence[int], limit: int) -> None:
+    """Warn about generated texts that reached the limit, and about the references (by length) that exceed it."""
+    if (num_longer := sum(length > limit for length in references)) or num_cut:
+        longer = {"references_longer": num_longer, "longest_reference": max(references)} if references else {}
+        why = "they count as errors; raise evaluation.max_new_tokens, or --max-new-tokens of raflora predict"
+        log.warning("texts cut at max_new_tokens", max_new_tokens=limit, cut=num_cut, of=num_texts, **longer, why=why)
+
+
 class _TokenCallback(StoppingCriteria):
     """A stopping criterion that never stops generation itself but calls a function, which may raise, on every token."""
 
     def __init__(self, callback: Callable[[], None]) -> None:
         self._callback = callback
+        self.written = torch.empty(0, 0)  # [texts, tokens] generated so far, without the prompt
 
     def __call__(self, input_ids: torch.Tensor, scores: Any, **_: Any) -> torch.Tensor:  # noqa: ARG002
         """Run the callback and let every sequence in the batch continue."""
         self._callback()
+        self.written = input_ids[:, -self.written.shape[1] - 1 :]
         return torch.zeros(len(input_ids), dtype=torch.bool, device=input_ids.device)
 
 

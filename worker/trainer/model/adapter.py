@@ -17,10 +17,11 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from torch import nn
 
 from raflora.common.errors import AdapterMismatch
-from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape
-from raflora.common.lora.core_matrix import core_spec, with_zero_cores
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
+from raflora.common.lora.core_matrix import as_lora, core_spec, with_remainder, with_zero_cores
 from raflora.common.lora.drift import NO_DRIFT, Drift
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
+from raflora.common.tasks import task_spec
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.accelerator import avoid_quadratic_attention, limit_memory, warn_about_device
@@ -170,7 +171,7 @@ def _adapted(
         live=live,
         task=task,
         folder=folder,
-        labels=_labels_of(base, order.labels),
+        labels=order.labels if task_spec(order.task).is_encoder_decoder else _labels_of(base, order.labels),
         device=device,
         base_model_digest=digest,
         spec=spec_of(live, heads, _NAME),
@@ -267,6 +268,19 @@ def write_adapter(
     elif remainder:
         dtype = computing_dtype(model.live)
         model.remainder += add_remainder(layers, remainder, name, device=model.device, dtype=dtype)
+
+
+def add_reference(model: LiveAdapter, adapter: Adapter, *, scaling: float, remainder: Remainder) -> list[Any]:
+    """Make the model compute with this frozen adapter whenever its own is switched off, and return the hooks."""
+    if not adapter.modules:
+        adapter, scaling = as_lora(adapter, model.spec, scaling=scaling), 1.0
+    factors = {}
+    for name, own in adapter.modules.items():
+        whole = with_remainder(Factors(own.lora_A, own.lora_B * np.float32(scaling)), remainder.get(name))
+        if (used := whole.lora_B.any(axis=0)).any():  # a warm start fills only as many ranks as its adapter has
+            factors[name] = Factors(whole.lora_A[used], whole.lora_B[:, used])
+    dtype = computing_dtype(model.live)
+    return add_remainder(model.layers, factors, model.adapter_name, device=model.device, dtype=dtype, is_reference=True)
 
 
 def read_adapter(model: LiveAdapter) -> Adapter:

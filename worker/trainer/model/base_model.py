@@ -34,7 +34,7 @@ from raflora.worker.trainer_protocol import ModelOrder
 
 _WEIGHTS = "model.safetensors"
 _INDEX = "model.safetensors.index.json"
-_DOWNLOADED = ["*.json", "*.txt", "*.model", "*.jinja", "model*.safetensors"]  # configuration, tokenizer, weights
+_DOWNLOADED = ["*.json", "*.txt", "*.model", "*.spm", "*.jinja", "model*.safetensors"]  # settings, tokenizer, weights
 _NOT_INSIDE = ["*/*"]  # subfolders hold copies of the same weights in other formats
 _READ_BYTES = 1 << 20
 _SHOWN = 5  # names in an error message

@@ -11,18 +11,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
 from peft import PeftModel
 
 from raflora.common.errors import AdapterMismatch
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import SEQ2SEQ, task_spec
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import read_peft_folder
+from raflora.worker.peft_format import read_peft_folder, with_chat_template
 from raflora.worker.trainer.model.base_model import digest_of_weights, from_checkpoint, not_under, resolve_folder
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends
+from raflora.worker.trainer.tasks.language.translation import follow_languages
 from raflora.worker.trainer.tasks.task import ModelError, pad_with_eos, tokenizer_in
 
 MAX_SHARD_SIZE = "5GB"  # a size that model hubs and file systems accept
@@ -55,6 +57,7 @@ class MergeRequest:
     task: str
     labels: tuple[str, ...]
     modules_to_save: tuple[str, ...]
+    chat_template: str = ""  # replaces the base model's
 
 
 @dataclass(frozen=True)
@@ -73,22 +76,25 @@ def merge(order: MergeRequest, into: Path) -> str:
     """
     folder = resolve_folder(order.model)
     _check_base(folder, order)
-    written = _write_merged(order, folder, into)
+    with TemporaryDirectory() as scratch:
+        folder = with_chat_template(folder, order.chat_template, Path(scratch))
+        written = _write_merged(order, folder, into)
+        _copy_auxiliary_files(folder, into)
     for weights in into.glob("*.safetensors"):  # these are created readable only by their owner
         weights.chmod((into / _CONFIG).stat().st_mode)
     free_memory()  # so that only one copy of the model has to fit in memory
     _check_written(order, into, written)
-    _copy_auxiliary_files(folder, into)
     _set_pad_token(into)
     return str(written.dtype).removeprefix("torch.")
 
 
-def named_answer_ends(model: ModelConfig) -> dict[str, int]:
+def named_answer_ends(model: ModelConfig, chat_template: str = "") -> dict[str, int]:
     """Return the IDs of a base model's stop tokens by token text, or nothing if its tokenizer cannot be loaded."""
     try:
         tokenizer = tokenizer_in(resolve_folder(model))
     except ModelError:
         return {}
+    tokenizer.chat_template = chat_template or tokenizer.chat_template
     return {str(tokenizer.convert_ids_to_tokens(token)): token for token in answer_ends(tokenizer)}
 
 
@@ -127,6 +133,8 @@ def _write_merged(order: MergeRequest, folder: Path, into: Path) -> _SavedModel:
         ) from None
     if not task_spec(order.task).is_encoder_decoder:
         _set_special_tokens(merged, folder)
+    elif order.task == SEQ2SEQ and order.labels:
+        merged.generation_config.update(**follow_languages(tokenizer_in(folder), order.labels).generating)
     merged.save_pretrained(into, max_shard_size=MAX_SHARD_SIZE)
     return _SavedModel(merged.dtype, {name: _digests(t, merged.dtype) for name, t in merged.state_dict().items()})
 

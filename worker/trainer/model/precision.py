@@ -7,6 +7,7 @@ from typing import Any
 import structlog
 import torch
 from safetensors import SafetensorError, safe_open
+from transformers import MODEL_MAPPING, AutoConfig
 
 from raflora.worker.config import ModelConfig
 from raflora.worker.hardware import automatic_dtype
@@ -29,11 +30,14 @@ def with_gpu_dtype(config: ModelConfig, folder: Path, device: torch.device, *, i
     if config.dtype != "auto":
         if config.dtype == "bfloat16" and not has_bfloat16:
             log.warning("this GPU only emulates bfloat16, which is many times slower", set='model.dtype = "auto"')
+        if config.dtype == "float16" and _needs_float32_range(folder):
+            log.warning("this model computes wrong outputs in float16", set='model.dtype = "auto"')
         return config
     stored = _stored_dtype(folder) if config.quantization == "none" else "bfloat16"
-    return config.model_copy(
-        update={"dtype": automatic_dtype(stored, has_bfloat16=has_bfloat16, is_private=is_private)}
-    )
+    dtype = automatic_dtype(stored, has_bfloat16=has_bfloat16, is_private=is_private)
+    if dtype == "float16" and _needs_float32_range(folder):
+        dtype = "bfloat16" if has_bfloat16 else "float32"
+    return config.model_copy(update={"dtype": dtype})
 
 
 def overflows(live: Any, device: torch.device) -> bool:
@@ -50,6 +54,15 @@ def overflows(live: Any, device: torch.device) -> bool:
         return False
 
 
+def _needs_float32_range(folder: Path) -> bool:
+    """Return whether the model keeps layers in float32, as T5 does. Autocast overrides that without a sign."""
+    try:
+        kind = type(AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False))
+        return bool(getattr(MODEL_MAPPING[kind], "_keep_in_fp32_modules", None))
+    except (OSError, ValueError, KeyError):
+        return False  # loading the model reports the problem
+
+
 def _stored_dtype(folder: Path) -> str:
     """Return the dtype that transformers takes for "auto": that of config.json, or else of the first float tensor."""
     try:
@@ -64,14 +77,19 @@ def _stored_dtype(folder: Path) -> str:
 
 
 def _test_input(base: Any) -> dict[str, torch.Tensor]:
-    """Return a batch of one example, or nothing for a model that takes neither tokens nor images."""
-    config = base.config
+    """Return a batch of one example, or nothing for a model that takes no tokens, images or audio."""
+    config, noise = base.config, torch.Generator().manual_seed(0)
+    writes_text = getattr(config, "is_encoder_decoder", False) and base.can_generate()
+    decoder = {"decoder_input_ids": torch.arange(1, _TRIED_TOKENS // 2)[None]} if writes_text else {}
+    if base.main_input_name == "input_features":  # Whisper's encoder halves the number of frames
+        shape: tuple[int, ...] = (1, config.num_mel_bins, 2 * config.max_source_positions)
+        return {"input_features": torch.randn(shape, generator=noise), **decoder}
     if base.main_input_name == "input_ids":
         tokens = torch.arange(1, min(_TRIED_TOKENS, longest_input(base)) + 1)
         tokens[0] = getattr(config.get_text_config(), "bos_token_id", None) or 1  # it has the largest activations
-        return {"input_ids": tokens[None] % num_embeddings(base)}
+        return {"input_ids": tokens[None] % num_embeddings(base), **decoder}
     if base.main_input_name == "pixel_values":
         size = getattr(config, "image_size", 224)
         shape = (1, getattr(config, "num_channels", 3), *((size, size) if isinstance(size, int) else size))
-        return {"pixel_values": torch.randn(shape, generator=torch.Generator().manual_seed(0))}
+        return {"pixel_values": torch.randn(shape, generator=noise)}
     return {}

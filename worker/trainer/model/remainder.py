@@ -18,11 +18,18 @@ from raflora.common.lora.remainder import Remainder
 
 
 def add_remainder(
-    layers: Mapping[str, Any], remainder: Remainder, adapter_name: str = "", *, device: torch.device, dtype: torch.dtype
+    layers: Mapping[str, Any],
+    remainder: Remainder,
+    adapter_name: str = "",
+    *,
+    device: torch.device,
+    dtype: torch.dtype,
+    is_reference: bool = False,
 ) -> list[RemovableHandle]:
     """Add these effective factors to PEFT's layers until the returned handles are removed.
 
-    The factors apply only while the adapter `adapter_name` is active, by default the one that is active now.
+    The factors apply only while the adapter `adapter_name` is active, by default the one that is active now. Those
+    of DPO's reference apply only while it is switched off.
     """
 
     def to_tensor(matrix: Array) -> torch.Tensor:
@@ -37,6 +44,7 @@ def add_remainder(
                 adapter_name or layers[name].active_adapters[0],
                 to_tensor(factors.lora_A),
                 to_tensor(factors.lora_B),
+                is_reference=is_reference,
             )
         )
         for name, factors in remainder.items()
@@ -46,7 +54,10 @@ def add_remainder(
 class _Addition:
     """A forward hook that adds the frozen directions of one layer."""
 
-    def __init__(self, layer: Any, adapter_name: str, lora_A: torch.Tensor, lora_B: torch.Tensor) -> None:
+    def __init__(
+        self, layer: Any, adapter_name: str, lora_A: torch.Tensor, lora_B: torch.Tensor, *, is_reference: bool = False
+    ) -> None:
+        self._is_reference = is_reference
         self._layer = layer
         self._adapter_name = adapter_name
         self._lora_A = lora_A
@@ -54,7 +65,7 @@ class _Addition:
 
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
         # Skip the remainder if adapters are disabled or another adapter is active, as in preference tuning.
-        if self._layer.disable_adapters or self._adapter_name not in self._layer.active_adapters:
+        if self._layer.disable_adapters != self._is_reference or self._adapter_name not in self._layer.active_adapters:
             return output
         if self._lora_A.device != inputs[0].device:  # a custom training script has moved the model
             self._lora_A, self._lora_B = self._lora_A.to(inputs[0].device), self._lora_B.to(inputs[0].device)

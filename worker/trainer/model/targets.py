@@ -11,7 +11,6 @@ from typing import Any
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
-from raflora.common.tasks import task_spec
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -34,8 +33,6 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
         if name and not any(is_under(name, head) for head in saved)
     }
     of_base = [name for name in layers_of_the_base(base) if name in inside]
-    if task_spec(order.task).is_encoder_decoder:  # T5 has no submodule that holds everything below its head
-        of_base = [name for name in of_base if inside[name] is not base.get_output_embeddings()]
     if order.target_modules == (ALL_LINEAR,):
         if not of_base:
             raise ModelError(f"target_modules {ALL_LINEAR!r}: this {type(base).__name__} has no linear layer")
@@ -85,8 +82,11 @@ def layers_of_the_base(base: Any) -> list[str]:
     prefix = getattr(base, "base_model_prefix", "")  # only transformers models have this attribute
     has_prefix = bool(prefix) and isinstance(getattr(base, prefix, None), nn.Module)
     start = f"{prefix}." if has_prefix else ""
-    # PEFT's all-linear would also match a frozen classifier.
-    return [name for name, module in base.named_modules() if is_linear(module) and name.startswith(start)]
+    # PEFT's all-linear would also match a frozen classifier. T5 has no submodule that holds everything below its head.
+    head = base.get_output_embeddings() if hasattr(base, "get_output_embeddings") else None
+    return [
+        name for name, each in base.named_modules() if is_linear(each) and name.startswith(start) and each is not head
+    ]
 
 
 def is_under(name: str, module: str) -> bool:

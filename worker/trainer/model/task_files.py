@@ -8,7 +8,7 @@ from raflora.common.lora.codec import Layout, WireDtype, decode
 from raflora.common.lora.core_matrix import core_spec
 from raflora.common.lora.drift import NO_DRIFT, Drift
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
-from raflora.worker.trainer_protocol import Evaluate, Train
+from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, Train, request_from_line
 
 
 def read_slice(request: Train | Evaluate, spec: AdapterSpec) -> Adapter:
@@ -35,6 +35,14 @@ def read_drift(request: Train | Evaluate, spec: AdapterSpec) -> Drift:
     layout = Layout(core_spec(AdapterSpec(spec.modules, ()), request.core_beside), request.core_beside)
     path = Path(request.drift_path)
     return decode(_content_of(path, "drift"), layout, whose=f"the drift {path.name}").tensors
+
+
+def locate_reference(state_dir: Path) -> Evaluate:
+    """Return the location of DPO's reference, which the agent has downloaded. Raises InvalidRequest."""
+    found = request_from_line(_content_of(state_dir / REFERENCE_FILE, "reference"))
+    if not isinstance(found, Evaluate):
+        raise InvalidRequest(f"trainer: {REFERENCE_FILE} does not locate an adapter")
+    return found
 
 
 def _content_of(path: Path, what: str) -> bytes:

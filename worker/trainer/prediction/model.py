@@ -1,7 +1,9 @@
 """Loading of an exported adapter or merged model for inference. The base model must be the one that was trained on."""
 
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
@@ -12,6 +14,7 @@ from transformers import AutoConfig
 from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig
+from raflora.worker.peft_format import chat_template_in, with_chat_template
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
@@ -50,7 +53,7 @@ class InferenceModel:
 
 
 def verified_folder(exported: ExportedModel) -> Path:
-    """Return the folder with the weights. Raises ModelError if they are not those that the adapter was trained on."""
+    """Return a folder with the weights and the export's chat template. Raises ModelError for other weights."""
     device_of(exported.base)  # reports a missing GPU before anything is downloaded
     try:
         folder, wanted = resolve_folder(exported.base), exported.base_model_digest
@@ -61,7 +64,14 @@ def verified_folder(exported: ExportedModel) -> Path:
             f"{exported.base.path}: is not the base model of {exported.adapter}: its weights have the digest {found}, "
             f"but the federation trained on {wanted}; name exactly that model with --model and, on the Hub, --revision"
         )
-    return folder
+    template = chat_template_in(exported.adapter) if exported.adapter else ""
+    return with_chat_template(folder, template, Path(_scratch().name)) if template else folder
+
+
+@cache
+def _scratch() -> TemporaryDirectory[str]:
+    """Return a folder that lasts until the process exits."""
+    return TemporaryDirectory()
 
 
 def labels_of(exported: ExportedModel, folder: Path) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from raflora.common.tasks import Input, task_spec
+from raflora.common.tasks import WHISPER_TOKENS, Input, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null
 from raflora.worker.trainer.measuring.generation import write_texts
@@ -12,6 +12,8 @@ from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import TermTally
 from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.language.conversations import prompt_in
+from raflora.worker.trainer.tasks.language.translation import in_language
+from raflora.worker.trainer.tasks.seq2seq import REFERENCE
 
 _DEFAULT_NEW_TOKENS = 256
 
@@ -19,7 +21,8 @@ _DEFAULT_NEW_TOKENS = 256
 class TextRecords:
     """The checks of the records, which need no model."""
 
-    def __init__(self, task: str, config: DataConfig) -> None:
+    def __init__(self, task: str, config: DataConfig, languages: Sequence[str] = ()) -> None:
+        self._languages = languages
         self.task: Any = task_named(task)
         self.config, self._spec = config, task_spec(task)
 
@@ -34,11 +37,12 @@ class TextRecords:
 
             check_audio(row, self.config.audio_column)
         else:
-            prompt_in(row, self.config)
+            prompt_in(in_language(row, self.config, self._languages, is_source=True), self.config)
 
     def reference(self, row: Row) -> str | None:
         """See TaskRecords."""
         *_, key = self._spec.columns
+        row = in_language(row, self.config, self._languages, is_source=False)
         is_given = not is_null(row.values.get(getattr(self.config, key)))
         return self.task.reference(row, self.config) if is_given else None
 
@@ -47,15 +51,21 @@ class TextWriter:
     """A loaded encoder-decoder model."""
 
     def __init__(self, model: InferenceModel, records: TextRecords, labels: Sequence[str], most: int | None) -> None:
-        self._model, self._records, self._most = model, records, most or _DEFAULT_NEW_TOKENS
+        self._is_speech = task_spec(records.task.name).input is Input.AUDIO
+        self._model, self._records = model, records
+        self._most = most or (WHISPER_TOKENS if self._is_speech else _DEFAULT_NEW_TOKENS)
         self._preparation = records.task.prepare(model.folder, model.base, labels, records.config)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: TermTally | None = None) -> list[Prediction]:
         """See TaskModel."""
         examples, collator = [self._preparation.inputs(row) for row in rows], self._preparation.collator
+        if not self._is_speech:  # a recording that is too long is refused
+            self._preparation.warn_truncated(rows)
+        references = [None if tally is None else self._records.reference(row) for row in rows]
+        examples = [one | ({REFERENCE: text} if text else {}) for one, text in zip(examples, references, strict=True)]
         texts = write_texts(self._model, examples, collator, self._most, batch=batch_size, report=lambda *_: None)
         if tally is not None:
-            pairs = zip(map(self._records.reference, rows), texts, strict=True)
+            pairs = zip(references, texts, strict=True)
             if known := [pair for pair in pairs if pair[0] is not None]:
                 tally.terms.append(self._records.task.compare(*zip(*known, strict=True)))
         return [Prediction(text=text) for text in texts]

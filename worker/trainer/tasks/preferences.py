@@ -1,18 +1,22 @@
 """Preference tuning by DPO (Rafailov et al., arXiv 2305.18290), with the loss and defaults of trl's DPOTrainer.
 
-    loss = -log sigmoid(BETA (r(chosen) - r(rejected)))        r(y) = log p(y | x) - log p_base(y | x)
+    loss = -log sigmoid(BETA (r(chosen) - r(rejected)))        r(y) = log p(y | x) - log p_ref(y | x)
 
-The reference is the base model, which is the live model with its adapter switched off. trl's trainer is not used:
-it takes a copy of the current adapter as the reference, which would move in every round, and it puts a record's two
-texts into rows that DP-SGD cannot tell from two records.
+The reference is the live model with its adapter switched off: the base model, plus the initial adapter after a warm
+start (`add_reference`). trl's trainer is not used: it takes a copy of the current adapter as the reference, which would
+move in every round, and it puts a record's two texts into rows that DP-SGD cannot tell from two records.
 """
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Sequence
 from dataclasses import replace
+from itertools import chain
+from os.path import commonprefix
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import structlog
 import torch
 from torch.nn import functional
 from transformers import EvalPrediction
@@ -20,20 +24,25 @@ from trl.trainer.utils import disable_dropout_in_model
 
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, parse_literal
+from raflora.worker.readers.rows import DataError, Row, is_null
 from raflora.worker.trainer.measuring.record_scores import RecordScores
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.hold_out import Fingerprint
 from raflora.worker.trainer.tasks.kinds import ScoredTask
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
+from raflora.worker.trainer.tasks.language.conversations import prompt_in, response_in
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, turns_in
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
 BETA = 0.1
 _TARGETS = "token_labels"  # of both texts; `labels` has one entry per record, by which the Trainer counts them
+_SPEAKER, _ANSWER_MARK = re.compile(r"(?:^|\n\n)(Human|Assistant):"), "\n\nAssistant:"  # the turns of hh-rlhf
+_LAST_WORD = re.compile(r"\S*\s*")  # in a reversed text, with the space before it
+
+log = structlog.get_logger()
 
 
 class _PreferenceTrainer(ExampleLossTrainer):
@@ -87,7 +96,8 @@ class _Pairs:
     """The preparation. An example holds the chosen and the rejected text in one list, which the collator divides."""
 
     def __init__(self, texts: LanguagePreparation, config: DataConfig) -> None:
-        self._texts, self._config = texts, config
+        self._texts, self._plain, self._config = texts, texts.without_chat(), config
+        self._trained: LanguagePreparation | None = None  # the one that read the first records
         self._pad = LanguageCollator(texts.tokenizer)
 
     def collator(self, examples: list[Any]) -> dict[str, Any]:
@@ -99,11 +109,16 @@ class _Pairs:
         return {**batch, _TARGETS: batch["labels"], "labels": torch.ones(len(examples))}
 
     def example(self, row: Row) -> Example:
-        return _joined(*map(self._texts.example, self._sides(row)))
+        if not (sides := self._sides(row)):
+            raise DataError(f"{row.where}: a turn or a response is empty, so there is nothing to compare")
+        return _joined(*map(self._reader(row).example, sides))
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
-        sides = list(zip(*map(self._sides, rows), strict=True))
-        chosen, rejected = (self._texts.fitting(each, is_training=is_training) for each in sides)
+        reader, usable = self._reader(rows[0]), [sides for sides in map(self._sides, rows) if sides]
+        self._trained = self._trained or reader
+        if not usable:
+            raise DataError(f"{rows[0].where} and all after it: a turn or a response is empty in every record")
+        chosen, rejected = (reader.fitting(each, is_training=is_training) for each in zip(*usable, strict=True))
         pairs = zip(chosen[0], rejected[0], strict=True)
         kept = [_joined(one, other) for one, other in pairs if one and other and one != other]
         if not kept:
@@ -112,40 +127,81 @@ class _Pairs:
                 "raise it, or check data.chosen_column and data.rejected_column"
             )
         left_out = len(rows) - len(kept)
-        lengths = replace(chosen[1], num_truncated=max(chosen[1].num_truncated, rejected[1].num_truncated, left_out))
-        return PreparedExamples(kept, len(kept), lengths=lengths)
+        if left_out:
+            why = "a turn or a response is empty, or the responses do not differ within data.max_length tokens"
+            log.warning("preference pairs left out", left_out=left_out, of=len(rows), why=why)
+        longer = list(map(max, chosen[1].tokens, rejected[1].tokens))
+        num_cut = sum(length > chosen[1].max_length for length in longer)
+        return PreparedExamples(kept, len(kept), lengths=replace(chosen[1], tokens=longer, num_truncated=num_cut))
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
-        return self._texts.given([self._sides(row)[0] for row in rows])
+        empty = {self._config.prompt_column: None, self._config.response_column: None}  # which has no fingerprint
+        return self._texts.given([(self._sides(row) or [replace(row, values=empty)])[0] for row in rows])
 
     def preprocessing(self) -> Preprocessing:
-        return self._texts.preprocessing()
+        return (self._trained or self._texts).preprocessing()
 
     def longest_example(self, tokens: list[int]) -> Example:
         return _joined(*({"input_ids": ids, "labels": ids} for ids in (tokens, tokens[::-1])))
 
+    def _reader(self, row: Row) -> LanguagePreparation:
+        """Return the preparation for the record. As in trl, a whole text already has the format to train on."""
+        is_plain = _is_whole_text(row, self._config) and not self._is_dialogue(row)
+        return self._plain if is_plain else self._texts
+
+    def _is_dialogue(self, row: Row) -> bool:
+        """Return whether a whole text is read as chat messages."""
+        return bool(self._config.chat and _SPEAKER.match(row.text(self._config.chosen_column).lstrip(" ")))
+
     def _sides(self, row: Row) -> list[Row]:
-        """Return the record as two records of a language model. Raises DataError."""
-        config, sides = self._config, []
-        for column in (config.chosen_column, config.rejected_column):
-            before, after = _messages(row.values.get(config.prompt_column)), _messages(row[column])
-            if not (before or after):
-                values = {config.prompt_column: row[config.prompt_column], config.response_column: row[column]}
-                values |= {name: row.values.get(name) for name in (config.context_column,) if name}
+        """Return the record as two records of a language model, or as none if it has nothing to compare.
+
+        Raises DataError.
+        """
+        config, columns = self._config, (self._config.chosen_column, self._config.rejected_column)
+        if _is_whole_text(row, config):
+            return [replace(row, values=values) for values in self._split(row)]
+        sides, asked = [], row.values.get(config.prompt_column)
+        system = None if config.context_column == SYSTEM or is_null(row.values.get(SYSTEM)) else row.text(SYSTEM)
+        for column in columns:
+            before, after = turns_in(asked), turns_in(row[column])
+            if not (before or after or (system and config.chat)):
+                prompt, response = prompt_in(row, config), response_in(row, column)
+                prompt = f"{system}\n\n{prompt}" if system else prompt
+                values: dict[str, Any] = {config.prompt_column: prompt, config.response_column: response}
             else:
                 after = after or [{"role": ASSISTANT, "content": row.text(column)}]
                 if len(after) == 1 or (before and after[0] != before[0]):  # else the response repeats the conversation
-                    after = [*(before or [{"role": "user", "content": row.text(config.prompt_column)}]), *after]
-                values = {config.messages_column: after}
-            sides.append(replace(row, values=values))
+                    after = [*(before or [{"role": USER, "content": prompt_in(row, config)}]), *after]
+                values = {config.messages_column: after, SYSTEM: system}
+            sides.append(replace(row, values=values | {name: None for name in (config.context_column,) if name}))
         return sides
 
+    def _split(self, row: Row) -> list[dict[str, Any]]:
+        """Divide two whole texts into the prompt that they share and the responses. Raises DataError."""
+        config = self._config
+        texts = [row.text(column) for column in (config.chosen_column, config.rejected_column)]
+        shared = commonprefix(texts)  # noqa: RUF071 - texts, not paths
+        # The prompt ends with the last "Assistant:", as in the DPO paper, or else with the last whole word.
+        before, mark, _ = shared.rpartition(_ANSWER_MARK)
+        prompt = before + mark or _LAST_WORD.sub("", shared[::-1], count=1)[::-1] or shared
+        if not prompt.strip():
+            raise DataError(
+                f"{row.where}: there is no column {config.prompt_column!r}, and the two texts do not begin with the "
+                "same prompt; name the prompts' column with data.prompt_column"
+            )
+        turns = [_SPEAKER.split(text.lstrip(" "))[1:] for text in texts] if self._is_dialogue(row) else []
+        if not all(text.strip() for text in (*(each[len(prompt) :] for each in texts), *chain(*turns))):
+            return []
+        if turns:
+            pairs = [zip(each[::2], each[1::2], strict=True) for each in turns]
+            return [{config.messages_column: [{"role": r, "content": c.strip()} for r, c in each]} for each in pairs]
+        return [{config.prompt_column: prompt, config.response_column: text[len(prompt) :]} for text in texts]
 
-def _messages(cell: Any) -> list[Any]:
-    """Return the chat messages in a cell, or an empty list if it holds something else."""
-    found = parse_literal(cell) if isinstance(cell, str) and cell.lstrip()[:1] in ("[", "{") else cell
-    turns = found if isinstance(found, list) else [found]
-    return turns if all(isinstance(turn, Mapping) and turn.keys() & {"role", "from"} for turn in turns) else []
+
+def _is_whole_text(row: Row, config: DataConfig) -> bool:
+    """Return whether the record has no prompt, because each of its two texts begins with it, as in hh-rlhf."""
+    return config.prompt_column not in row.values and not turns_in(row[config.chosen_column])
 
 
 def _joined(chosen: Example, rejected: Example) -> Example:

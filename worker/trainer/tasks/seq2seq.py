@@ -24,6 +24,7 @@ from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints,
 from raflora.worker.trainer.tasks.language.answers import normalize_answer
 from raflora.worker.trainer.tasks.language.conversations import check_language_settings, prompt_in, response_in
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
+from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
 from raflora.worker.trainer.tasks.summary import TextLengths
 from raflora.worker.trainer.tasks.task import check_known, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
@@ -72,6 +73,10 @@ class Seq2SeqCollator:
             batch["labels"] = pad_sequence([torch.tensor(one["labels"]) for one in examples], True, _IGNORED)
         return batch
 
+    def length_of(self, target: str) -> int:
+        """Return the number of tokens that the model needs to write this text."""
+        return len(self.tokenizer(text_target=target, add_special_tokens=False, verbose=False)["input_ids"])
+
 
 class Seq2Seq(TokenMetrics):
     """The task of writing a target text for a source text."""
@@ -81,10 +86,10 @@ class Seq2Seq(TokenMetrics):
     trainer_class = _Seq2SeqTrainer
     evaluation_batch = 8
 
-    def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Any:  # noqa: ARG002
-        """Load the tokenizer."""
+    def prepare(self, folder: Path, model: Any, labels: Sequence[str], config: DataConfig) -> Any:
+        """Load the tokenizer, for the languages in `labels` if there are any."""
         check_language_settings(config)
-        return _SourceTexts(tokenizer_in(folder), model, config)
+        return _SourceTexts(tokenizer_in(folder), model, config, labels)
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return each example's mean loss over its own target tokens."""
@@ -110,10 +115,11 @@ class Seq2Seq(TokenMetrics):
 
 
 class _SourceTexts:
-    def __init__(self, tokenizer: Any, model: Any, config: DataConfig) -> None:
+    def __init__(self, tokenizer: Any, model: Any, config: DataConfig, languages: Sequence[str] = ()) -> None:
+        self._languages, self._selection = languages, follow_languages(tokenizer, languages)
         self._tokenizer, self._config, self._num_known = tokenizer, config, num_embeddings(model)
         self._max_length = min(config.max_length, longest_input(model))
-        self.collator = Seq2SeqCollator(DataCollatorWithPadding(tokenizer), tokenizer, {})
+        self.collator = Seq2SeqCollator(DataCollatorWithPadding(tokenizer), tokenizer, self._selection.generating)
 
     def inputs(self, row: Row) -> Example:
         ids = self._tokenizer(self._source(row), truncation=True, max_length=self._max_length)["input_ids"]
@@ -121,7 +127,7 @@ class _SourceTexts:
         return {"input_ids": ids}
 
     def example(self, row: Row) -> Example:
-        target = response_in(row, self._config.response_column)
+        target = Seq2Seq().reference(in_language(row, self._config, self._languages, is_source=False), self._config)
         labels = self._tokenizer(text_target=target, truncation=True, max_length=self._max_length)["input_ids"]
         check_known(labels, self._num_known, row.where)
         return {**self.inputs(row), "labels": labels, REFERENCE: target}
@@ -129,7 +135,8 @@ class _SourceTexts:
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:  # noqa: ARG002
         found, most = [self.example(row) for row in rows], self._max_length
         texts = [self._source(row) for row in rows], [one[REFERENCE] for one in found]
-        sources, targets = (list(map(len, self._tokenizer(each, verbose=False)["input_ids"])) for each in texts)
+        sources = list(map(len, self._tokenizer(texts[0], verbose=False)["input_ids"]))
+        targets = list(map(len, self._tokenizer(text_target=texts[1], verbose=False)["input_ids"]))
         num_cut = sum(max(pair) > most for pair in zip(sources, targets, strict=True))
         warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=most)
         unknown = self._tokenizer.unk_token_id
@@ -137,15 +144,28 @@ class _SourceTexts:
         warn_unwritable(sum(unknown in one["labels"] for one in found), len(rows))
         return PreparedExamples(found, len(rows), lengths=TextLengths(sources, most, num_cut))
 
+    def warn_truncated(self, rows: Sequence[Row]) -> None:
+        """Warn about the sources that `inputs` truncates."""
+        sources = self._tokenizer([self._source(row) for row in rows], verbose=False)["input_ids"]
+        num_cut = sum(len(ids) > self._max_length for ids in sources)
+        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length)
+
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         return row_fingerprints(rows, lambda row: text_fingerprint(self._source(row)))
 
     def preprocessing(self) -> Preprocessing:
         used = Preprocessing(self._max_length, has_context=self._config.context_column is not None)
-        return replace(used, prompt_format=TEMPLATE, prompt_template=self._config.prompt_template)
+        return replace(used, prompt_format=TEMPLATE, prompt_template=self._template)
 
     def longest_example(self, tokens: list[int]) -> Example:
         return {"input_ids": tokens, "labels": tokens}
 
     def _source(self, row: Row) -> str:
-        return self._config.prompt_template.replace("{prompt}", prompt_in(row, self._config))
+        prompt = prompt_in(in_language(row, self._config, self._languages, is_source=True), self._config)
+        has_prefix = bool(self._selection.prefix) and prompt.startswith(">>")
+        return (self._config.prompt_template if has_prefix else self._template).replace("{prompt}", prompt)
+
+    @property
+    def _template(self) -> str:
+        """The prompt template with the target language's prefix, so that an export records both."""
+        return self._selection.prefix + self._config.prompt_template.removeprefix(self._selection.prefix)

@@ -12,6 +12,7 @@ from transformers import AutoFeatureExtractor, AutoModelForSpeechSeq2Seq, Genera
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.sums import REFERENCE_WORDS
+from raflora.common.tasks import whisper_suppression
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.record_scores import RecordScores, linearized
@@ -42,9 +43,10 @@ class SpeechToText(Seq2Seq):
         known = [token.strip("<|>") for token in getattr(settings, "lang_to_id", None) or ()]
         if labels[0] not in (known or ["en"]):
             raise ModelError(f"{folder}: cannot transcribe {labels[0]!r}; it knows {', '.join(sorted(known)) or 'en'}")
-        tokenizer, prompt = tokenizer_in(folder), {"language": labels[0], "task": "transcribe"} if known else {}
+        tokenizer = tokenizer_in(folder)
+        prompt: dict[str, Any] = {"language": labels[0], "task": "transcribe"} if known else {}
         tokenizer.set_prefix_tokens(**prompt, predict_timestamps=False)
-        collator = Seq2SeqCollator(default_data_collator, tokenizer, prompt)
+        collator = Seq2SeqCollator(default_data_collator, tokenizer, prompt | whisper_suppression(settings.to_dict()))
         return _Recordings(extractor, collator, model.config.max_target_positions, config)
 
     def reference(self, row: Row, config: DataConfig) -> str:

@@ -116,6 +116,11 @@ class LanguagePreparation:
         self._limits = limits
         self._kind = ""  # the format of the training records, or of an evaluator's test records
 
+    def without_chat(self) -> "LanguagePreparation":
+        """Return a preparation that takes prompts as they are."""
+        plain = self._config.model_copy(update={"chat": False, "prompt_template": "{prompt}"})
+        return LanguagePreparation(self._tokens, plain, self._limits)
+
     def example(self, row: Row) -> Example:
         """Tokenize a record and truncate it to the maximum length. Raises DataError if the whole answer is cut off."""
         ids, labels = self._truncate(*self._example(row, format_of(row, self._config)))

@@ -11,7 +11,15 @@ from typing import Any, Protocol, TypeAlias
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 from raflora.worker.trainer.tasks.language.answers import choices_of
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, Message, check_weight, read_tools, read_turns
+from raflora.worker.trainer.tasks.language.turns import (
+    ASSISTANT,
+    SYSTEM,
+    Message,
+    check_weight,
+    read_tools,
+    read_turns,
+    turns_in,
+)
 
 PROMPT_RESPONSE, MESSAGES, TEXT = FORMATS = ("prompt-response", "messages", "text")
 _COLUMNS = {  # the columns of each format, as named in the settings
@@ -144,6 +152,11 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
         return Conversation(turns, tuple(tools))
     if kind == TEXT:
         return PlainText(row.text(config.text_column))
+    if isinstance(row.values.get(config.prompt_column), list) and (asked := turns_in(row[config.prompt_column])):
+        # trl's conversational prompt and completion, of which only the completion is a training target.
+        said = turns_in(row[config.response_column]) or [{"role": ASSISTANT, "content": _response(row, config)}]
+        turns = read_turns([*({**turn, "masked": True} for turn in asked), *said], f"{row.where}: the conversation")
+        return Conversation(turns)
     prompt, response = prompt_in(row, config), _response(row, config)
     if config.chat:
         return Conversation((Message("user", prompt), Message(ASSISTANT, response)))

@@ -74,6 +74,14 @@ def read_turns(value: Any, where: str) -> tuple[Message, ...]:
     return messages
 
 
+def turns_in(cell: Any) -> list[Any]:
+    """Return the unparsed turns in a cell, which may be one turn or {"messages": [...]}, or else an empty list."""
+    found = parse_literal(cell) if isinstance(cell, str) and cell.lstrip()[:1] in ("[", "{") else cell
+    found = found.get("messages", found) if isinstance(found, Mapping) else found
+    turns = found if isinstance(found, list) else [found]
+    return turns if all(isinstance(turn, Mapping) and turn.keys() & {"role", "from"} for turn in turns) else []
+
+
 def check_weight(value: Any, where: str) -> None:
     """Raise DataError if a conversation has a weight other than 1."""
     if not is_null(value) and _YES_OR_NO.get(str(value).strip().lower()) is not True:

@@ -1,0 +1,32 @@
+"""How the updates behind an adapter were protected. It travels with every export."""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True)
+class Protection:
+    """A federation's secure aggregation, and the privacy budgets that its sites claim (raflora.v1.Protection)."""
+
+    secure_aggregation: bool
+    min_organisations: int  # in every sum; 0 without secure aggregation
+    num_sites: int  # that have trained
+    num_private_sites: int  # that claim a budget, which the coordinator cannot verify
+    max_epsilon: float | None = None  # None if no site claims a budget
+    max_delta: float | None = None
+
+    @property
+    def aggregation_in_words(self) -> str:
+        """Whether secure aggregation was used, for people."""
+        if not self.secure_aggregation:
+            return "no: the coordinator received each site's update"
+        return f"yes: the coordinator received only sums over {self.min_organisations} or more organizations"
+
+    @property
+    def budgets_in_words(self) -> str:
+        """The claimed privacy budgets, for people."""
+        if self.max_epsilon is None or self.max_delta is None:
+            return "no site claimed a privacy budget"
+        return (
+            f"{self.num_private_sites} of {self.num_sites} sites claimed a record-level privacy budget, with epsilon "
+            f"up to {self.max_epsilon:g} and delta up to {self.max_delta:.2g}, which the coordinator cannot verify"
+        )
