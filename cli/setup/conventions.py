@@ -104,14 +104,10 @@ def _known_tokens(model: str) -> set[str]:
 def _check_languages(model: str, languages: Sequence[str]) -> None:
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
-    silence_libraries()  # must run before the imports below load the libraries
-    from transformers import AutoTokenizer  # noqa: PLC0415 - slow to import
-
-    from raflora.worker.trainer.tasks.language.translation import follow_languages  # noqa: PLC0415
+    silence_libraries()  # must run before the import below loads the libraries
+    from raflora.worker.trainer.tasks.language.translation import check_languages  # noqa: PLC0415 - slow to import
 
     try:
-        follow_languages(AutoTokenizer.from_pretrained(expanduser(model), trust_remote_code=False), languages)
+        check_languages(expanduser(model), languages)
     except RafloraError as error:
         raise ConfigError(f"--model {model}: {error}") from None
-    except (OSError, ValueError, TypeError, ImportError):
-        return  # the operator may have only the model's config.json; the sites check their own tokenizers

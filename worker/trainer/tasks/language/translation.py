@@ -4,8 +4,11 @@ The federation's labels are the source and the target language, or a single lang
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
+
+from transformers import AutoTokenizer
 
 from raflora.common.text.languages import LANGUAGE_CODE, spelling_among
 from raflora.worker.config import DataConfig
@@ -40,6 +43,12 @@ def follow_languages(tokenizer: Any, languages: Sequence[str]) -> Languages:
         return Languages({"forced_bos_token_id": first})
     # The original mBART ends a target with its language token, and its decoder starts with that.
     return Languages({"decoder_start_token_id": last} if type(tokenizer).__name__ == "MBartTokenizer" else {})
+
+
+def check_languages(model: str, languages: Sequence[str]) -> None:
+    """Raise ModelError if a folder's or Hub model's tokenizer lacks a language. An operator may have no tokenizer."""
+    with suppress(OSError, ValueError, TypeError, ImportError):
+        follow_languages(AutoTokenizer.from_pretrained(model, trust_remote_code=False), languages)
 
 
 def in_language(row: Row, config: DataConfig, languages: Sequence[str], *, is_source: bool) -> Row:
