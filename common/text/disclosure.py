@@ -43,8 +43,9 @@ def describe_update(*, trains_core: bool, core_beside: bool, modules_to_save: Se
 
 def describe_statistics(task: str, holder: str) -> str:
     """Describe the task's head statistics. `holder` is "you have" or "a site has"."""
-    if task_spec(task).target is not Target.NUMBER:
-        return HEAD_STATISTICS.format(holder=holder)
+    if (target := task_spec(task).target) is not Target.NUMBER:
+        unknown = ", and in how many records each label is unknown" if target is Target.LABEL_SET else ""
+        return HEAD_STATISTICS.format(holder=holder) + unknown
     return (
         f"once, head statistics: they reveal how many records {holder}, the means of the features and of the target, "
         "and how all of these vary together"

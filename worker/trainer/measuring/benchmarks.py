@@ -13,6 +13,7 @@ from typing import Any
 
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.worker.config import ModelConfig
+from raflora.worker.peft_format import chat_template_in
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SHOWN = 5  # names in an error message
@@ -167,6 +168,7 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     if benchmark.base_model:
         model = PeftModel.from_pretrained(model, str(benchmark.folder), torch_device="cpu")  # the default is GPU 0
     tokenizer = AutoTokenizer.from_pretrained(folder, **fixed)
+    tokenizer.chat_template = chat_template_in(benchmark.folder) or tokenizer.chat_template
     return HFLM(pretrained=model.to(device), tokenizer=tokenizer, batch_size=benchmark.batch_size)
 
 

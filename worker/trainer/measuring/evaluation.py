@@ -295,6 +295,7 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
         writer=DecodingOptions(answering.tokenizer, plan.max_new_tokens, answering.ends),
         batch=work.pace.batch,
         report=work.pace.report,
+        references=[answering.response(row) for row in local_rows],
     )
     right = [normalize_answer(plan.match, text) == wanted for text, wanted in zip(outputs, expected, strict=True)]
     of_all = np.asarray(share.of_all(right), bool)

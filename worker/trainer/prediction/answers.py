@@ -93,7 +93,10 @@ class AnswerWriter:
     def predict(self, rows: Sequence[Row], batch_size: int, tally: AnswerTally | None = None) -> list[Prediction]:
         """See TaskModel."""
         prompts = [self._records.prompt(row) for row in rows]
-        texts = generate(self._model, prompts, writer=self._options, batch=batch_size, report=lambda *_: None)
+        known = [text for row in rows if tally is not None and (text := self._records.reference(row))]
+        texts = generate(
+            self._model, prompts, writer=self._options, batch=batch_size, report=lambda *_: None, references=known
+        )
         for row, text in zip(rows, texts, strict=True):
             if tally is not None and (wanted := self._records.reference(row)) is not None:
                 expected = normalize_answer(tally.match, wanted)

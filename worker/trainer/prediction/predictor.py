@@ -80,7 +80,7 @@ class Inference:
             preparation = EntityPreparation(tokenizer, longest, Labels(self.labels), self.config)
             return EntityRecords(preparation, self.labels, self.config)
         if self.spec.is_encoder_decoder:
-            return TextRecords(self.task, self.config)
+            return TextRecords(self.task, self.config, self.labels)
         return ClassRecords(self.task, self.labels, self.config)
 
     @cached_property

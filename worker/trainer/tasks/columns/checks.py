@@ -109,7 +109,7 @@ class Table:
         elif self.task == ENTITIES:
             read |= {config.text_column, config.tokens_column, config.tags_column, config.spans_column}
         elif self.spec.input is Input.PROMPT:
-            read.add(config.context_column)
+            read |= {config.context_column, "system" if self.spec.target is Target.PREFERENCE else None}
         elif config.one_hot:
             read |= class_columns(self.names, tuple(self.labels)).keys()
         return tuple(name for name in self.names if name not in read)
@@ -243,6 +243,8 @@ def _repeats(table: Table, name: str) -> bool:
     classes = Labels(table.labels)
 
     def is_repeated(row: Row) -> bool:
+        if any(row.values[name] == row.values.get(each) for each in read):
+            return True
         own = " ".join([*strings_in(row.values[name])] or [str(row.values[name])]).strip()
         others = [text.strip() for each in read for text in strings_in(row.values.get(each)) if text.strip()]
         is_rendering = table.spec.is_language_model and len(others) > 1 and all(text in own for text in others[-2:])

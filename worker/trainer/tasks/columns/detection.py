@@ -11,10 +11,11 @@ from typing import Any
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import target_range
-from raflora.common.tasks import Input, Target
+from raflora.common.tasks import SEQ2SEQ, Input, Target
+from raflora.common.text.languages import spelling_among
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import normalize_name, numbered
-from raflora.worker.readers.rows import DataError, Row, is_null, unsaved_formulas
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unsaved_formulas
 from raflora.worker.trainer.tasks.columns import checks, contents
 from raflora.worker.trainer.tasks.columns.checks import (
     CAUSAL_LM,
@@ -113,10 +114,12 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
     """
     spec, config = table.spec, table.config
     chosen = {key: name for key, name in config if key in _NEEDED & config.model_fields_set and name}
+    chosen = {**_standard_layout(table, chosen), **chosen}
     free = _free_columns(table, chosen)
     found: dict[str, Any] = {
         key: chosen.get(key) or _only_named(key, usual, free) for key, usual in spec.columns.items()
     }
+    found["context_column"] = chosen.get("context_column")
     if spec.target is Target.NUMBER:
         column = found["label_column"] = chosen.get("label_column") or _named_as_target(table, free)
         found["decimal_separator"] = config.decimal_separator or separator_in(number_texts(table.rows, column), column)
@@ -171,7 +174,9 @@ def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
     if table.task == CAUSAL_LM:
         return _language_columns(table, chosen, free)
     if table.spec.columns:
-        return _named_columns(table, chosen, free)
+        layout = _standard_layout(table, chosen)
+        found = _named_columns(table, {**layout, **chosen}, [name for name in free if name not in layout.values()])
+        return replace(found, columns={**layout, **found.columns})
     if table.spec.target not in (Target.CLASS, Target.LABEL_SET, Target.NUMBER) or table.spec.input is Input.FEATURES:
         return DetectedColumns(one_hot=table.config.one_hot)
     target = "" if table.config.one_hot else chosen.get("label_column") or _target_column(table, free)
@@ -212,6 +217,21 @@ def _only_named(key: str, usual: Sequence[str], names: Sequence[str]) -> str:
 
 def _named_as_target(table: Table, names: Sequence[str]) -> str:
     return _first_named((normalize_name(target_range(table.labels).name), "label", "target"), names)
+
+
+def _standard_layout(table: Table, chosen: Mapping[str, str]) -> dict[str, str]:
+    """Return the columns of a translation by language or in one `translation` column, or of an Alpaca instruction."""
+    free = _free_columns(table, chosen)
+    if table.spec.input is not Input.PROMPT or not table.spec.columns or "prompt_column" in chosen or not table.rows:
+        return {}
+    if table.task == SEQ2SEQ and "response_column" not in chosen:
+        names = [spelling_among(code, free) for code in table.labels]
+        if isinstance(parse_literal(table.rows[0].values.get("translation")), Mapping):
+            names = ["translation"] * 2
+        if len(names) == 2 and all(names):
+            return {"prompt_column": names[0], "response_column": names[1]}
+    is_alpaca = {"instruction", "input"} <= {*free} and "context_column" not in chosen
+    return {"prompt_column": "instruction", "context_column": "input"} if is_alpaca else {}
 
 
 def _named_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
