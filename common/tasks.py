@@ -53,11 +53,28 @@ class TaskSpec:
     columns: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     minimized: tuple[str, ...] = ()  # metrics besides the loss of which less is better
     sends: str = ""  # what its evaluation sends besides losses and accuracies, in the words of the consent text
+    # Exceptions to the training recipe (common/recipe/)
+    corrects_drift: bool = False  # `raflora init` turns it on; below a closed-form head, it gains nothing
 
     @property
     def has_head(self) -> bool:
         """Whether the model has a new output layer, with one output per label."""
         return self.target in (Target.CLASS, Target.TAGS, Target.LABEL_SET, Target.NUMBER)
+
+    @property
+    def muon_batch_size(self) -> int:
+        """The batch size that `raflora init` writes. A written text has many targets, so fewer records suffice."""
+        return 4 if self.target in (Target.TEXT, Target.PREFERENCE) else 8
+
+    @property
+    def adjusts_logits(self) -> bool:
+        """Whether training explains a site's class mix away. In NER it follows from topics, which must be learned."""
+        return self.target is Target.CLASS
+
+    @property
+    def is_squared_error(self) -> bool:
+        """Whether the loss is a squared error, which Muon must not overshoot."""
+        return self.target is Target.NUMBER
 
     @property
     def counts_matches(self) -> bool:
@@ -112,7 +129,8 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
     TaskSpec("feature-classification", "classification of precomputed features", "kinds:FeatureClassification",
              Input.FEATURES, Target.CLASS, "", "", init_metric="balanced_accuracy"),
     TaskSpec("causal-lm", "text generation", "language.causal:CausalLanguageModel",
-             Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers"),
+             Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers",
+             corrects_drift=True),
     TaskSpec("token-classification", "named-entity recognition", "entities.recognition:TokenClassification",
              Input.TEXT, Target.TAGS, "AutoModelForTokenClassification", "token-classification", "f1", "macro_f1"),
     TaskSpec("multi-label-classification", "multi-label text classification", "multi_label:TextMultiLabel",

@@ -11,8 +11,6 @@ from typing import Any, Literal
 from raflora.common.tasks import CUSTOM, WHISPER_TOKENS, Input, task_spec
 from raflora.common.telemetry.metric_names import POOLED
 
-_CORRECTED_TASKS = ("causal-lm",)  # below a closed-form head, drift correction gains nothing
-
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
 download = "whole"                # each site downloads the full adapter and trains only its rank slice
@@ -83,8 +81,8 @@ def default_sections(
         aggregation = f'method = "raflora-factors"\n{masks}{_SHRINKAGE}'
     else:
         ranks, max_rank, aggregation = _RANKS, 128, _SHRINKAGE + _MOMENTUM
-        optimizer = _MUON.format(batch_size=8 if has_head or task in ("", CUSTOM) else 4)  # a text has many targets
-        if task in _CORRECTED_TASKS:
+        optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)
+        if task_spec(task).corrects_drift:
             final = 0.4
             optimizer += _DRIFT.format(final=final)
     head = _HEAD if method != "core" and (has_head or not task) else ""

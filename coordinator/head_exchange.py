@@ -17,6 +17,7 @@ from raflora.common.lora.statistics_file import (
     max_count_of,
     statistics_of,
 )
+from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.closed_form_head import (
@@ -60,7 +61,8 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
     previous = read_global_adapter(blobs, manifest, command.previous_digest)
     adapter = solve_head(command, previous, (total, impurities), manifest)
     statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
-    return publication(command, total, impurities, (blobs.put_pieces(encoded_pieces(adapter)), statistics_digest))
+    digests = blobs.put_pieces(encoded_pieces(adapter)), statistics_digest
+    return publication(command, total, impurities, digests, manifest.recipe)
 
 
 def summed(statistics: Iterator[HeadStatistics]) -> tuple[HeadStatistics, float]:
@@ -73,11 +75,15 @@ def summed(statistics: Iterator[HeadStatistics]) -> tuple[HeadStatistics, float]
 
 
 def publication(
-    command: SumStatistics, total: HeadStatistics, new_impurities: float, digests: tuple[str, str]
+    command: SumStatistics,
+    total: HeadStatistics,
+    new_impurities: float,
+    digests: tuple[str, str],
+    recipe: Recipe = FIRST,
 ) -> PublishHead:
     """Return the request that publishes a head. `digests` are those of the adapter and of the running sum."""
     impurities, missing = command.site_impurities + new_impurities, int(np.sum(total.counts == 0))
-    return PublishHead(command.attempt, *digests, missing, impurities, skew_factor(impurities, total.counts))
+    return PublishHead(command.attempt, *digests, missing, impurities, skew_factor(impurities, total.counts, recipe))
 
 
 def solve_head(
@@ -93,12 +99,15 @@ def solve_head(
         )
     layer = manifest.closed_form_layer
     assert layer is not None, "the federation has no closed-form head"  # noqa: S101
-    skew, target = skew_factor(site_impurities, total.counts), task_spec(manifest.model.task).target
+    recipe = manifest.recipe
+    skew, target = skew_factor(site_impurities, total.counts, recipe), task_spec(manifest.model.task).target
     try:
         if layer.num_targets:
-            adapter = with_ridge_head(previous, layer, total, of_labels=target is Target.LABEL_SET)
+            adapter = with_ridge_head(previous, layer, total, of_labels=target is Target.LABEL_SET, recipe=recipe)
         else:
-            adapter = with_closed_form_head(previous, layer, total, skew, of_tokens=target is Target.TAGS)
+            adapter = with_closed_form_head(
+                previous, layer, total, skew, of_tokens=target is Target.TAGS, recipe=recipe
+            )
         if adapter is None and layer.num_targets:
             raise NoHead(f"the features of the {total.counts.sum():.0f} records in the statistics do not vary")
         if adapter is None:

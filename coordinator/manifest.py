@@ -15,18 +15,16 @@ from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, digest_of
 from raflora.common.lora.core_matrix import (
-    MAX_MUON_STEP,
-    MUON_STEP,
     balanced,
     core_spec,
     initial_cores,
-    muon_step_factor,
     slice_and_core_spec,
 )
-from raflora.common.lora.drift import site_factor
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.rules import core_weight_divisor, muon_step
+from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
@@ -142,12 +140,16 @@ class Manifest:
     evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
     recovery: RecoveryConfig = field(default_factory=RecoveryConfig)
     warm_start: WarmStart | None = None
+    recipe_name: str = ""  # see `recipe_named`; empty if no part of the recipe is used, and in older manifests
 
     @classmethod
     def of(cls, config: CoordinatorConfig, spec: AdapterSpec, base_model_digest: str) -> Self:
         """Create the manifest of a new federation."""
         sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
-        return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec)
+        parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
+        return cls(
+            config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=LATEST * any(parts)
+        )
 
     @cached_property
     def content(self) -> bytes:
@@ -161,6 +163,7 @@ class Manifest:
                 "tensors": [[t.name, list(t.shape)] for t in self.spec.tensors],
                 **_frozen_settings(self),
                 **({"warm_start": self.warm_start.content} if self.warm_start else {}),
+                **({"recipe": self.recipe_name} if self.recipe_name else {}),
             },
             sort_keys=True,
             separators=(",", ":"),
@@ -173,6 +176,10 @@ class Manifest:
         fields = json.loads(content)
         if fields["format"] != FORMAT:
             raise CorruptStore(f"manifest: format {fields['format']}, but this version reads {FORMAT}; upgrade raflora")
+        if (recipe := fields.get("recipe", LATEST)).split()[0] not in VERSIONS:
+            raise CorruptStore(
+                f"manifest: recipe {recipe}, but this version knows {', '.join(VERSIONS)}; upgrade raflora"
+            )
         try:
             return cls(
                 federation=fields["federation"],
@@ -185,6 +192,7 @@ class Manifest:
                 base_model_digest=fields["base_model_digest"],
                 spec=spec_from_json(fields),
                 warm_start=TypeAdapter(WarmStart | None).validate_python(fields.get("warm_start")),
+                recipe_name=fields.get("recipe", ""),
             )
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
@@ -214,9 +222,14 @@ class Manifest:
         return self.adapter.global_rank if self.adapter.core else 0
 
     @property
+    def recipe(self) -> Recipe:
+        """The numbers of the federation's training recipe."""
+        return recipe_named(self.recipe_name)
+
+    @property
     def muon_ratio(self) -> float:
         """Muon's step size as a multiple of the learning rate, or 0 if Muon is not used."""
-        return MUON_STEP if self.adapter.core and self.training.core_optimizer == "muon" else 0.0
+        return self.recipe.muon_ratio if self.adapter.core and self.training.core_optimizer == "muon" else 0.0
 
     @property
     def corrects_drift(self) -> bool:
@@ -236,7 +249,7 @@ class Manifest:
         """Return the untrained initial adapter. Raises WrongRank if the global rank does not fit the layers."""
         begin = initial_cores if self.trains_core else initial_adapter
         adapter, layer = begin(self.spec, self.adapter.global_rank, self.rounds.seed), self.closed_form_layer
-        return adapter if layer is None else with_identity_hidden_layers(adapter, layer)
+        return adapter if layer is None else with_identity_hidden_layers(adapter, layer, self.recipe)
 
     @cached_property
     def freezes_lora_A(self) -> bool:
@@ -330,13 +343,9 @@ class Manifest:
         )
 
     def core_steps(self, num_examples: int, training: Training | None = None) -> float:
-        """Return how many full Muon steps a site's round amounts to, or 1 if Muon is not used.
-
-        A large site has more weight and also moves further, so it would count twice and the small sites' data would
-        hardly be learned. Dividing its weight by the distance corrects that, as in FedNova (arXiv 2007.07481).
-        """
-        steps = max(1, self.steps(num_examples, training))
-        return steps * muon_step_factor(steps, corrects_drift=self.corrects_drift) if self.muon_ratio else 1.0
+        """Return what divides a site's weight in the mean of the core matrices: 1 if Muon is not used."""
+        steps = self.steps(num_examples, training)
+        return core_weight_divisor(self.recipe, steps, corrects_drift=self.corrects_drift) if self.muon_ratio else 1.0
 
     def plan(
         self,
@@ -366,16 +375,17 @@ class Manifest:
             seed=int.from_bytes(seed[:4], "big") >> 1,  # 31 bits: every random generator accepts them
             freezes_lora_A=self.freezes_lora_A,
         )
-        of_sites = site_factor(num_sites) if self.corrects_drift and num_sites else 1.0
+        step = muon_step(self.recipe, rate, corrected_sites=num_sites if self.corrects_drift else 0)
         return replace(
             plan,
             local_steps=training.local_steps,
             local_epochs=training.local_epochs,
             batch_size=training.batch_size,
             freezes_head=bool(head.statistics_digest),
-            muon_step=min(self.muon_ratio * rate * of_sites, MAX_MUON_STEP),
+            muon_step=step if self.muon_ratio else 0.0,
             skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
+            recipe_name=self.recipe_name,
         )
 
     @property

@@ -17,7 +17,8 @@ def momentum_of(
 
     Round 1's change is not repeated: it is what all sites agree on, so averaging does not shorten it.
     """
-    beta = coefficient_of(manifest.aggregation.momentum, [each.update.num_examples for each in command.inputs])
+    weights = [each.update.num_examples for each in command.inputs]
+    beta = coefficient_of(manifest.aggregation.momentum, weights, manifest.recipe)
     if not beta or not command.earlier_digest:
         return None
     return Momentum(beta, adapter_of(command.earlier_digest))

@@ -6,6 +6,8 @@ Modules are written without the `raflora.` prefix. `tests/stored/names.txt` list
 # Old module or package: its current path. A package's entry covers everything in it. A module that was also renamed has
 # an entry of its own, under the package's current path.
 MOVED = {
+    "worker.trainer.label_shift": "worker.trainer.optim.logit_adjustment",
+    "worker.trainer.muon": "worker.trainer.optim.muon",
     "cli.access": "cli.admin.access",
     "cli.authority": "cli.admin.authority",
     "cli.backup": "cli.admin.backup",
@@ -344,12 +346,6 @@ RENAMED = {
         "check_ways": "check_connections",
         "is_of_a_person": "is_human_identity",
     },
-    "worker.trainer.tasks.columns.detection": {
-        "ANSWERS": "CAUSAL_LM",
-        "PICTURES": "IMAGES",
-        "Understood": "DetectedColumns",
-        "understood": "detect_columns",
-    },
     "cli.joining.join": {"Joining": "JoinOptions", "settings_by": "ensure_settings"},
     "cli.one_machine.demo": {"RIVAL": "BASELINE", "Wishes": "DemoOptions"},
     "cli.one_machine.demo_results": {"Check": "ExportCheck"},
@@ -452,14 +448,29 @@ RENAMED = {
     "common.errors": {"NotFirst": "NotLeader"},
     "common.lora.adapter": {"UnevenAdapter": "MixedRankAdapter", "numbers_of": "count_parameters"},
     "common.lora.core_matrix": {
+        "CORE_STEP": "raflora.old_constants.CORE_STEP",
+        "MAX_MUON_STEP": "raflora.common.recipe.rules.MAX_MUON_STEP",
+        "MUON_STEP": "raflora.old_constants.MUON_STEP",
         "cores_beside": "slice_core_names",
+        "muon_step_factor": "raflora.common.recipe.rules.length_factor",
         "started_from": "prepare_for_core_training",
-        "step_of": "step_scale",
+        "step_of": "raflora.old_constants.step_scale",
+        "step_scale": "raflora.old_constants.step_scale",
         "taught_spec": "slice_and_core_spec",
         "taught_to": "core_delta",
         "with_idle_cores": "with_zero_cores",
     },
+    "common.lora.drift": {
+        "SHARE": "raflora.old_constants.SHARE",
+        "SLICE_RATE": "raflora.old_constants.SLICE_RATE",
+        "site_factor": "raflora.common.recipe.rules.site_factor",
+    },
+    "common.lora.head_statistics": {"MIN_SKEW_FACTOR": "raflora.old_constants.MIN_SKEW_FACTOR"},
     "common.lora.remainder": {"CoarseAdapter": "QuantizedAdapter", "coarsened": "quantize_adapter"},
+    "common.lora.ridge_head": {
+        "MAX_GAP": "raflora.old_constants.MAX_GAP",
+        "SHRINKAGE": "raflora.old_constants.SHRINKAGE",
+    },
     "common.secure_aggregation.crypto": {"Pad": "MaskStream", "agreed": "derive_shared_key"},
     "common.secure_aggregation.messages": {"Opening": "RevealedShares", "read_opening": "read_revealed_shares"},
     "common.secure_aggregation.roster": {"Step": "MaskedStep"},
@@ -499,8 +510,14 @@ RENAMED = {
         "taken": "scale_change",
         "told_change": "describe_change",
     },
+    "coordinator.aggregation.closed_form_head": {
+        "MAX_MARGIN": "raflora.old_constants.MAX_MARGIN",
+        "MAX_TOKEN_MARGIN": "raflora.old_constants.MAX_TOKEN_MARGIN",
+        "SHRINKAGE": "raflora.old_constants.SHRINKAGE",
+    },
     "coordinator.aggregation.factor_means": {"as_they_are": "without_decomposition", "moved": "apply_changes"},
     "coordinator.aggregation.method": {"MergeTaught": "MergeWithCore", "Merged": "MergedModule"},
+    "coordinator.aggregation.momentum": {"MAX_AUTO": "raflora.old_constants.MAX_AUTO"},
     "coordinator.aggregation.round": {
         "Aggregated": "AggregationResult",
         "Run": "MapFunction",
@@ -857,6 +874,7 @@ RENAMED = {
     "worker.trainer.model.core": {"Fixed": "FrozenLinear"},
     "worker.trainer.model.core_with_slice": {
         "Place": "DeviceAndDtype",
+        "core_parameters": "raflora.old_constants.core_parameters",
         "rest_cores": "freeze_cores",
         "taught_cores": "trained_cores",
     },
@@ -868,8 +886,21 @@ RENAMED = {
     },
     "worker.trainer.model.merge": {"MergeOrder": "MergeRequest"},
     "worker.trainer.modes": {"asked": "evaluation_mode"},
+    "worker.trainer.optim.logit_adjustment": {"SMOOTHING": "raflora.old_constants.SMOOTHING"},
+    "worker.trainer.optim.muon": {
+        "MAX_SLOPE": "raflora.old_constants.MAX_SLOPE",
+        "MIN_SLOPE": "raflora.old_constants.MIN_SLOPE",
+        "MOMENTUM": "raflora.old_constants.MOMENTUM",
+        "muon_for_cores": "raflora.worker.trainer.optim.trainer_setup.muon_for_cores",
+    },
     "worker.trainer.out_of_memory": {"loaded": "load_within_memory"},
     "worker.trainer.progress": {"Say": "SendAnswer"},
+    "worker.trainer.tasks.columns.detection": {
+        "ANSWERS": "CAUSAL_LM",
+        "PICTURES": "IMAGES",
+        "Understood": "DetectedColumns",
+        "understood": "detect_columns",
+    },
     "worker.trainer.tasks.data": {
         "ExamplesOnAccess": "LazyExamples",
         "FindsCopies": "SupportsFingerprints",

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from raflora.common.errors import ConfigError
+from raflora.common.recipe.versions import LATEST
 from raflora.common.settings import Section
 from raflora.common.tasks import TASKS, Input, Target, task_spec
 from raflora.common.validation import validate
@@ -279,6 +280,12 @@ class Arm(MethodConfig):
     and `aggregation`, and the fields of the `recipe`."""
     max_seeds: int = Field(default=0, ge=0)
     """Run the arm with only the first so many of the experiment's seeds. 0: with all."""
+
+    @property
+    def recipe_name(self) -> str:
+        """The name of the recipe with the arm's overrides, or "" if it has none."""
+        overrides = [f"{key}={value}" for key, value in sorted(self.overrides_of("recipe").items())]
+        return " ".join([LATEST, *overrides]) if overrides else ""
 
     def overrides_of(self, section: str) -> dict[str, Any]:
         """Return the arm's overrides in one section, by key."""

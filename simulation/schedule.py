@@ -13,9 +13,13 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 
 from raflora.common.errors import ConfigError
+from raflora.common.recipe.versions import recipe_named
+from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
+from raflora.coordinator.config import AdapterConfig, AggregationConfig
 from raflora.coordinator.settings_checks import check_core, check_download, check_momentum
 from raflora.simulation.experiment import Arm, ExperimentConfig
+from raflora.simulation.presets import preset_settings
 from raflora.simulation.results import WITHOUT_FEDERATION, Results, RunKey
 
 SAME, TUNING, BEST = "same", "tuning", "best"
@@ -99,6 +103,15 @@ def check_arms(experiment: ExperimentConfig) -> None:
         _check_kind(arm, experiment)
         try:
             make_method(arm.options)
+            recipe_named(arm.recipe_name)
+            if arm.preset:
+                preset = preset_settings(arm.preset, experiment.model.task)
+                validate(
+                    AdapterConfig,
+                    {"target_modules": ("*",), **preset["adapter"], **arm.overrides_of("adapter")},
+                    "adapter",
+                )
+                validate(AggregationConfig, arm.overrides_of("aggregation"), "aggregation")
             check_download(arm.download, arm.options)
             check_momentum(arm.momentum, arm.options)
             if arm.core:

@@ -47,7 +47,9 @@ class DriftStore:
         path = self._folder / "drift.safetensors"
         try:
             result = decode(self._result_path(before).read_bytes(), layout, f"the result of round {before}")
-            path.write_bytes(encode(Adapter({}, drift_of(self._received(request), result.modules))))
+            path.write_bytes(
+                encode(Adapter({}, drift_of(self._received(request), result.modules, self.task.plan.recipe)))
+            )
         except FileNotFoundError:
             return ""
         except (OSError, RafloraError) as error:

@@ -12,8 +12,8 @@ Prior work: in Fed-SB (arXiv 2502.15436), clients train an r x r matrix between 
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping, Set
-from math import ceil, sqrt
+from collections.abc import Iterable, Mapping
+from math import ceil
 
 import numpy as np
 from threadpoolctl import threadpool_limits
@@ -34,16 +34,6 @@ _MIN_STRENGTH = 1e-4  # the minimum strength of a direction
 _MIN_COLUMN_NORM = np.float32(
     1e-6
 )  # below this norm, client and server could disagree on the direction of a lora_B column
-CORE_STEP = 5.0  # step size of a core matrix trained with a slice, relative to the factors; both use one learning rate
-MUON_STEP = 300.0  # the spectral norm of Muon's largest step, as a multiple of the learning rate
-MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
-_FULL_MUON_STEPS = 16  # a round with more steps takes shorter ones
-
-
-def muon_step_factor(steps: int, *, corrects_drift: bool = False) -> float:
-    """Return the factor on each Muon step of a round with this many steps. Drift correction allows longer steps."""
-    most = 2.0 if corrects_drift else 1.0
-    return min(most, sqrt(most * _FULL_MUON_STEPS / steps))
 
 
 def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
@@ -165,11 +155,6 @@ def prepare_for_core_training(adapter: Adapter) -> Adapter:
 def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozenset[str]:
     """Return the names in `tensors` that are core matrices of these LoRA modules."""
     return frozenset(tensors) & {name_of_core(module) for module in modules}
-
-
-def step_scale(tensor: str, cores: Set[str]) -> float:
-    """Return a tensor's step size relative to a LoRA factor. `cores` names the core matrices trained with slices."""
-    return CORE_STEP if tensor in cores else 1.0
 
 
 def core_delta(module: str, previous: Factors, core: Array) -> Array:

@@ -3,7 +3,7 @@
 A site with non-IID data moves away from the others within a few steps, and its later gradients then say little about
 the global adapter. The last round shows where the global adapter goes instead:
 
-    drift = SHARE U^T (new global adapter - the site's own result) V^T
+    drift = drift_share U^T (new global adapter - the site's own result) V^T
 
 U and V are the new directions. The site adds this to its core in equal parts over the steps of the round, and subtracts
 it again before the upload. The drift thus changes only where the gradients are taken: no control variate is sent, and
@@ -11,7 +11,6 @@ a site that has none needs no special treatment.
 """
 
 from collections.abc import Mapping
-from math import sqrt
 from types import MappingProxyType
 from typing import TypeAlias
 
@@ -21,18 +20,11 @@ from threadpoolctl import threadpool_limits
 from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.core_matrix import core_delta, directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.remainder import Remainder
+from raflora.common.recipe.versions import FIRST, Recipe
 
 Drift: TypeAlias = Mapping[str, Array]  # by the wire name of a core matrix, [global_rank, global_rank]
 
 NO_DRIFT: Drift = MappingProxyType({})
-SHARE = 0.8  # less than all, because the steps shrink from round to round
-SLICE_RATE = 0.3  # of the learning rate, because a slice drifts out of the core's span, where nothing corrects it
-_FULL_STEP_SITES = 10
-
-
-def site_factor(num_sites: int) -> float:
-    """Return the factor on Muon's step in a round of this many sites. Fewer sites average out less of its noise."""
-    return min(1.0, sqrt(num_sites / _FULL_STEP_SITES))
 
 
 def received_factors(own: Adapter, remainder: Remainder, *, scaling: float) -> dict[str, Factors]:
@@ -52,12 +44,12 @@ def local_result(received: Mapping[str, Factors], cores: Mapping[str, Array]) ->
     return result
 
 
-def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors]) -> Drift:
+def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], recipe: Recipe = FIRST) -> Drift:
     """Return this round's drift, from the received adapter and the site's `local_result` of the round before."""
     drift = {}
     with threadpool_limits(limits=1):
         for name, factors in received.items():
             units, own = directions_of(name, factors), result[name]
             projected = (units.lora_B.T @ own.lora_B) @ (own.lora_A @ units.lora_A.T)
-            drift[name_of_core(name)] = np.float32(SHARE) * (np.diag(strengths_of(factors)) - projected)
+            drift[name_of_core(name)] = np.float32(recipe.drift_share) * (np.diag(strengths_of(factors)) - projected)
     return drift

@@ -15,7 +15,6 @@ from raflora.common.tasks import Target, task_spec
 Numbers = NDArray[np.float64]
 
 MIN_CLASS_RECORDS = 3  # without secure aggregation, a site withholds a class with fewer records by default
-MIN_SKEW_FACTOR = 0.05  # label skew lowers the learning rate to no less than this fraction
 _MIN_SHARE = 0.01  # of an equal share; a class that the head was computed without has an implied share of zero
 _RIDGE = 1e-6  # relative; if the rows leave several solutions, this selects the one nearest to equal shares
 

@@ -2,7 +2,7 @@
 
 With the features' covariance C of width d and their covariance c with a target:
 
-    w = (C + SHRINKAGE trace(C) / d I)^-1 c        b = mean(y) - w . mean(x)
+    w = (C + shrinkage trace(C) / d I)^-1 c        b = mean(y) - w . mean(x)
 
 For a label, this fit is rescaled to the log-odds of two Gaussians, those of its records and of the others. As for the
 linear discriminant, a confident head is then damped, which changes no decision and leaves the adapter a gradient.
@@ -16,13 +16,14 @@ from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
+from raflora.common.recipe.versions import FIRST, Recipe
 
-SHRINKAGE = 1.0  # the weight of the identity in the covariance, relative to the mean variance
-MAX_GAP = 8.0  # between the mean logits of a label's records and of the others
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 
 
-def with_ridge_head(adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, *, of_labels: bool) -> Adapter | None:
+def with_ridge_head(
+    adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, *, of_labels: bool, recipe: Recipe = FIRST
+) -> Adapter | None:
     """Return the adapter with the computed output layer, or None if the features do not vary. Deterministic."""
     total, width = float(sums.counts.sum()), layer.num_features
     means = sums.sums[0] / max(total, 1.0)
@@ -36,10 +37,12 @@ def with_ridge_head(adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, 
     if np.trace(covariance) <= _MIN_VARIANCE * np.trace(moment):
         return None
     with threadpool_limits(limits=1):  # the result can depend on the number of threads
-        weight = np.linalg.solve(covariance + SHRINKAGE * np.trace(covariance) / width * np.eye(width), cross).T
+        weight = np.linalg.solve(
+            covariance + recipe.head_shrinkage * np.trace(covariance) / width * np.eye(width), cross
+        ).T
         offset = means[width:]
         if of_labels:
-            weight, offset = _log_odds(weight, covariance, cross, offset, total)
+            weight, offset = _log_odds(weight, covariance, cross, offset, total, max_gap=recipe.label_gap)
         bias = offset - weight @ means[:width]
         if not layer.has_bias:  # the direction u with u . x = 1 stands in for the bias
             ridged = moment[:, :width] + _MIN_VARIANCE * np.trace(moment) * np.eye(width)
@@ -74,7 +77,7 @@ def without_small_groups(
 
 
 def _log_odds(
-    weight: Numbers, covariance: Numbers, cross: Numbers, shares: Numbers, total: float
+    weight: Numbers, covariance: Numbers, cross: Numbers, shares: Numbers, total: float, *, max_gap: float
 ) -> tuple[Numbers, Numbers]:
     """Return the weight of each label's logit, and the logit at the mean of the features."""
     is_known = (shares * total >= 0.5) & ((1 - shares) * total >= 0.5)
@@ -84,7 +87,7 @@ def _log_odds(
     within = np.sum((weight @ covariance) * weight, axis=1) - distance**2 * spread
     slope = distance / np.maximum(within, _MIN_VARIANCE * spread)
     offset = np.log(shares / (1 - shares)) - slope * distance * (0.5 - shares)
-    damping = MAX_GAP / np.maximum(MAX_GAP, slope * distance)
+    damping = max_gap / np.maximum(max_gap, slope * distance)
     # A label without records gets a random direction, which LoRA can learn to use.
     drawn = np.random.default_rng(0).standard_normal(weight.shape) / np.sqrt(np.trace(covariance))
     return np.where(is_known[:, None], (damping * slope)[:, None] * weight, drawn), damping * offset

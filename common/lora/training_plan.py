@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from raflora.common.recipe.versions import Recipe, recipe_named
+
 
 @dataclass(frozen=True)
 class TrainingPlan:
@@ -21,6 +23,12 @@ class TrainingPlan:
     muon_step: float = 0.0  # Muon's step size for the core matrices trained with a slice; 0: AdamW trains them
     skew_factor: float = 0.0  # the factor by which label skew has lowered the two step sizes above; 0: none
     corrects_drift: bool = False  # Muon's steps follow the global adapter's last change (drift.py)
+    recipe_name: str = ""  # as in the manifest
+
+    @property
+    def recipe(self) -> Recipe:
+        """The numbers of the federation's training recipe."""
+        return recipe_named(self.recipe_name)
 
     @property
     def training(self) -> "TrainingPlan":

@@ -15,26 +15,17 @@ already fits the sites' records and would leave the adapter no gradient to learn
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.head_statistics import MIN_SKEW_FACTOR, HeadStatistics, Numbers, OutputLayer
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
+from raflora.common.recipe.rules import head_margin, rate_under_skew
+from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.coordinator.aggregation.round import blas
 
-SHRINKAGE = 1.0  # the weight of the identity in the covariance, relative to the mean variance
-# A margin is the mean distance of the true class's logit above the mean logit.
-MAX_MARGIN = 2.5  # of the published head, without label skew
-# The more classes, the more the adapter has to learn, and the less confidence the head keeps.
-_CLASSES, _MARGINS = (10, 50), (MAX_MARGIN, 1.5)
-MAX_TOKEN_MARGIN = 4.0  # for NER, where the frequent class O takes up most of the margin
-_CALIBRATED_MARGIN = 11.0  # the limit for t; real classes have heavier tails than Gaussians
-_MIXED = 0.7, 0.9  # the sites' label impurity over the overall one, between which the skew factor rises to 1
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 _SAMPLES = 4096  # simulated records on which the temperature is fitted
 _SCALES = np.geomspace(1e-3, 1.0, 64)  # the candidates for t, relative to the largest allowed
-# A hidden layer computes _GAIN x + _OFFSET, where ReLU, GELU and tanh are all nearly linear. Both are about as large as
-# in a random layer, so the head can still be trained if the statistics determine none.
-_GAIN, _OFFSET = 0.5, 0.25
 
 
-def with_identity_hidden_layers(adapter: Adapter, layer: OutputLayer) -> Adapter:
+def with_identity_hidden_layers(adapter: Adapter, layer: OutputLayer, recipe: Recipe = FIRST) -> Adapter:
     """Return the adapter with the head's square hidden layers and normalization layers set to pass their input on.
 
     These layers stay frozen, and a random one would lose part of what the base model's features say about the class.
@@ -47,26 +38,32 @@ def with_identity_hidden_layers(adapter: Adapter, layer: OutputLayer) -> Adapter
         if tensor.ndim == 1:
             tensors[name] = np.ones_like(tensor)
         elif tensor.shape == (layer.num_features, layer.num_features):
-            tensors[name] = np.float32(_GAIN) * np.eye(layer.num_features, dtype=np.float32)
+            tensors[name] = np.float32(recipe.hidden_gain) * np.eye(layer.num_features, dtype=np.float32)
             if f"{module}.bias" in tensors:
-                tensors[f"{module}.bias"] = np.full(layer.num_features, _OFFSET, np.float32)
+                tensors[f"{module}.bias"] = np.full(layer.num_features, recipe.hidden_offset, np.float32)
     return Adapter(adapter.modules, tensors)
 
 
 def with_closed_form_head(
-    adapter: Adapter, layer: OutputLayer, statistics: HeadStatistics, skew: float = 1.0, *, of_tokens: bool = False
+    adapter: Adapter,
+    layer: OutputLayer,
+    statistics: HeadStatistics,
+    skew: float = 1.0,
+    *,
+    of_tokens: bool = False,
+    recipe: Recipe = FIRST,
 ) -> Adapter | None:
     """Return the adapter with the computed output layer, or None if the statistics do not determine one.
 
-    That is the case with fewer than two classes, or with features that do not vary. `skew` is the `skew_factor`: the
-    less the sites will train, the more confidence the head keeps. The result is deterministic.
+    That is the case with fewer than two classes, or with features that do not vary. `skew` is the `skew_factor`.
+    The result is deterministic.
     """
     counts = statistics.counts
     if np.count_nonzero(counts) < 2 or counts.sum() <= np.count_nonzero(counts):
         return None
-    margin = MAX_TOKEN_MARGIN if of_tokens else float(np.interp(layer.num_classes, _CLASSES, _MARGINS))
+    margin = head_margin(recipe, layer.num_classes, skew, of_tokens=of_tokens)
     with blas().limit(limits=1):
-        found = _discriminant(statistics, max_margin=margin / skew**0.5)
+        found = _discriminant(statistics, recipe, max_margin=margin)
         if found is None:
             return None
         weight, bias = found
@@ -88,17 +85,13 @@ def site_impurity(counts: Numbers) -> float:
     return label_impurity(np.full(len(counts), counts.mean()) if counts.all() else counts)
 
 
-def skew_factor(site_impurities: float, counts: Numbers) -> float:
-    """Return the factor for all sites' learning rates, from the sum of their `site_impurity` and the overall counts.
-
-    It is 1 if every site has the overall class mix. A site with one or two classes sees few contrasts, and large steps
-    then distort the features more than they improve them. One factor for all sites keeps their mean unbiased.
-    """
+def skew_factor(site_impurities: float, counts: Numbers, recipe: Recipe = FIRST) -> float:
+    """Return the factor on the learning rate, from the sum of their `site_impurity` and the overall counts."""
     overall = label_impurity(counts)
-    return float(np.interp(site_impurities / overall, _MIXED, (MIN_SKEW_FACTOR, 1.0))) if overall else 1.0
+    return rate_under_skew(recipe, site_impurities / overall) if overall else 1.0
 
 
-def _discriminant(statistics: HeadStatistics, *, max_margin: float) -> tuple[Numbers, Numbers] | None:
+def _discriminant(statistics: HeadStatistics, recipe: Recipe, *, max_margin: float) -> tuple[Numbers, Numbers] | None:
     """Return the weight [classes, width] and the bias [classes]."""
     counts, total, is_known = statistics.counts, statistics.counts.sum(), statistics.counts > 0
     sizes = np.maximum(counts, 1.0)
@@ -108,13 +101,13 @@ def _discriminant(statistics: HeadStatistics, *, max_margin: float) -> tuple[Num
         return None
     variances, axes = np.linalg.eigh(scatter / (total - is_known.sum()))
     variances = np.maximum(variances, 0.0)
-    shrunk = variances + SHRINKAGE * variances.mean()
+    shrunk = variances + recipe.head_shrinkage * variances.mean()
     whitening = axes / np.sqrt(shrunk)
     centroids = _with_unknown_classes((means - center) @ whitening, is_known, variances / shrunk)
     if not centroids.any():
         return None
     log_shares = np.log(sizes / total)
-    scale, margin = _calibrated(centroids, variances / shrunk, counts, log_shares)
+    scale, margin = _calibrated(centroids, variances / shrunk, counts, log_shares, recipe.calibrated_margin)
     weight = scale * centroids @ whitening.T
     bias = log_shares - scale * np.sum(centroids**2, axis=1) / 2 - weight @ center
     damping = min(1.0, max_margin / margin)
@@ -129,11 +122,13 @@ def _with_unknown_classes(centroids: Numbers, is_known: np.typing.NDArray[np.boo
     return np.where(is_known[:, None], centroids, distance * drawn / np.linalg.norm(drawn, axis=1, keepdims=True))
 
 
-def _calibrated(centroids: Numbers, variances: Numbers, counts: Numbers, log_shares: Numbers) -> tuple[float, float]:
+def _calibrated(
+    centroids: Numbers, variances: Numbers, counts: Numbers, log_shares: Numbers, max_margin: float
+) -> tuple[float, float]:
     """Return t and its margin, fitted on records simulated from the classes' Gaussians in whitened coordinates."""
     shares, freedom = counts / counts.sum(), variances.sum()
     logits = centroids @ centroids.T - np.sum(centroids**2, axis=1) / 2  # [true class, class], at the class means
-    largest = _CALIBRATED_MARGIN / (shares @ (np.diag(logits) - logits.mean(axis=1)))
+    largest = max_margin / (shares @ (np.diag(logits) - logits.mean(axis=1)))
     # New records vary more than those that the head was fitted on, and did not pull their class mean toward themselves.
     inflation = 1.0 / max(1.0 - freedom / counts.sum(), 0.1)
     logits -= np.diag(freedom * inflation / np.maximum(counts, 1.0))
@@ -143,7 +138,7 @@ def _calibrated(centroids: Numbers, variances: Numbers, counts: Numbers, log_sha
     simulated = logits[labels] + noise @ centroids.T
     losses = [_cross_entropy(scale * simulated + log_shares, labels) for scale in largest * _SCALES]
     best = float(_SCALES[np.argmin(losses)])
-    return float(largest * best), _CALIBRATED_MARGIN * best
+    return float(largest * best), max_margin * best
 
 
 def _cross_entropy(logits: Numbers, labels: np.typing.NDArray[np.int64]) -> float:

@@ -13,7 +13,6 @@ needed. Core matrices change nothing outside that space. Fully trained tensors g
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import sqrt
 from pathlib import Path
 from typing import Literal
 
@@ -21,12 +20,11 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import Layout, read_module, read_tensor
+from raflora.common.recipe.rules import server_momentum
+from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.coordinator.aggregation.low_rank import completed
 from raflora.coordinator.aggregation.method import MergedModule
 from raflora.coordinator.aggregation.stacking import canonical
-
-MAX_AUTO = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
-_SITES_WITHOUT_MOMENTUM = 3  # so few sites fit their records without it, and overfit with it
 
 
 @dataclass(frozen=True)
@@ -69,13 +67,6 @@ class Momentum:
         return np.asarray(mean + np.float32(self.beta) * (previous - earlier), np.float32)
 
 
-def coefficient_of(setting: float | Literal["auto"], num_examples: Sequence[int]) -> float:
-    """Return beta for a round whose updates have these weights.
-
-    The mean of K unrelated updates is sqrt(K) times shorter than each of them, and momentum lengthens steps by up to
-    1 / (1 - beta). `auto` keeps the step at that of three sites, with K the effective number of sites.
-    """
-    if setting != "auto":
-        return setting
-    sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
-    return min(MAX_AUTO, max(0.0, 1.0 - sqrt(_SITES_WITHOUT_MOMENTUM / sites)))
+def coefficient_of(setting: float | Literal["auto"], num_examples: Sequence[int], recipe: Recipe = FIRST) -> float:
+    """Return beta for a round whose updates have these weights."""
+    return server_momentum(recipe, num_examples) if setting == "auto" else setting

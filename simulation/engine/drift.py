@@ -27,7 +27,7 @@ def next_drifts(manifest: Manifest, before: Adapter, after: Adapter, updates: Se
     drifts = {}
     for update in updates:
         old, new = received(update.adapter.rank)
-        drifts[update.client_id] = drift_of(new, local_result(old, update.adapter.tensors))
+        drifts[update.client_id] = drift_of(new, local_result(old, update.adapter.tensors), manifest.recipe)
     return drifts
 
 

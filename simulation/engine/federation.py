@@ -240,7 +240,7 @@ class _FederationDriver:
             return
         stored = digest_of(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
         self.standing = replace(self.standing, adapter=adapter)
-        self.ask(publication(command, total, impurities, (digest_of(encode(adapter)), stored)))
+        self.ask(publication(command, total, impurities, (digest_of(encode(adapter)), stored), manifest.recipe))
 
     def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[HeadStatistics]:
         """Submit and yield each client's statistics as a coordinator decodes them. No client drops out."""

@@ -105,6 +105,7 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
     narrowest = min((min(module.in_features, module.out_features) for module in work.spec.modules), default=0)
     config = coordinator_config(run, material, population, narrowest_layer=narrowest)
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
+    manifest = replace(manifest, recipe_name=run.arm.recipe_name or manifest.recipe_name)
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy, not run.experiment.model.script)
     with RunStore(folder, manifest.federation, settings) as store:
         observer = _RunObserver(run, setup, on_progress)

@@ -8,9 +8,8 @@ from sklearn.metrics import log_loss
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, implied_shares
+from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.aggregation.closed_form_head import (
-    MAX_MARGIN,
-    MAX_TOKEN_MARGIN,
     site_impurity,
     skew_factor,
     with_closed_form_head,
@@ -66,11 +65,13 @@ def test_separable_classes_get_a_small_margin_and_the_rare_one_is_still_found():
     features, labels = sample(2000, 3.0, seed=1)
     logits = logits_of(solved(statistics_of(features, labels)), features)
     assert (logits.argmax(axis=1) == labels).all()
-    assert np.mean(logits[np.arange(len(labels)), labels] - logits.mean(axis=1)) == pytest.approx(MAX_MARGIN, rel=0.1)
+    assert np.mean(logits[np.arange(len(labels)), labels] - logits.mean(axis=1)) == pytest.approx(
+        FIRST.few_classes_margin, rel=0.1
+    )
 
 
 @pytest.mark.parametrize(
-    ("classes", "of_tokens", "margin"), [(30, False, 2.0), (60, False, 1.5), (60, True, MAX_TOKEN_MARGIN)]
+    ("classes", "of_tokens", "margin"), [(30, False, 2.0), (60, False, 1.5), (60, True, FIRST.token_margin)]
 )
 def test_the_margin_follows_the_number_of_classes_and_the_task(classes, of_tokens, margin):
     drawn, labels = np.random.default_rng(0), np.arange(3000) % classes

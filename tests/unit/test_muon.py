@@ -6,35 +6,28 @@ import numpy as np
 import pytest
 import torch
 from tiny_models import DISTILBERT_ORDER, random_adapter, remainder_above, save_distilbert
-from transformers import BertConfig, T5Config, Trainer, TrainerCallback, TrainingArguments, default_data_collator
+from transformers import Trainer, TrainerCallback, TrainingArguments, default_data_collator
 
-from raflora.common.lora import core_matrix
 from raflora.common.lora.adapter import (
     CORE,
     Adapter,
-    AdapterSpec,
-    Factors,
-    ModuleShape,
-    TensorShape,
-    initial_adapter,
     slice_adapter,
 )
-from raflora.common.lora.core_matrix import CORE_STEP, prepare_for_core_training
-from raflora.common.lora.drift import NO_DRIFT, SLICE_RATE
+from raflora.common.lora.drift import NO_DRIFT
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.coordinator.aggregation.clipping import ChangeRule
-from raflora.coordinator.aggregation.method import MethodOptions
-from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
+from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.versions import FIRST
 from raflora.worker.config import ModelConfig
-from raflora.worker.trainer import muon
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
-from raflora.worker.trainer.label_shift import adjusted_logits
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
+from raflora.worker.trainer.optim import muon
+from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.training import train
 
 pytestmark = pytest.mark.torch
 
 PLAN = TrainingPlan(1e-3, 1, 0.0, 8, 0.0, max_grad_norm=1e-3, warmup_steps=0, seed=1, muon_step=0.05)
+PLAN = replace(PLAN, recipe_name="1 min_slope=1e-9")  # the untrained model's loss is nearly flat
 FROZEN = replace(PLAN, freezes_head=True)
 TOKENS = np.random.default_rng(0).integers(1, 8, (8, 6)).tolist()
 EXAMPLES = [{"input_ids": ids, "labels": number % 2} for number, ids in enumerate(TOKENS)]
@@ -44,11 +37,6 @@ EXAMPLES = [{"input_ids": ids, "labels": number % 2} for number, ids in enumerat
 def model(tmp_path_factory):
     folder = save_distilbert(tmp_path_factory.mktemp("distilbert"))
     return load_model(ModelConfig(path=str(folder), device="cpu", offline=True), DISTILBERT_ORDER)
-
-
-@pytest.fixture(autouse=True)
-def _full_steps_on_flat_losses(monkeypatch):
-    monkeypatch.setattr(muon, "MIN_SLOPE", 1e-9)  # the untrained model's loss is nearly flat
 
 
 def start(model, gain=1.0, drift=NO_DRIFT):
@@ -93,9 +81,9 @@ def test_a_steeper_loss_gets_a_smaller_step_although_gradients_are_clipped(model
     assert steep / steeper == pytest.approx(10, rel=0.1)
 
 
-def test_a_vanishing_gradient_gets_a_vanishing_step(model, monkeypatch):
-    monkeypatch.undo()
-    flat, flatter = (np.linalg.norm(cores_of(trained(model, FROZEN, gain=gain))) for gain in (1e-2, 1e-3))
+def test_a_vanishing_gradient_gets_a_vanishing_step(model):
+    plan = replace(FROZEN, recipe_name="1")
+    flat, flatter = (np.linalg.norm(cores_of(trained(model, plan, gain=gain))) for gain in (1e-2, 1e-3))
     assert flat / flatter == pytest.approx(10, rel=0.1)
 
 
@@ -111,10 +99,9 @@ def test_a_site_whose_only_class_is_already_predicted_hardly_moves_the_adapter(m
     np.testing.assert_array_less(100 * np.array(changes(0)), changes(1))
 
 
-def test_a_long_round_takes_smaller_steps(model, monkeypatch):
-    usual = cores_of(trained(model, FROZEN))
-    monkeypatch.setattr(core_matrix, "_FULL_MUON_STEPS", 0.25)
-    np.testing.assert_allclose(cores_of(trained(model, FROZEN)), usual / 2, atol=1e-6)
+def test_a_long_round_takes_smaller_steps(model):
+    usual, long = cores_of(trained(model, FROZEN)), replace(FROZEN, recipe_name=f"{FROZEN.recipe_name} full_steps=0.25")
+    np.testing.assert_allclose(cores_of(trained(model, long)), usual / 2, atol=1e-6)
 
 
 def test_the_drift_is_added_step_by_step_and_is_not_uploaded(model, tmp_path):
@@ -141,7 +128,7 @@ def test_with_drift_correction_a_short_round_moves_the_cores_further_and_the_sli
     full, shortened = (
         np.abs(each.modules[name].lora_B - given.modules[name].lora_B).max() for each in (plain, corrected)
     )
-    assert shortened / full == pytest.approx(SLICE_RATE, rel=0.01)
+    assert shortened / full == pytest.approx(FIRST.corrected_slice_rate, rel=0.01)
 
 
 def test_a_frozen_head_is_returned_unchanged_and_is_trainable_again_afterward(model):
@@ -178,29 +165,13 @@ def test_a_user_s_trainer_steps_the_cores_with_muon_and_the_rest_with_its_optimi
     found = read_adapter(model)
     np.testing.assert_allclose(np.linalg.norm(cores_of(found), 2, axis=(1, 2)), PLAN.muon_step, rtol=0.3)
     assert not np.array_equal(found.tensors["classifier.bias"], given.tensors["classifier.bias"])
-    assert "training_step" not in vars(trainer)
-
-
-@pytest.mark.parametrize(("tensor", "is_clipped"), [("q.core", False), ("head", True)])
-def test_clipping_allows_muon_s_larger_steps_only_to_the_cores(tensor, is_clipped):
-    previous = initial_adapter(AdapterSpec((ModuleShape("q", 9, 9),), (TensorShape("head", (4, 4)),)), 4, seed=0)
-    started = prepare_for_core_training(previous)
-    factors = {"q": Factors(started.modules["q"].lora_A + 0.01, started.modules["q"].lora_B + 0.01)}
-    moved = {**started.tensors, tensor: started.tensors[tensor] + 0.1 * (CORE_STEP if tensor == "q.core" else 1)}
-    updates = [EffectiveUpdate(name, Adapter(factors, moved), 5) for name in ("ada", "bob")]
-    rule = ChangeRule(4.0, 0.01, core_scale=5.0, by_factors=True)
-    report = aggregate_adapters(previous, updates, MethodOptions("raflora"), rule=rule).report
-    assert bool(report.clipping.clipped) == is_clipped
+    assert trainer.args.max_grad_norm == arguments.max_grad_norm == 1.0
 
 
 def test_only_the_large_weights_of_t5_take_longer_steps():
-    names = ("q", "v")
-    attention = torch.nn.ModuleDict({name: torch.nn.Linear(2, 2) for name in names})
-    both, cores = torch.nn.ModuleDict({"attention": attention}), [attention[name].weight for name in names]
-    both.config = BertConfig()
-    assert muon._layer_factors(both, cores) == [1.0, 1.0]
-    both.config = T5Config()
-    assert muon._layer_factors(both, cores) == [1.0, 16.0]
+    t5 = "base_model.model.encoder.block.0.layer.0.SelfAttention"
+    names = (f"{t5}.q.beside.weight", f"{t5}.q.core", f"{t5}.v.core", "decoder.block.1.layer.2.DenseReluDense.wo")
+    assert [layer_factor(name) for name in (*names, "encoder.layer.0.attention.v")] == [1, 1, 16, 16, 1]
 
 
 def test_a_regression_does_not_overshoot_a_small_error(tmp_path):

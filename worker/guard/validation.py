@@ -9,9 +9,9 @@ from collections.abc import Sequence
 
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
-from raflora.common.lora.core_matrix import MAX_MUON_STEP
-from raflora.common.lora.head_statistics import MIN_SKEW_FACTOR
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.rules import MAX_MUON_STEP
+from raflora.common.recipe.versions import VERSIONS
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
@@ -116,8 +116,10 @@ def _check_plan(plan: TrainingPlan, whose: str) -> None:
         raise _invalid(f"{whose} lora_dropout", plan.lora_dropout, "at least 0 and below 1")
     if not 0 <= plan.muon_step <= MAX_MUON_STEP:  # also rejects NaN
         raise _invalid(f"{whose} muon_step", plan.muon_step, f"0 to {MAX_MUON_STEP:g}")
-    if plan.skew_factor and not MIN_SKEW_FACTOR <= plan.skew_factor <= 1:
-        raise _invalid(f"{whose} skew_factor", plan.skew_factor, f"0, or {MIN_SKEW_FACTOR:g} to 1")
+    if plan.recipe_name and plan.recipe_name not in VERSIONS:
+        raise _invalid(f"{whose} recipe", plan.recipe_name, f"{' or '.join(VERSIONS)}; upgrade raflora")
+    if plan.skew_factor and not plan.recipe.min_skew_factor <= plan.skew_factor <= 1:
+        raise _invalid(f"{whose} skew_factor", plan.skew_factor, f"0, or {plan.recipe.min_skew_factor:g} to 1")
     if not 0 <= plan.warmup_steps <= MAX_WARMUP_STEPS:
         raise _invalid(f"{whose} warmup_steps", plan.warmup_steps, f"0 to {MAX_WARMUP_STEPS}")
 

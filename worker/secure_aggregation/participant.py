@@ -29,10 +29,10 @@ from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers,
 from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
 
 _VECTOR = "masked-update"
-# Plan fields that members do not compare. Earlier releases lack the last four, and none can isolate a site: a frozen
+# Plan fields that members do not compare. Earlier releases lack most of them, and none can isolate a site: a frozen
 # head is replaced by noise (vector.py), Muon and drift correction need core matrices that secure aggregation does not
 # have, and the skew factor only describes the learning rate.
-_NOT_COMPARED = ("seed", "freezes_head", "muon_step", "skew_factor", "corrects_drift")
+_NOT_COMPARED = ("seed", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
 
 log = structlog.get_logger()
 

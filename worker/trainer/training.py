@@ -31,10 +31,10 @@ from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
-from raflora.worker.trainer.label_shift import adjusted_logits
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
 from raflora.worker.trainer.model.frozen_head import head_frozen
-from raflora.worker.trainer.muon import muon_for_cores
+from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
+from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_cores
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -139,7 +139,7 @@ def train(
     seed, rate = plan.seed % MAX_SEED, plan.learning_rate
     if trainer is None:
         arguments = _arguments(model, **settings, seed=seed, data_seed=seed, learning_rate=rate)
-        kind = for_group(model.task.trainer_class, group)
+        kind = type("RoundTrainer", (RecordsLosses, for_group(model.task.trainer_class, group)), {})
         trainer = _trainer(model, arguments, collator, [_ProgressCallback(report)], kind, train_dataset=examples)
     else:
         trainer.begin_anew(model.live, examples, seed=seed, learning_rate=rate)
@@ -150,8 +150,9 @@ def train(
         trainer.extra_loss = lambda: _pruning_loss(model, pruning)
     started = time.monotonic()
     # A run with its own decay is personalization, which should learn the site's class mix.
-    adjusted = adjusted_logits(model, examples, class_counts) if plan.freezes_head and not decays else nullcontext(0.0)
-    is_squared_error = task_spec(model.task.name).target is Target.NUMBER
+    adjusts = plan.freezes_head and not decays
+    adjusted = adjusted_logits(model, examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
+    is_squared_error = task_spec(model.task.name).is_squared_error
     with (
         frozen_by_plan(model, plan),
         adjusted as full_loss,

@@ -5,7 +5,7 @@ Only the settings that the plan controls, and those that would stop a round earl
 
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import MISSING, fields
+from dataclasses import MISSING, fields, replace
 from math import isclose
 from typing import Any
 
@@ -14,7 +14,9 @@ from transformers import EarlyStoppingCallback, set_seed
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.trainer.muon import muon_for_cores
+from raflora.common.recipe.rules import slice_rate
+from raflora.worker.trainer.model.core_with_slice import named_cores
+from raflora.worker.trainer.optim.trainer_setup import muon_for_cores
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 
@@ -29,6 +31,9 @@ def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[No
     The optimizer is recreated, as in every round.
     """
     seed = plan.seed % MAX_SEED
+    if plan.muon_step and named_cores(trainer.model):  # the trainer's optimizer is left with the slice
+        share = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift)
+        plan = replace(plan, learning_rate=plan.learning_rate * share)
     with ExitStack() as stack:
         stack.callback(_sync_batch_size, trainer)  # runs last, after the trainer's own arguments are restored
         for target, values in (

@@ -14,9 +14,10 @@ from torch.nn import functional
 from torch.utils.hooks import RemovableHandle
 
 from raflora.common.lora.adapter import Array, Factors
-from raflora.common.lora.core_matrix import CORE_STEP, directions_of, name_of_core, strengths_of, with_remainder
+from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.drift import Drift
 from raflora.common.lora.remainder import Remainder
+from raflora.common.recipe.versions import Recipe
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 
@@ -66,7 +67,7 @@ class CoreBeside:
     @property
     def learnt(self) -> torch.Tensor:
         """The core matrix K."""
-        return CORE_STEP * self._core
+        return Recipe.core_step * self._core
 
     def remove(self) -> None:
         """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
@@ -112,9 +113,9 @@ def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
     return found.weight
 
 
-def core_parameters(model: nn.Module) -> list[torch.Tensor]:
-    """Return the parameters of the core matrices that are being trained with a slice."""
-    return [p for name, p in model.named_parameters() if p.requires_grad and name.endswith(f".{_PLACE}.weight")]
+def named_cores(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the parameters of the core matrices that are being trained with a slice, by name."""
+    return {name: p for name, p in model.named_parameters() if p.requires_grad and name.endswith(f".{_PLACE}.weight")}
 
 
 def set_drift(layers: Mapping[str, Any], drift: Drift) -> None:
@@ -124,7 +125,7 @@ def set_drift(layers: Mapping[str, Any], drift: Drift) -> None:
 
 
 def core_drifts(model: nn.Module) -> list[Array]:
-    """Return the drifts of `core_parameters`, in the same order. The list is empty if there is no drift."""
+    """Return the drifts of `named_cores`, in the same order. The list is empty if there is no drift."""
     return [each.drift for each in model.modules() if isinstance(each, _Core) and each.drift is not None]
 
 

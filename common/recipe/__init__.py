@@ -1,0 +1,1 @@
+"""The training recipe: its numbers by version, and the pure rules that turn them into steps and weights."""

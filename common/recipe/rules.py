@@ -1,0 +1,85 @@
+"""The recipe's rules as pure functions: the step size, the weight of a core, the clipping scale and the momentum.
+
+With the orthogonalized momentum O and S steps in the round, Muon moves a layer's core matrix by
+
+    K -= muon_step  length_factor(S)  layer_factor  min(1, max_slope / slope, slope / min_slope)  O
+
+The coordinator computes the first factor and sends it in the plan. Only the last depends on the site's data
+(worker/trainer/optim/muon.py), so everybody knows how far a round can move a core.
+"""
+
+from collections.abc import Sequence
+from math import sqrt
+
+import numpy as np
+
+from raflora.common.recipe.versions import FIRST, Recipe
+
+MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
+
+
+def muon_step(recipe: Recipe, learning_rate: float, *, corrected_sites: int = 0) -> float:
+    """Return the spectral norm of Muon's step. `corrected_sites` is the cohort's size if it corrects drift."""
+    of_sites = site_factor(corrected_sites, recipe) if corrected_sites else 1.0
+    return min(recipe.muon_ratio * learning_rate * of_sites, MAX_MUON_STEP)
+
+
+def site_factor(num_sites: int, recipe: Recipe = FIRST) -> float:
+    """Return the factor on Muon's step in a round of this many sites that correct drift."""
+    return min(1.0, sqrt(num_sites / recipe.corrected_sites))
+
+
+def length_factor(steps: int, recipe: Recipe = FIRST, *, corrects_drift: bool = False) -> float:
+    """Return the factor on each Muon step of a round with this many steps."""
+    most = recipe.corrected_step if corrects_drift else 1.0
+    return min(most, sqrt(most * recipe.full_steps / steps))
+
+
+def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:
+    """Return the share of the learning rate at which the slice is trained beside Muon."""
+    return recipe.corrected_slice_rate if corrects_drift else recipe.slice_rate
+
+
+def full_steps(recipe: Recipe, steps: int, *, corrects_drift: bool) -> float:
+    """Return how many full Muon steps a round amounts to."""
+    return max(1, steps) * length_factor(max(1, steps), recipe, corrects_drift=corrects_drift)
+
+
+def core_weight_divisor(recipe: Recipe, steps: int, *, corrects_drift: bool) -> float:
+    """Return what a site's number of records is divided by in the mean of the cores, as in FedNova (arXiv 2007.07481).
+
+    A large site has more weight and also moves further, so the small sites' data would otherwise hardly be learned.
+    """
+    return full_steps(recipe, steps, corrects_drift=corrects_drift) if recipe.weighs_by_steps else 1.0
+
+
+def core_reach(recipe: Recipe, step: float, steps: int, *, corrects_drift: bool) -> float:
+    """Return a bound on the spectral norm of a core after a round of Muon, for `step` and a `layer_factor` of 1.
+
+    It also bounds every entry. The root mean square of the entries is at most this over sqrt(rank).
+    """
+    return recipe.muon_headroom * step * full_steps(recipe, steps, corrects_drift=corrects_drift)
+
+
+def server_momentum(recipe: Recipe, num_examples: Sequence[int]) -> float:
+    """Return the coefficient beta of `aggregation.momentum = "auto"`, for a round whose updates have these weights.
+
+    The mean of K unrelated updates is sqrt(K) times shorter than each of them, and momentum lengthens steps by up to
+    1 / (1 - beta). This keeps the step at that of `sites_without_momentum`, with K the effective number of sites.
+    """
+    sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
+    return min(recipe.max_momentum, max(0.0, 1.0 - sqrt(recipe.sites_without_momentum / sites)))
+
+
+def rate_under_skew(recipe: Recipe, mix: float) -> float:
+    """Return the factor on all sites' learning rates. One factor for all keeps their mean unbiased."""
+    return float(np.interp(mix, (recipe.skewed_mix, recipe.even_mix), (recipe.min_skew_factor, 1.0)))
+
+
+def head_margin(recipe: Recipe, num_classes: int, skew: float, *, of_tokens: bool) -> float:
+    """Return the largest margin of the published head. The less the sites will train, the more it keeps."""
+    classes, margins = (
+        (recipe.few_classes, recipe.many_classes),
+        (recipe.few_classes_margin, recipe.many_classes_margin),
+    )
+    return float((recipe.token_margin if of_tokens else np.interp(num_classes, classes, margins)) / skew**0.5)

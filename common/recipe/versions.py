@@ -1,0 +1,82 @@
+"""Every hand-picked number of the training recipe, with its reason. docs/decisions/0037 says how they were chosen.
+
+A federation's manifest names its version, so an upgrade cannot change a running federation. Never edit a released
+version: add one to `VERSIONS` that replaces some fields.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, replace
+from functools import lru_cache
+from typing import ClassVar
+
+from raflora.common.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """The numbers of one version. The defaults are version 1."""
+
+    # A core is stored as K / core_step, so that AdamW moves it this much faster than a factor. No version changes that.
+    core_step: ClassVar[float] = 5.0
+
+    # Muon's step (rules.py)
+    muon_ratio: float = 300.0  # the spectral norm of the largest step, over the learning rate
+    full_steps: float = 16.0  # the noise of S steps grows with sqrt(S), so a round with more takes shorter ones
+    muon_momentum: float = 0.8  # below Muon's usual 0.95, because a round may have only a few steps
+    min_slope: float = 1.0  # the slope vanishes once the records are fitted, and the steps then shrink too
+    max_slope: float = 4.0  # the slope differs tenfold between models, so bounding it lets one setting serve all
+    slope_decay: float = 0.95  # slope and loss are decaying maxima, so that one easy batch does not get a large step
+    slice_rate: float = 1.0  # the share of the learning rate for everything that Muon does not train
+
+    # Drift correction (common/lora/drift.py)
+    drift_share: float = 0.8  # less than all, because the steps shrink from round to round
+    corrected_step: float = 2.0  # corrected sites stay close to each other, which allows longer steps
+    corrected_sites: float = 10.0  # fewer sites average out less of the longer steps' noise
+    corrected_slice_rate: float = 0.3  # a slice drifts out of the core's span, where nothing corrects it
+
+    # Aggregation
+    weighs_by_steps: float = 1.0  # 0: a large site counts twice in the cores, by its weight and by its distance
+    sites_without_momentum: float = 3.0  # so few sites fit their records without it, and overfit with it
+    max_momentum: float = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
+    muon_headroom: float = 1.5  # Newton-Schulz overshoots by a fifth, and a site may round its number of records
+
+    # The closed-form head. A margin is the mean distance of the true class's logit above the mean logit.
+    head_shrinkage: float = 1.0  # the weight of the identity in the covariance, relative to the mean variance
+    calibrated_margin: float = 11.0  # the most that calibration gives; real classes have heavier tails than Gaussians
+    few_classes: float = 10.0  # the more classes, the more the adapter has to learn,
+    many_classes: float = 50.0
+    few_classes_margin: float = 2.5  # and the less confidence the head keeps, to leave the adapter a gradient
+    many_classes_margin: float = 1.5
+    token_margin: float = 4.0  # in NER, the frequent class O takes up most of the margin
+    label_gap: float = 8.0  # with label sets, between the mean logits of a label's records and of the others
+    hidden_gain: float = 0.5  # a hidden layer computes gain x + offset, where ReLU, GELU and tanh are nearly linear;
+    hidden_offset: float = 0.25  # both are as large as in a random layer, so that the head can still be trained
+
+    # Label skew. The mix is the sites' label impurity over the overall one.
+    skewed_mix: float = 0.7  # below it, sites see so few contrasts that large steps only distort the features
+    even_mix: float = 0.9  # above it, the learning rate is not lowered
+    min_skew_factor: float = 0.05
+    prior_smoothing: float = 0.1  # the overall shares' weight in a site's, which keeps absent classes as negatives
+    max_logit_offset: float = 3.0  # a class that the head was computed without has an overall share of nearly zero
+
+
+FIRST = Recipe()
+VERSIONS: Mapping[str, Recipe] = {"1": FIRST}
+LATEST = "1"
+
+
+@lru_cache(maxsize=64)
+def recipe_named(name: str) -> Recipe:
+    """Return the recipe for a version, or for an experiment's "VERSION FIELD=VALUE ...". Raises ConfigError.
+
+    Manifests and plans of 0.4.0 and earlier have no name, which stands for version 1.
+    """
+    version, *overrides = name.split() or ["1"]
+    if version not in VERSIONS:
+        raise ConfigError(f"recipe {version!r}: this release knows {', '.join(VERSIONS)}; upgrade raflora")
+    changes = dict(override.split("=") for override in overrides)
+    known = [field.name for field in fields(Recipe)]
+    try:
+        return replace(VERSIONS[version], **{key: float(value) for key, value in changes.items()})
+    except (TypeError, ValueError):
+        raise ConfigError(f"recipe: {' '.join(overrides)}; expected numbers for some of {', '.join(known)}") from None

@@ -1,0 +1,1 @@
+"""The recipe's local optimization: Muon, drift correction and logit adjustment."""

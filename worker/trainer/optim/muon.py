@@ -1,0 +1,85 @@
+"""Muon for the core matrices that are trained with a slice: momentum, orthogonalized by Newton-Schulz iterations.
+
+A step changes every singular direction of a core's gradient by about the same amount, so the weak directions learn as
+fast as the strong ones. common/recipe/rules.py has its size. The slope there is the sum of <G, O> over the cores, for
+the gradient G and the orthogonalized momentum O: the fall of the loss per unit step.
+
+The iteration's coefficients are from Jordan et al., "Muon" (2024). `torch.optim.Muon` is not used: it computes in
+bfloat16, which is slow on most CPUs and on older GPUs, and it handles one matrix at a time.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.versions import Recipe
+
+_ITERATIONS = 5
+_COEFFICIENTS = 3.4445, -4.7750, 2.0315
+
+
+@dataclass(frozen=True)
+class Damping:
+    """The rules that shorten all steps, the slice's too, as the loss falls."""
+
+    # A site with one class always gains from moving every input toward that class, and would never yield to the sites
+    # that this harms. Below this loss, the steps and the largest slope therefore shrink with it. 0: they do not.
+    full_loss: float = 0.0
+    # A squared error grows without bound when a step overshoots, and a ridge head leaves little of it. The fall that
+    # the slope predicts is therefore at most the loss, as with a Polyak step.
+    is_squared_error: bool = False
+
+    @property
+    def needs_loss(self) -> bool:
+        """Whether any rule applies. Reading the loss waits for the GPU."""
+        return bool(self.full_loss or self.is_squared_error)
+
+
+class Muon(torch.optim.Optimizer):
+    """Muon with Nesterov momentum and a bounded slope, for square matrices of one size. `lr` is the largest step."""
+
+    def __init__(self, cores: Mapping[str, torch.Tensor], lr: float, recipe: Recipe, damping: Damping) -> None:
+        """Optimize these parameters, by name. Each holds its core matrix divided by `Recipe.core_step`."""
+        super().__init__(cores.values(), {"lr": lr})
+        first = next(iter(cores.values()))
+        self.kept = 1.0  # the share of the last step that `damping` left
+        self._recipe, self._damping = recipe, damping
+        self._factors = first.new_tensor([layer_factor(name) for name in cores])[:, None, None]
+        self._velocity = first.new_zeros(len(cores), *first.shape)
+        self._slope = first.new_zeros(())
+        self._loss = 0.0
+
+    def step(self, closure: Any = None) -> None:  # type: ignore[override] # there is no new loss to return
+        """Take a step from the unclipped gradients. With damping, `closure` returns the loss that they belong to."""
+        (group,), recipe, damping = self.param_groups, self._recipe, self._damping
+        found = [torch.zeros_like(core) if core.grad is None else core.grad for core in group["params"]]
+        gradients = torch.stack([each.to(self._velocity.device) for each in found]) / recipe.core_step
+        is_finite = gradients.isfinite().all()  # in float16, a step that overflowed is skipped
+        gradients = torch.where(is_finite, gradients, 0.0)
+        self._velocity.mul_(recipe.muon_momentum).add_(gradients)
+        directions = orthogonalized(gradients.add(self._velocity, alpha=recipe.muon_momentum))
+        self._slope = slope = torch.maximum(recipe.slope_decay * self._slope, (gradients * directions).sum())
+        if damping.needs_loss:
+            self._loss = max(recipe.slope_decay * self._loss, closure())
+        self.kept = min(1.0, self._loss / damping.full_loss) if damping.full_loss else 1.0
+        share = torch.minimum(self.kept * recipe.max_slope / slope.clamp(min=1e-20), slope / recipe.min_slope).clamp(
+            max=1
+        )
+        if damping.is_squared_error:
+            self.kept *= min(1.0, self._loss / max(float(group["lr"] * share * slope), 1e-20))
+        directions *= self._factors * is_finite * group["lr"] * self.kept * share / recipe.core_step
+        for core, step in zip(group["params"], directions, strict=True):
+            core.detach().sub_(step.to(core.device))
+
+
+def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:
+    """Return a batch of square matrices with their singular values, except for tiny ones, moved close to 1."""
+    linear, cubic, quintic = _COEFFICIENTS
+    result: torch.Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=1e-20)
+    for _ in range(_ITERATIONS):
+        gram = result @ result.mT
+        result = torch.baddbmm(result, torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic), result, beta=linear)
+    return result
