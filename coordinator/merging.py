@@ -29,10 +29,9 @@ from raflora.common.lora.codec import (
     read_module,
     read_tensor,
 )
-from raflora.common.lora.core_matrix import CORE_STEP, muon_step_factor, name_of_core
-from raflora.common.lora.drift import SLICE_RATE
+from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.aggregation.clipping import ChangeRule
+from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.report import RoundReport
 from raflora.coordinator.aggregation.round import (
     AggregationInput,
@@ -267,15 +266,9 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     times, opened = manifest.aggregation.max_change, state.open
     if times is None or opened is None:
         return None
-    learning_rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds, training=opened.training)
-    learning_rate *= state.head.skew_factor if state.head else 1.0
-    # An orthogonal step of a core has a root mean square of 1 / sqrt(rank), where AdamW's is at most CORE_STEP.
-    of_muon = manifest.muon_ratio / sqrt(manifest.adapter.global_rank) / CORE_STEP
-    if manifest.corrects_drift:  # the slices define the usual change, and they take shorter steps
-        of_muon *= muon_step_factor(1, corrects_drift=True) / SLICE_RATE
-    rule = ChangeRule(
-        times, learning_rate, core_scale=max(1.0, of_muon), by_factors=bool(of_muon) or state.freezes_head
-    )
+    plan = manifest.plan(opened.number, "", num_rounds=opened.num_rounds, head=state.head, training=opened.training)
+    muon = MuonReach(plan, manifest.adapter.global_rank) if plan.muon_step else None
+    rule = ChangeRule(times, plan.learning_rate, by_factors=muon is not None or state.freezes_head, muon=muon)
     if not state.adapter_round:
         return rule
     report, _ = report_from_json(state.history[state.adapter_round - 1].report_json)

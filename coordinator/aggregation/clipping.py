@@ -11,17 +11,25 @@ The pace is the change per step in the previous round, in units of the learning 
 most that AdamW moves a parameter. The pace gives a bound even to a single client or to the only owner of a partition,
 and half of the clients must be broken in the same way to raise that bound. The non-LoRA tensors, including core
 matrices, form a partition of their own. If no client is clipped, the result is bit-identical to that without clipping.
+
+Sites of one federation may train their cores with Muon or, in a custom loop, with AdamW, which moves them far less. A
+core therefore also passes if Muon could have moved it that far, unless the same client's slice is clipped. A clipped
+core ends at the usual size, not at Muon's reach.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from math import sqrt
 from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Array, Factors
-from raflora.common.lora.core_matrix import step_scale
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.rules import core_reach, slice_rate
+from raflora.common.recipe.versions import Recipe
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 
@@ -32,18 +40,40 @@ _FIRST_PACE = 1.0
 
 
 @dataclass(frozen=True)
+class MuonReach:
+    """How far the sites that follow a plan with Muon may move."""
+
+    plan: TrainingPlan
+    rank: int  # of the core matrices
+
+    def of_cores(self, steps: Iterable[int]) -> Matrix:
+        """Return the largest root mean square of a core after so many steps, in the unit of `ChangeRule.scale_of`."""
+        plan, unit = self.plan, sqrt(self.rank) * Recipe.core_step * self.plan.learning_rate
+        reach = (core_reach(plan.recipe, plan.muon_step, each, corrects_drift=plan.corrects_drift) for each in steps)
+        return np.fromiter(reach, np.float64) / unit
+
+    @property
+    def slice_rate(self) -> float:
+        """The share of the learning rate at which such sites train their slices. Other sites use all of it."""
+        return slice_rate(self.plan.recipe, corrects_drift=self.plan.corrects_drift) or 1.0
+
+
+@dataclass(frozen=True)
 class ChangeRule:
     """The limit on a client's change in this round."""
 
     times: float  # the clipping threshold, as a multiple of the usual change
     learning_rate: float
     pace: float = _FIRST_PACE
-    core_scale: float = 1.0  # how much further than with AdamW the cores that are trained with slices may move
+    core_scale: float = 1.0  # a factor on the unit of the cores that are trained with slices
     by_factors: bool = False  # only the factors define the usual change, because the head is frozen or Muon is used
+    muon: MuonReach | None = None
 
     def scale_of(self, tensor: str, cores: Set[str]) -> float:
         """Return the unit of a non-LoRA tensor's change. `cores` names the core matrices trained with slices."""
-        return step_scale(tensor, cores) * (self.core_scale if tensor in cores else 1.0)
+        if tensor not in cores:
+            return 1.0
+        return Recipe.core_step * self.core_scale * (layer_factor(tensor) if self.muon else 1.0)
 
 
 @dataclass(frozen=True)
@@ -100,6 +130,7 @@ class Changes:
     squares: Matrix  # [clients, global_rank]: squares_of, summed over all modules
     beside: Matrix  # [clients]: square_of, summed over all non-LoRA tensors
     numbers: tuple[int, int]  # the parameter counts per rank index and in the non-LoRA tensors
+    cores: Matrix | float = 0.0  # the part of `beside` that is in core matrices trained with slices
 
 
 @dataclass(frozen=True)
@@ -143,9 +174,16 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     usual = np.array([_usual(rule, overall, steps, client) for client in range(len(steps))])
     kept, clipped, furthest = KeptFractions(), [], 0.0
     for (low, high), distances in _by_partition(changes):
-        times = distances / rule.learning_rate / usual
-        furthest = max(furthest, float(times.max()))
-        for client in np.flatnonzero(times > rule.times):
+        judged = times = distances / rule.learning_rate / usual
+        if rule.muon is not None and (low, high) == NON_LORA:
+            is_trusted = np.array([client_id not in kept.factors for client_id in changes.client_ids])
+            units = np.maximum(1.0, is_trusted * rule.muon.of_cores(changes.steps) / (rule.times * usual))
+            squares = changes.beside - changes.cores + changes.cores / units**2
+            judged = _root(np.maximum(squares, 0.0), changes.numbers[1]) / rule.learning_rate / usual
+        elif rule.muon is not None:  # a site without Muon trains its slice faster, but no faster than AdamW can
+            judged = np.where(times * usual <= steps, times * rule.muon.slice_rate, times)
+        furthest = max(furthest, float(judged.max()))
+        for client in np.flatnonzero(judged > rule.times):
             client_id, share = changes.client_ids[client], 1.0 / float(times[client])
             clipped.append(Clipped(client_id, low, high, float(times[client])))
             if (low, high) == NON_LORA:

@@ -217,7 +217,8 @@ def _clipped_stored(job: AggregationJob, run: MapFunction) -> tuple[KeptFraction
     """Compute the fraction of each stored update's change to keep, and the clipping statistics."""
     if job.rule is None:
         return KeptFractions(), NO_CLIPPING
-    spec = job.spec
+    spec, names = job.spec, [tensor.name for tensor in job.spec.tensors]
+    beside = dict(zip(names, run(partial(_square_stored, job, job.rule), names), strict=True))
     changes = Changes(
         client_ids=tuple(entry.client_id for entry in job.inputs),
         ranks=tuple(entry.rank for entry in job.inputs),
@@ -225,9 +226,8 @@ def _clipped_stored(job: AggregationJob, run: MapFunction) -> tuple[KeptFraction
         squares=_summed(
             run(partial(_squares_stored, job), [m.name for m in spec.modules]), len(job.inputs), job.global_rank
         ),
-        beside=_summed(
-            run(partial(_square_stored, job, job.rule), [tensor.name for tensor in spec.tensors]), len(job.inputs)
-        ),
+        beside=_summed(beside.values(), len(job.inputs)),
+        cores=_summed((square for name, square in beside.items() if name in job.cores), len(job.inputs)),
         numbers=(sum(m.out_features + m.in_features for m in spec.modules), sum(prod(t.shape) for t in spec.tensors)),
     )
     return clip(job.rule, changes)
@@ -242,16 +242,17 @@ def _clipped(
     modules, tensors = sorted(previous.modules.items()), sorted(previous.tensors.items())  # the order of a spec
     scalings, cores = [update.scaling for update in updates], slice_core_names(previous.modules, previous.tensors)
     squares = (squares_of(f, parts_of([u.adapter.modules[name] for u in updates]), scalings) for name, f in modules)
-    beside = (
-        square_of(before, [u.adapter.tensors[name] for u in updates]) / rule.scale_of(name, cores) ** 2
+    beside = {
+        name: square_of(before, [u.adapter.tensors[name] for u in updates]) / rule.scale_of(name, cores) ** 2
         for name, before in tensors
-    )
+    }
     changes = Changes(
         client_ids=tuple(update.client_id for update in updates),
         ranks=tuple(update.adapter.rank for update in updates),
         steps=tuple(update.steps for update in updates),
         squares=_summed(squares, len(updates), previous.rank),
-        beside=_summed(beside, len(updates)),
+        beside=_summed(beside.values(), len(updates)),
+        cores=_summed((square for name, square in beside.items() if name in cores), len(updates)),
         numbers=(sum(f.lora_B.shape[0] + f.lora_A.shape[1] for _, f in modules), sum(t.size for _, t in tensors)),
     )
     kept, clipping = clip(rule, changes)

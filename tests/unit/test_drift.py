@@ -10,7 +10,8 @@ from worker_site import train
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, slice_adapter
 from raflora.common.lora.codec import WireDtype, encode
-from raflora.common.lora.drift import SHARE, SLICE_RATE, drift_of, local_result, received_factors
+from raflora.common.lora.drift import drift_of, local_result, received_factors
+from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import State
@@ -49,7 +50,7 @@ def test_the_drift_is_the_projected_difference_between_the_global_adapter_and_th
     (u0, s0, v0, before), (u1, s1, v1, after) = directions(0), directions(1)
     difference = u1 @ np.diag(s1) @ v1 - u0 @ (np.diag(s0) + core(0)["q.core"]) @ v0
     found = drift_of(received(after), local_result(received(before), core(0)))
-    np.testing.assert_allclose(found["q.core"], SHARE * u1.T @ difference @ v1.T, atol=1e-5)
+    np.testing.assert_allclose(found["q.core"], FIRST.drift_share * u1.T @ difference @ v1.T, atol=1e-5)
 
 
 def run_round(folder, number, terms=TERMS, **changes):
@@ -115,7 +116,7 @@ def test_the_coordinator_s_weights_and_clipping_allow_for_the_longer_steps(tmp_p
     steps = [manifest.plan(1, "ada", num_sites=count).muon_step for count in (5, 10, 100)]
     assert steps == pytest.approx([0.3 * 0.5**0.5 if is_on else 0.3, 0.3, 0.3])
     rule = change_rule(manifest, State(open=OpenRound(Kind.TRAIN, 1, 1, 0.0, 1.0, ())))
-    assert rule.core_scale == pytest.approx(30 * (2 / SLICE_RATE if is_on else 1))
+    assert rule.muon.of_cores((1, 16, 64)) == pytest.approx([1.5 * 30 * each for each in distances])
 
 
 @pytest.mark.parametrize(("task", "is_on"), [("causal-lm", True), ("sequence-classification", False), ("", False)])
