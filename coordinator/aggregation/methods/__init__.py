@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import fields
+from importlib.metadata import entry_points
 from typing import Any, get_args
 
 from raflora.common.errors import ConfigError
@@ -15,6 +16,7 @@ from raflora.coordinator.aggregation.methods.flexlora import FLEXLORA
 from raflora.coordinator.aggregation.methods.flora import FLORA
 from raflora.coordinator.aggregation.methods.florist import FLORIST
 from raflora.coordinator.aggregation.methods.hetlora import HETLORA
+from raflora.coordinator.aggregation.methods.installed import GROUP, installed_method
 from raflora.coordinator.aggregation.methods.raflora import RAFLORA
 from raflora.coordinator.aggregation.methods.raflora_factors import RAFLORA_FACTORS
 from raflora.coordinator.aggregation.methods.rb_lora import RB_LORA
@@ -51,10 +53,10 @@ _RANGES: Mapping[str, tuple[Callable[[Any], bool], str]] = {
 
 def make_method(options: MethodOptions) -> Method:
     """Create the named method with its settings. Raises ConfigError for an unknown name or an invalid setting."""
-    if options.name not in METHODS:
-        known = ", ".join(sorted(METHODS))
+    factory = METHODS.get(options.name) or installed_method(options.name)
+    if factory is None:
+        known = ", ".join(sorted({*METHODS, *entry_points(group=GROUP).names}))
         raise ConfigError(f"aggregation method {options.name!r} is not known; the methods are {known}")
-    factory = METHODS[options.name]
     for field in fields(options):
         if field.name != "name":
             _check_setting(factory, field.name, getattr(options, field.name), field.default)
