@@ -13,6 +13,7 @@ from cyclopts import Parameter
 from rich.console import Console
 
 from raflora.cli.studies.resolution import (
+    BENCHMARKS,
     POOLED_BENCHMARK,
     RESULTS,
     ExperimentOptions,
@@ -86,20 +87,20 @@ def compare(
     The tables show the mean, standard deviation and number of seeds, at the global rank and at the clients' own ranks,
     and each arm's difference from --baseline, paired by seed.
 
-    `raflora compare pooled` runs all built-in pooled-* experiments and summarizes the gap to pooled training in
-    runs/pooled.
+    `raflora compare real` runs the built-in real-* experiments, on real sources, and summarizes the gap to pooled
+    training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits.
     """
     if not experiments:
         raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")
-    is_benchmark = experiments == (POOLED_BENCHMARK,) and not Path(POOLED_BENCHMARK).exists()
-    experiments = pooled_benchmark() if is_benchmark else experiments
+    benchmark = next((name for name in BENCHMARKS if experiments == (name,) and not Path(name).exists()), "")
+    experiments = pooled_benchmark(benchmark) if benchmark else experiments
     if len(experiments) > 1 and not (out is None and png is None and results is None):
         raise ConfigError(f"--out, --png and --results require a single experiment, but {len(experiments)} were given")
     if find_spec("matplotlib") is None:
         raise ConfigError('raflora compare needs matplotlib: pip install "raflora[science]"')
     out = out / REPORT_FILE if out is not None and out.is_dir() else out
     _check_output_paths(out, png)
-    for name in experiments if is_benchmark else ():  # before hours are spent on the first ones
+    for name in experiments if benchmark else ():  # before hours are spent on the first ones
         check_files(resolve_experiment(name, ExperimentOptions(seeds, arms, data, set_)))
     console = stdout_console() if format == "text" else stderr_console()
     summaries, comparisons = [], []
@@ -125,19 +126,24 @@ def compare(
         summaries.append(_print_comparison(compared, report, plots, console))
         comparisons.append(compared)
     content: Any = summaries[0] if len(summaries) == 1 else summaries
-    if is_benchmark:
-        content = _summarize_benchmark(comparisons, console) | {"experiments": summaries}
+    if benchmark:
+        content = _summarize_benchmark(benchmark, comparisons, console) | {"experiments": summaries}
     if format == "json":
         print(json.dumps(content, allow_nan=False))
     return ExitCode.FAILED if any(each.outcome.failures for each in comparisons) else ExitCode.OK
 
 
-def _summarize_benchmark(comparisons: Sequence[_Comparison], console: Console) -> dict[str, Any]:
-    from raflora.cli.studies.pooled import summarize  # noqa: PLC0415 - loads the coordinator's storage
+def _summarize_benchmark(name: str, comparisons: Sequence[_Comparison], console: Console) -> dict[str, Any]:
+    from raflora.cli.studies.pooled import summarize, summarize_real  # noqa: PLC0415 - loads the coordinator's storage
     from raflora.simulation.report.pooled import gaps_of  # noqa: PLC0415
 
-    gaps = [gap for each in comparisons for gap in gaps_of(each.experiment, each.outcome.results)]
-    return summarize(gaps, RESULTS / POOLED_BENCHMARK, RESULTS / POOLED_BENCHMARK / PLOTS_FOLDER, console)
+    found, places = (
+        [(each.experiment, each.outcome.results) for each in comparisons],
+        (RESULTS / name, RESULTS / name / PLOTS_FOLDER),
+    )
+    if name != POOLED_BENCHMARK:
+        return summarize_real(found, *places, console)
+    return summarize([gap for each in found for gap in gaps_of(*each)], *places, console)
 
 
 def _check_output_paths(out: Path | None, png: Path | None) -> None:

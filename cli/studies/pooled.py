@@ -1,4 +1,4 @@
-"""The summary of `raflora compare pooled`: a table of all settings, the same rows as CSV, and one plot per setting."""
+"""The summaries of `raflora compare real` and `raflora compare pooled`: a table, the same rows as CSV, and plots."""
 
 import csv
 import math
@@ -12,9 +12,12 @@ from rich.text import Text
 
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import open_table
+from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.plotting import write_png
 from raflora.simulation.report.pooled import DEFAULT, EARLIER, FLEXLORA, LOCAL, LOSS, POOLED, ROLES, Gap, gap_plot
+from raflora.simulation.report.real_sources import benchmark_rows, curves_plot
 from raflora.simulation.report.tables import decimals, points
+from raflora.simulation.results import Results
 
 SUMMARY_FILE = "pooled.csv"
 _SHOWN = (POOLED, DEFAULT, EARLIER, FLEXLORA, LOCAL)
@@ -23,16 +26,40 @@ _SHOWN = (POOLED, DEFAULT, EARLIER, FLEXLORA, LOCAL)
 def summarize(gaps: Sequence[Gap], folder: Path, plots: Path, console: Console) -> dict[str, Any]:
     """Print the table, write the CSV file and the plots, and return the summary as data for the JSON output."""
     rows = [_row(gap, role) for gap in gaps for role in ROLES if role in gap.scores]
-    folder.mkdir(parents=True, exist_ok=True)
-    with (folder / SUMMARY_FILE).open("w", encoding="utf-8", newline="") as file:
-        writer = csv.DictWriter(file, list(rows[0]) if rows else [], lineterminator="\n")
-        writer.writeheader()
-        writer.writerows(rows)
+    _write_csv(folder / SUMMARY_FILE, rows)
     for plot in map(gap_plot, gaps):
         write_png(plot, plots / f"{plot.name}.png")
     console.print(Text("\nGap to pooled training: test scores in %, or the test loss", style="bold"), _table(gaps))
     console.print(f"Summary: {folder / SUMMARY_FILE}\nPlots:   {plots}", soft_wrap=True)
     return {"summary": str(folder / SUMMARY_FILE), "pictures": str(plots), "rows": rows}
+
+
+def summarize_real(
+    comparisons: Sequence[tuple[ExperimentConfig, Results]], folder: Path, plots: Path, console: Console
+) -> dict[str, Any]:
+    """Do the same for the benchmark on real sources."""
+    rows = [row for experiment, results in comparisons for row in benchmark_rows(experiment, results)]
+    table = open_table()
+    for heading in ("data", "arm", "seeds", "score", "loss", "score / pooled", "loss / pooled", "CPU s", "MiB down"):
+        table.add_column(heading, justify="left" if heading in ("data", "arm") else "right")
+    for row in rows:
+        names = (Text(plain(name)) for name in (row["experiment"].removeprefix("real-"), row["arm"], str(row["seeds"])))
+        digits = {"loss": 3, "score_over_pooled": 2, "loss_over_pooled": 2, "cpu_seconds": 0, "download_mib": 0}
+        table.add_row(*names, points(row["score"]), *(decimals(row[key], count) for key, count in digits.items()))
+    rows = [{key: _rounded(value) if isinstance(value, float) else value for key, value in row.items()} for row in rows]
+    _write_csv(folder / "real.csv", rows)
+    write_png(curves_plot(comparisons), plots / "real-sources.png")
+    console.print(Text("\nReal sources: test scores in %, and test losses after calibration", style="bold"), table)
+    console.print(f"Summary: {folder / 'real.csv'}\nPlots:   {plots}", soft_wrap=True)
+    return {"summary": str(folder / "real.csv"), "pictures": str(plots), "rows": rows}
+
+
+def _write_csv(path: Path, rows: Sequence[dict[str, Any]]) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("w", encoding="utf-8", newline="") as file:
+        writer = csv.DictWriter(file, list(rows[0]) if rows else [], lineterminator="\n")
+        writer.writeheader()
+        writer.writerows(rows)
 
 
 def _row(gap: Gap, role: str) -> dict[str, Any]:

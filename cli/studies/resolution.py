@@ -19,6 +19,7 @@ from raflora.simulation.schedule import first_plans
 BUILT_IN = Path(__file__).resolve().parents[2] / "simulation" / "experiments"
 RESULTS = Path("runs")
 POOLED_BENCHMARK = "pooled"
+BENCHMARKS = ("real", POOLED_BENCHMARK)  # each stands for the built-in experiments whose names begin with it
 
 # Seconds per optimizer step on one CPU core. They were measured once on a busy machine and are only rough estimates.
 _SECONDS_PER_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
@@ -56,9 +57,9 @@ def built_in_names() -> tuple[str, ...]:
     return tuple(sorted(path.stem for path in BUILT_IN.glob("*.toml")))
 
 
-def pooled_benchmark() -> tuple[str, ...]:
-    """Return the names of the built-in experiments that `raflora compare pooled` runs."""
-    return tuple(name for name in built_in_names() if name.startswith(f"{POOLED_BENCHMARK}-"))
+def pooled_benchmark(benchmark: str = POOLED_BENCHMARK) -> tuple[str, ...]:
+    """Return the names of the built-in experiments of one of BENCHMARKS."""
+    return tuple(name for name in built_in_names() if name.startswith(f"{benchmark}-"))
 
 
 def file_of(name: str) -> Path:
@@ -68,8 +69,9 @@ def file_of(name: str) -> Path:
         return path
     if name in built_in_names():
         return BUILT_IN / f"{name}.toml"
-    if name == POOLED_BENCHMARK:
-        raise ConfigError(f"{name}: is a set of experiments; run `raflora compare {name}`, or one such as pooled-texts")
+    if name in BENCHMARKS:
+        last = pooled_benchmark(name)[-1]
+        raise ConfigError(f"{name}: is a set of experiments; run `raflora compare {name}`, or one such as {last}")
     known = ", ".join(built_in_names())
     raise ConfigError(f"{name}: no such file or built-in experiment; the built-in experiments are {known}")
 

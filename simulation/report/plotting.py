@@ -60,7 +60,9 @@ def styles_for(arms: Sequence[str], references: Sequence[str]) -> Mapping[str, S
     return styles
 
 
-def new_figure(width_inches: float, height_inches: float, rows: int = 1, columns: int = 1) -> tuple[Any, Sequence[Any]]:
+def new_figure(
+    width_inches: float, height_inches: float, rows: int = 1, columns: int = 1, *, shares_axes: bool = True
+) -> tuple[Any, Sequence[Any]]:
     """Create a figure and return it with its axes in reading order. Raises ConfigError without matplotlib."""
     try:
         from matplotlib.figure import Figure  # noqa: PLC0415 - optional dependency
@@ -68,7 +70,8 @@ def new_figure(width_inches: float, height_inches: float, rows: int = 1, columns
     except ModuleNotFoundError as error:
         raise ConfigError(f'plots need {error.name}: pip install "raflora[science]"') from None
     figure = Figure(figsize=(width_inches, height_inches), layout=ConstrainedLayoutEngine(w_pad=0.06, h_pad=0.06))
-    axes = [axis for row in figure.subplots(rows, columns, squeeze=False, sharex=True, sharey=True) for axis in row]
+    grid = figure.subplots(rows, columns, squeeze=False, sharex=shares_axes, sharey=shares_axes)
+    axes = [axis for row in grid for axis in row]
     for axis in axes:
         _plain(axis)
     return figure, axes
