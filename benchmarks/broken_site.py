@@ -19,7 +19,7 @@ from benchmarks.common.report import print_table
 from raflora.cli.studies.resolution import ExperimentOptions, resolve_experiment
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.coordinator.federation.events import AdapterPublished
-from raflora.coordinator.merging import report_from_json
+from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import LocalTask, LocalUpdate

@@ -45,8 +45,8 @@ from raflora.coordinator.config import (
 )
 from raflora.coordinator.federation.rounds import Contribution, Update
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.merging import make_pool, merge
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import make_pool, merge
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, StepCost, load_dry_run_setup, measure

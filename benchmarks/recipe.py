@@ -26,7 +26,7 @@ from benchmarks.common.turns import Median, cpu_ratio, take_turns, timed
 from benchmarks.core import CENSUS, SITE_RANK, Core, manifest_of, uploaded
 from raflora.common.lora.adapter import Factors, slice_adapter
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.coordinator.merging import make_pool, merge
+from raflora.coordinator.global_adapter.merging import make_pool, merge
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.model.adapter import load_model, write_adapter

@@ -23,10 +23,10 @@ from typing import Any
 
 from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.defaults import default_sections
-from raflora.coordinator.federation.divergence import rollback_after_round
 from raflora.coordinator.federation.rounds import Evaluation, RoundRecord
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Recovery
+from raflora.coordinator.federation.transitions.divergence import rollback_after_round
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
 from raflora.simulation.data import digits

@@ -22,8 +22,8 @@ from benchmarks.common.processes import set_up
 from benchmarks.common.report import in_words, print_table
 from benchmarks.store_rounds import ENDPOINT, Federation, RoundCost, measure
 from raflora.common.system.processes import raise_limit
-from raflora.coordinator.stores.bucket import Bucket
-from raflora.coordinator.stores.owner import OWNER_FILE
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 
 _SAYS = Console(stderr=True)
 _ARMS = {"disk": "its disk", "journal": "PostgreSQL", "store": "a store", "direct": "a store that sites use"}

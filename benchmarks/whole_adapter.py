@@ -27,9 +27,9 @@ from raflora.common.lora.codec import encoded_pieces
 from raflora.coordinator.config import AdapterConfig, BaseModelConfig, CoordinatorConfig, RoundsConfig, TrainingConfig
 from raflora.coordinator.federation.rounds import Contribution, Update
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.merging import make_pool, merge
+from raflora.coordinator.global_adapter.slices import Slices
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import make_pool, merge
-from raflora.coordinator.slices import Slices
 from raflora.coordinator.stores.blobs import FileBlobs
 
 CENSUS = {4: 20, 8: 8, 16: 4, 32: 4, 64: 4}  # clients by rank

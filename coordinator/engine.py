@@ -19,11 +19,11 @@ import structlog
 from raflora.common.errors import JournalConflict, NotLeader, RafloraError, StorageFailed, TooBusy, Unavailable
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.changes import ChangeNotifier
-from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.events import ClientJoined, Event, RoundOpened, StepOpened
 from raflora.coordinator.federation.requests import NoteSilence, Request, Tick
 from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.federation.step import Command, Transition, pending, step
+from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.stores.event_codec import entry_of, snapshot_of
 from raflora.coordinator.stores.journal import Journal
 from raflora.coordinator.stores.replay import Replayed, replay

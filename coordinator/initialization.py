@@ -30,6 +30,14 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.global_adapter.slices import Slices
+from raflora.coordinator.global_adapter.warm_start import (
+    AdapterReader,
+    GivenAdapter,
+    check_given,
+    check_weights,
+    warm_adapter,
+)
 from raflora.coordinator.manifest import Manifest, WarmStart, check_unchanged, read_spec_file
 from raflora.coordinator.settings_checks import (
     check_core,
@@ -38,12 +46,10 @@ from raflora.coordinator.settings_checks import (
     check_ranks,
     check_secure_aggregation,
 )
-from raflora.coordinator.slices import Slices
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
-from raflora.coordinator.stores.delivery import Deliveries
 from raflora.coordinator.stores.disk import Disk, DiskLimits
+from raflora.coordinator.stores.object_store.delivery import Deliveries
 from raflora.coordinator.stores.uploads import UploadSpool
-from raflora.coordinator.warm_start import AdapterReader, GivenAdapter, check_given, check_weights, warm_adapter
 
 _SPEC_KEY = "adapter.spec"
 STORAGE_RETRY_SECONDS = 1.0  # initial backoff when the disk is full or the journal is locked; doubles with each retry

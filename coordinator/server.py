@@ -23,11 +23,12 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.failover.leadership import Leadership
 from raflora.coordinator.failover.standby_server import LeaderCandidate, LeaderResources, unless_stopped
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.global_adapter.publishing import PublishedAdapter
+from raflora.coordinator.global_adapter.warm_start import AdapterReader
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.manifest import Manifest, as_founded
-from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers import streams
 from raflora.coordinator.servicers.access import AccessInterceptor
@@ -38,14 +39,13 @@ from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.coordinator.servicers.metrics import MetricsCollector, show_metrics
 from raflora.coordinator.servicers.status import StatusServicer
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.coordinator.stores.bucket import REST_SECONDS, Bucket
-from raflora.coordinator.stores.cached import CachedBlobs
 from raflora.coordinator.stores.database import public_name, sqlite_file
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.lock import lock_state_folder
-from raflora.coordinator.stores.owner import Owner, claim_state_folder
+from raflora.coordinator.stores.object_store.bucket import REST_SECONDS, Bucket
+from raflora.coordinator.stores.object_store.cached import CachedBlobs
+from raflora.coordinator.stores.object_store.owner import Owner, claim_state_folder
 from raflora.coordinator.stores.replay import replay
-from raflora.coordinator.warm_start import AdapterReader
 from raflora.coordinator.watching.progress_log import log_progress
 from raflora.coordinator.watching.tracking import track, trackers_of
 from raflora.v1 import (

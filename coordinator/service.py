@@ -28,7 +28,6 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.failover.leadership import Leadership
 from raflora.coordinator.federation.explain import explain, explain_no_best
-from raflora.coordinator.federation.members import enrolled, member
 from raflora.coordinator.federation.requests import (
     ChangeRules,
     Claim,
@@ -43,6 +42,10 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, part_of
 from raflora.coordinator.federation.step import Command, Transition
+from raflora.coordinator.federation.transitions.members import enrolled, member
+from raflora.coordinator.global_adapter.publishing import PublishedAdapter, Publisher
+from raflora.coordinator.global_adapter.slices import BlobReference
+from raflora.coordinator.global_adapter.warm_start import AdapterReader
 from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_adapter_size
@@ -55,13 +58,10 @@ from raflora.coordinator.membership.rate_limit import RateLimiter
 from raflora.coordinator.membership.removal import Removal
 from raflora.coordinator.membership.revocation import Revocation
 from raflora.coordinator.membership.sessions import Sessions, conflict_of
-from raflora.coordinator.publishing import PublishedAdapter, Publisher
 from raflora.coordinator.secure_aggregation.relay import MaskedRounds, MaskedTask
-from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import Journal
 from raflora.coordinator.stores.replay import Replayed
-from raflora.coordinator.warm_start import AdapterReader
 
 MAX_POLL_SECONDS = 45.0
 MAX_FAILURE_CHARS = 500

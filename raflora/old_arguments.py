@@ -27,7 +27,7 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "cli.setup.init": {"init": {"masked": _update_options}},
     "cli.setup.init_model": {"model_settings": {"asks": "ask"}},
     "common.lora.tensor_file": {"check_header": {"layout": "expected"}},
-    "coordinator.federation.operating": {name: {"_now": "now"} for name in ("evict", "revoke", "withdraw")},
+    "coordinator.federation.transitions.operating": {name: {"_now": "now"} for name in ("evict", "revoke", "withdraw")},
     "coordinator.federation.rounds": {"Tally": {"updates": "done"}},
     "coordinator.membership.loading": {"PendingJoins.beside": {"tells_reasons": lambda tells: {"to_sites": not tells}}},
     "coordinator.service": {"Counters": {"refusals": None}},

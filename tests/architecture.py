@@ -55,7 +55,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
     ),
     TRACKING: ("common/telemetry/trackers.py",),
     PROMETHEUS: ("common/telemetry/metrics.py",),
-    OBJECT_STORES: ("coordinator/stores/bucket.py", "coordinator/stores/signing.py"),
+    OBJECT_STORES: ("coordinator/stores/object_store/bucket.py", "coordinator/stores/object_store/signing.py"),
     CRYPTOGRAPHY: (
         "common/auth/certificates.py",
         "common/secure_aggregation/crypto.py",
@@ -91,6 +91,7 @@ CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib",
 MAX_FILE_LINES = 600
 LOOKUP_TABLES = frozenset({"raflora/old_name_tables.py"})  # data with one entry per line, of any length
 MAX_FUNCTION_LINES = 60
+MAX_PACKAGE_FILES = 18
 
 
 @dataclass(frozen=True)

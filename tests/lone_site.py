@@ -15,8 +15,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.requests import Outcome, SubmitUpdate
 from raflora.coordinator.federation.rounds import Update
 from raflora.coordinator.federation.state import Profile
+from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.service import CoordinatorService, Task
-from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import MemoryJournal

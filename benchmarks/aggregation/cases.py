@@ -15,7 +15,7 @@ from benchmarks.common.report import Figure, Goal, Say, at_most, once
 from benchmarks.common.turns import Median, Turn, cpu_ratio, take_turns, timed
 from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.aggregation.round import AggregationJob, aggregate
-from raflora.coordinator.merging import MAX_THREADS, make_pool
+from raflora.coordinator.global_adapter.merging import MAX_THREADS, make_pool
 
 PART = "aggregation"
 _FEW, _MANY = 10, 1000  # clients of the rounds whose memory is compared

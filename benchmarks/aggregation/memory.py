@@ -19,7 +19,7 @@ from raflora.common.lora.codec import WireDtype, encode
 from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import AggregationInput, AggregationJob, aggregate
-from raflora.coordinator.merging import make_pool
+from raflora.coordinator.global_adapter.merging import make_pool
 
 LAYERS = 2  # of LLaMA-3B's 28: a thousand clients take ten seconds then
 VARIANTS = 2

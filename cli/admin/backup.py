@@ -24,9 +24,9 @@ from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.config import CoordinatorConfig, StoreConfig
 from raflora.coordinator.stores.backup import JOURNAL_FILE, Backup, BackupSource, back_up
 from raflora.coordinator.stores.backup import restore as restore_backup
-from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.database import sqlite_file
-from raflora.coordinator.stores.owner import OWNER_FILE, owner_of
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE, owner_of
 
 
 def backup(

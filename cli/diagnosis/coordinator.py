@@ -22,11 +22,11 @@ from raflora.coordinator.config import CoordinatorConfig, ServerConfig
 from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.initialization import read_spec
-from raflora.coordinator.stores.bucket import Bucket
 from raflora.coordinator.stores.database import SCHEMA_VERSION, public_name, sqlite_file
 from raflora.coordinator.stores.leader_lock import LeaderLock
 from raflora.coordinator.stores.lock import LOCK_FILE
-from raflora.coordinator.stores.owner import OWNER_FILE
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 
 _CONNECT_SECONDS = 3.0
 _START_DATABASE = "start the database, or correct store.journal"

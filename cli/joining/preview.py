@@ -23,7 +23,7 @@ from raflora.worker.supervision.process import TaskFailed
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
 from raflora.worker.trainer.tasks.data import columns_of, read_source
-from raflora.worker.trainer.tasks.groups import Grouping, likely_grouping
+from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
 from raflora.worker.trainer_protocol import Preview
 
 _MAX_LISTED = 30  # classes

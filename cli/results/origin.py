@@ -21,7 +21,7 @@ from raflora.v1 import federation_pb2, status_pb2
 from raflora.worker.peft_format import public_name, write_chat_template
 
 if TYPE_CHECKING:
-    from raflora.coordinator.publishing import PublishedAdapter
+    from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 
 RECORD_FILE = "raflora.json"
 _MAX_RECORD_BYTES = 16 << 20

@@ -30,7 +30,7 @@ from raflora.coordinator.stores.leader_lock import wait_for_server
 from raflora.worker.peft_format import write_peft_folder
 
 if TYPE_CHECKING:
-    from raflora.coordinator.publishing import PublishedAdapter
+    from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 
 log = structlog.get_logger()
 _SWITCH_INTERVAL_SECONDS = 5e-4  # how long an aggregating thread holds the GIL while callers wait for responses

@@ -34,7 +34,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_sections, evaluation_section
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
-from raflora.coordinator.stores.owner import OWNER_FILE, owner_of
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE, owner_of
 
 _LOCAL_NAMES = ("localhost", "127.0.0.1")
 _PRIVATE = 0o600

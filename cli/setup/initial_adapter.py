@@ -17,8 +17,8 @@ from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
 from raflora.common.errors import AdapterMismatch, ConfigError, NotFinite, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, MixedRankAdapter, ModuleShape, TensorShape
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.global_adapter.warm_start import GivenAdapter, check_base_name, warm_adapter
 from raflora.coordinator.manifest import Manifest, WarmStart
-from raflora.coordinator.warm_start import GivenAdapter, check_base_name, warm_adapter
 from raflora.worker.config import CUSTOM, ModelConfig
 from raflora.worker.peft_adapters import read_adapter_folder
 from raflora.worker.peft_format import CONFIG_FILE, WEIGHTS_FILE

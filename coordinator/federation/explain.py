@@ -3,13 +3,13 @@
 from collections.abc import Sequence
 
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation.due import awaited, is_waiting_for_invited, is_waiting_for_members
-from raflora.coordinator.federation.invitations import missing_invited
-from raflora.coordinator.federation.masked_rounds import ANSWERS, needed
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_not_counted
 from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.transitions.due import awaited, is_waiting_for_invited, is_waiting_for_members
+from raflora.coordinator.federation.transitions.invitations import missing_invited
+from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, needed
 
 
 def explain(state: State, now: float) -> str:

@@ -19,9 +19,6 @@ from raflora.common.errors import (
     UpdateConflict,
 )
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation import changes, operating
-from raflora.coordinator.federation.divergence import is_rate_high
-from raflora.coordinator.federation.due import due
 from raflora.coordinator.federation.events import (
     AdapterPublished,
     ClientJoined,
@@ -34,13 +31,9 @@ from raflora.coordinator.federation.events import (
     UpdateAccepted,
     evolve,
 )
-from raflora.coordinator.federation.exchanges import publish_head
 from raflora.coordinator.federation.gains import GainReported, check_gain
 from raflora.coordinator.federation.head import DECLINED
-from raflora.coordinator.federation.invitations import note_invited
 from raflora.coordinator.federation.leaving import ClientLost
-from raflora.coordinator.federation.masked_rounds import answer_step, is_masked
-from raflora.coordinator.federation.members import check_num_evaluated, enrolled, known_client
 from raflora.coordinator.federation.requests import (
     NOTHING,
     AbortRound,
@@ -75,6 +68,13 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound, kind_of_upload
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
+from raflora.coordinator.federation.transitions import changes, operating
+from raflora.coordinator.federation.transitions.divergence import is_rate_high
+from raflora.coordinator.federation.transitions.due import due
+from raflora.coordinator.federation.transitions.exchanges import publish_head
+from raflora.coordinator.federation.transitions.invitations import note_invited
+from raflora.coordinator.federation.transitions.masked_rounds import answer_step, is_masked
+from raflora.coordinator.federation.transitions.members import check_num_evaluated, enrolled, known_client
 
 _MAX_CASCADE = 8  # one request can at most close, publish and open a round; more events would indicate a loop
 

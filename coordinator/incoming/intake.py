@@ -31,12 +31,12 @@ from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.federation.requests import MAX_EXAMPLES, Outcome, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, Kind, kind_of_upload
 from raflora.coordinator.federation.state import Client, check_lease_holds
+from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
 from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, StatisticsUploads, UnmaskedUpdates
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.slices import BlobReference
-from raflora.coordinator.stores.delivery import Delivery
+from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
 
 MAX_METRICS = 64

@@ -12,8 +12,8 @@ import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.common.text.formatting import plain
-from raflora.coordinator.federation.members import member
 from raflora.coordinator.federation.state import Membership, Phase, State
+from raflora.coordinator.federation.transitions.members import member
 
 MAX_LOADING = 100  # loading clients that are remembered, and likewise failed ones
 _LOADING_SECONDS = 3600.0  # after this time, a client no longer counts as loading

@@ -7,9 +7,9 @@ from raflora.coordinator.aggregation.round import AggregationResult
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
-from raflora.coordinator.server_momentum import stored_momentum
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 
 _CLIPPING_WARNING_FRACTION = (

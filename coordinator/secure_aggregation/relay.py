@@ -17,10 +17,10 @@ from raflora.common.secure_aggregation.messages import Shares, read_offer, read_
 from raflora.common.secure_aggregation.roster import MaskedStep, Roster, room_for_keys
 from raflora.common.secure_aggregation.signatures import signer_of
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.masked_rounds import is_masked
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.state import Client
+from raflora.coordinator.federation.transitions.masked_rounds import is_masked
 from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.secure_aggregation.roster import arrived_of, attempt_of, roster_of, sharers_of, shares_of

@@ -32,6 +32,7 @@ from raflora.coordinator.federation.pooling import max_count_bytes
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
+from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
@@ -40,7 +41,6 @@ from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
 from raflora.coordinator.servicers.handshake import handshake_response
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
-from raflora.coordinator.slices import BlobReference
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
 

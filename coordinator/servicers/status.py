@@ -11,8 +11,8 @@ from raflora.common.errors import InvalidRequest, UnknownBlob
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.federation.state import Phase
+from raflora.coordinator.global_adapter.publishing import protection_of
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
-from raflora.coordinator.publishing import protection_of
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, rounds_of

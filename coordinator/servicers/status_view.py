@@ -13,9 +13,9 @@ from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Evaluation, Kind, RoundRecord
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
 from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
+from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import differing_settings
-from raflora.coordinator.merging import report_from_json, train_loss_of
 from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports

@@ -3,10 +3,10 @@
 from dataclasses import asdict
 
 from raflora.coordinator.adjustments import kept_rounds
-from raflora.coordinator.federation.changes import next_round
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
 from raflora.coordinator.watching.verdict import verdict_of
 from raflora.v1 import status_pb2 as pb

@@ -24,14 +24,14 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.events import LeasesSkipped
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
-from raflora.coordinator.stores.bucket import Bucket
-from raflora.coordinator.stores.cached import fetch
 from raflora.coordinator.stores.database import public_name
 from raflora.coordinator.stores.event_codec import entry_of
 from raflora.coordinator.stores.journal import SqlJournal, head_file
 from raflora.coordinator.stores.journal_copy import copy_file, copy_from_server, copy_to_server
 from raflora.coordinator.stores.leader_lock import folder_of
-from raflora.coordinator.stores.owner import Owner, claim_state_folder
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.cached import fetch
+from raflora.coordinator.stores.object_store.owner import Owner, claim_state_folder
 from raflora.coordinator.stores.replay import replay
 
 MANIFEST_FILE = "backup.json"

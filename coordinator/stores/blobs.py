@@ -25,7 +25,7 @@ from raflora.common.system.durable import (
 )
 from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import WRITE_BACK_BYTES, check_digest
-from raflora.coordinator.stores.delivery import Delivery
+from raflora.coordinator.stores.object_store.delivery import Delivery
 
 Fingerprint: TypeAlias = tuple[int, ...]  # see fingerprint_of
 _SHARD_CHARS = 2  # leading characters of a digest that name its subfolder

@@ -4,13 +4,13 @@ from collections.abc import Mapping, Sequence, Set
 
 import structlog
 
-from raflora.coordinator.federation.due import is_waiting_for_invited
 from raflora.coordinator.federation.explain import explain_head
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.scores import scores_of
 from raflora.coordinator.federation.state import Phase, State
-from raflora.coordinator.merging import report_from_json
+from raflora.coordinator.federation.transitions.due import is_waiting_for_invited
+from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.watching.warnings import (
     HealthWarning,

@@ -9,7 +9,7 @@ from raflora.common.telemetry.trackers import Run, Trackers, check_installed
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import scores_of
-from raflora.coordinator.merging import report_from_json, train_loss_of
+from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.service import CoordinatorService
 
 _MAX_WAIT_SECONDS = 60.0

@@ -15,7 +15,7 @@ from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force
 from raflora.coordinator.federation.state import RECENT_ROUNDS, Phase, State, StoppingRules
-from raflora.coordinator.merging import train_loss_of
+from raflora.coordinator.global_adapter.merging import train_loss_of
 
 MIN_VALUES = 3
 _MAX_VALUES = 50  # the latest ones; a status is built often

@@ -15,7 +15,7 @@ from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import reason_not_counted, rules_in_force
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
-from raflora.coordinator.merging import report_from_json, train_loss_of
+from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.watching.model_quality import NO_BETTER, baseline_warning
 
 UNCOVERED_ROUNDS = 3  # rounds for which a partition must lack clients to trigger a warning

@@ -29,7 +29,6 @@ from raflora.common.lora.statistics_file import (
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
-from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.requests import (
     AbortRound,
@@ -49,10 +48,11 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, Update
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
-from raflora.coordinator.head_exchange import NoHead, publication, solve_head, summed
+from raflora.coordinator.federation.transitions.due import next_deadline
+from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
+from raflora.coordinator.global_adapter.merging import change_rule
+from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import change_rule
-from raflora.coordinator.server_momentum import momentum_of
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,

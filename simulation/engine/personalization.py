@@ -19,9 +19,9 @@ from raflora.simulation.clients.local_work import ExampleScores, LocalTask, Stat
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Checkpoint, Setup
 from raflora.simulation.results import GainRow, RunKey
-from raflora.worker.personalization.baseline import extra_stage, own_head_layer, with_own_head
 from raflora.worker.personalization.class_prior import with_class_prior
 from raflora.worker.personalization.initialization import from_both
+from raflora.worker.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
 from raflora.worker.personalization.recipe import Stage, fine_tuning_stage, local_only
 from raflora.worker.personalization.selection import (
     Outcomes,

@@ -16,7 +16,6 @@ from faults.notes import Note, read_notes
 
 from raflora.common.errors import RafloraError
 from raflora.coordinator.engine import Engine
-from raflora.coordinator.federation.due import due
 from raflora.coordinator.federation.events import (
     AdapterPublished,
     EvaluationAccepted,
@@ -29,6 +28,7 @@ from raflora.coordinator.federation.events import (
 )
 from raflora.coordinator.federation.rounds import Contribution, RoundRecord
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.transitions.due import due
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.worker.guard.egress import REPORT

@@ -28,9 +28,9 @@ from raflora.coordinator.federation.events import UpdateAccepted
 from raflora.coordinator.federation.requests import Outcome, SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment, OpenRound
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.global_adapter.publishing import Publisher
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.publishing import Publisher
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.uploads import UploadSpool

@@ -11,8 +11,8 @@ from object_store import BUCKET, Shelf, object_store
 from postgres import needs_postgres
 
 from benchmarks import store_line
-from raflora.coordinator.stores import bucket
-from raflora.coordinator.stores.owner import OWNER_FILE
+from raflora.coordinator.stores.object_store import bucket
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 
 URL = f"s3://{BUCKET}/digits"
 

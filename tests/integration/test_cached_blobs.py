@@ -12,10 +12,10 @@ from obstore.store import S3Store
 
 from raflora.common.errors import TooBusy, UnknownBlob
 from raflora.common.lora.codec import digest_of
-from raflora.coordinator.stores import bucket, cached, delivery
-from raflora.coordinator.stores.bucket import Bucket
-from raflora.coordinator.stores.cached import CachedBlobs
-from raflora.coordinator.stores.owner import Owner
+from raflora.coordinator.stores.object_store import bucket, cached, delivery
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.cached import CachedBlobs
+from raflora.coordinator.stores.object_store.owner import Owner
 from raflora.worker.transport.presigned_urls import Piece, put_piece
 
 URL = f"s3://{BUCKET}/digits"

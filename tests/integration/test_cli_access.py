@@ -19,7 +19,7 @@ from raflora.coordinator.identity.registry import Registry
 from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.coordinator.stores.owner import Owner, claim_state_folder
+from raflora.coordinator.stores.object_store.owner import Owner, claim_state_folder
 
 
 @pytest.fixture

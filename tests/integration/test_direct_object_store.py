@@ -16,7 +16,7 @@ from worker_site import SLICE, SLICE_DIGEST, TRAINER, InstantClock, scripted_sit
 
 from raflora.common.errors import UploadTakenOver
 from raflora.common.lora.codec import digest_of
-from raflora.coordinator.stores import bucket, cached, delivery
+from raflora.coordinator.stores.object_store import bucket, cached, delivery
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.messages import Blob, Outcome, Task
 from raflora.worker.run import work

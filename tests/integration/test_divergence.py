@@ -11,8 +11,8 @@ from coordinators import BASE_MODEL, SPEC, NumpyClient, Observer, config_of, glo
 
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
 from raflora.common.lora.codec import Layout, decode, encode
+from raflora.coordinator.global_adapter.merging import AdapterDiverged, check_slices
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import AdapterDiverged, check_slices
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Task
 

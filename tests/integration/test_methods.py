@@ -24,8 +24,8 @@ from raflora.common.lora.codec import WireDtype, encode
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.global_adapter.slices import published_form, read_global_adapter
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.slices import published_form, read_global_adapter
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig

@@ -15,7 +15,7 @@ from raflora.cli.one_machine.screen import LocalScreen
 from raflora.cli.results.origin import origin_of_published
 from raflora.cli.support.errors import Failed
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.publishing import PublishedAdapter
+from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 from raflora.coordinator.server import run_coordinator
 from raflora.v1 import status_pb2 as pb
 

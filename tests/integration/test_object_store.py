@@ -33,9 +33,9 @@ from raflora.common.errors import ConfigError, StoreAway, TooBusy, Unavailable
 from raflora.common.lora.codec import digest_of
 from raflora.coordinator import initialization, server
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.stores import bucket
 from raflora.coordinator.stores.backup import JOURNAL_FILE, BackupSource, back_up, restore
-from raflora.coordinator.stores.owner import OWNER_FILE
+from raflora.coordinator.stores.object_store import bucket
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Outcome
 

@@ -23,7 +23,7 @@ from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.transport.channel import client_channel
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.merging import train_loss_of
+from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import PrivacyPolicy, SitePolicy

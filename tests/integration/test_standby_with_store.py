@@ -12,8 +12,8 @@ from postgres import needs_postgres
 
 from raflora.common.errors import NotLeader
 from raflora.coordinator.server import run_coordinator
-from raflora.coordinator.stores.bucket import Bucket, new_copy
 from raflora.coordinator.stores.leader_lock import LeaderLock
+from raflora.coordinator.stores.object_store.bucket import Bucket, new_copy
 
 URL = f"s3://{BUCKET}/digits"
 END_FIRST_PLACE = (

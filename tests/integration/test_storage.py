@@ -15,11 +15,11 @@ from raflora.common.errors import ConfigError, StorageFailed, Unavailable, Unkno
 from raflora.common.lora.codec import digest_of
 from raflora.common.system import failpoints
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.publishing import PublishedAdapter
+from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.coordinator.stores.owner import OWNER_FILE
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 from raflora.v1 import admin_pb2
 from raflora.worker.messages import Blob, Outcome
 

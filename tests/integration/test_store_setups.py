@@ -9,8 +9,8 @@ import pytest
 from object_store import BUCKET, Shelf, object_store
 
 from raflora.common.errors import StoreAway, TooBusy
-from raflora.coordinator.stores.bucket import Bucket
-from raflora.coordinator.stores.delivery import Delivery
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.delivery import Delivery
 
 URL = f"s3://{BUCKET}/digits"
 UPDATE = b"an update"

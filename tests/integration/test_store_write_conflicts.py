@@ -9,9 +9,9 @@ from object_store import BUCKET, Shelf, object_store
 from obstore.store import S3Store
 
 from raflora.common.errors import StoreAway
-from raflora.coordinator.stores.bucket import Bucket
-from raflora.coordinator.stores.cached import CachedBlobs
-from raflora.coordinator.stores.owner import OWNER_FILE, Owner
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.cached import CachedBlobs
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE, Owner
 
 URL = f"s3://{BUCKET}/digits"
 UPDATE = b"an update"

@@ -9,10 +9,10 @@ import pytest
 from object_store import BUCKET, Shelf, object_store
 
 from raflora.common.errors import ConfigError, StoreAway
-from raflora.coordinator.stores import bucket
-from raflora.coordinator.stores.bucket import Bucket
-from raflora.coordinator.stores.cached import CachedBlobs
-from raflora.coordinator.stores.owner import OWNER_FILE, Owner
+from raflora.coordinator.stores.object_store import bucket
+from raflora.coordinator.stores.object_store.bucket import Bucket
+from raflora.coordinator.stores.object_store.cached import CachedBlobs
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE, Owner
 
 URL = f"s3://{BUCKET}/digits"
 

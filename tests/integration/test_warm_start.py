@@ -23,8 +23,8 @@ from raflora.common.lora.adapter import Adapter, MixedRankAdapter
 from raflora.common.lora.core_matrix import as_lora, initial_cores
 from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.global_adapter.warm_start import GivenAdapter, warm_adapter
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.warm_start import GivenAdapter, warm_adapter
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.guard import policy
 from raflora.worker.guard.policy import PolicyRefused

@@ -17,7 +17,6 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from rounds import REPORT, RULES
 
 from raflora.common.errors import RafloraError
-from raflora.coordinator.federation.due import awaited, due
 from raflora.coordinator.federation.events import (
     AdapterPublished,
     ClientRevoked,
@@ -61,6 +60,7 @@ from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Membership, Phase, Profile, Recovery, State, StoppingRules
 from raflora.coordinator.federation.step import pending, step
+from raflora.coordinator.federation.transitions.due import awaited, due
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
 from raflora.coordinator.watching.verdict import verdict_of

@@ -17,8 +17,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.requests import Join, Outcome, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Evaluation, Kind, RoundRecord
 from raflora.coordinator.federation.state import Profile, StoppingRules
+from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 from raflora.coordinator.manifest import Manifest, check_unchanged
-from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.servicers.status_view import status_of
 from raflora.coordinator.stores.journal import MemoryJournal

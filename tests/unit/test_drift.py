@@ -15,8 +15,8 @@ from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.global_adapter.merging import change_rule
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import change_rule
 from raflora.worker.context import JoinTerms
 from raflora.worker.drift_store import DriftStore
 from raflora.worker.trainer.model.task_files import read_drift

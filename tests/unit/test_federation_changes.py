@@ -32,7 +32,6 @@ from rounds import (
 
 from raflora.common.errors import InvalidRequest
 from raflora.coordinator.aggregation.clipping import ChangeRule, Changes, clip
-from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import (
     AbortRound,
@@ -48,6 +47,7 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Phase, PrivacyClaim, Profile, Recovery, State, StoppingRules
+from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.watching.verdict import Trend, verdict_of
 
 FALLING = Training(1.0, "linear", 0.1, local_steps=0, local_epochs=1.0, batch_size=16)

@@ -22,11 +22,11 @@ from rounds import (
 )
 
 from raflora.common.errors import RafloraError
-from raflora.coordinator.federation.due import awaited, due
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import Leave, Tick
 from raflora.coordinator.federation.rounds import Contribution, Tally
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.transitions.due import awaited, due
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 VERBS = (claims, uploads, answers, evaluates, fails, lost, returns, evicts, joins, Leave)

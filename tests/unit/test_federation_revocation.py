@@ -27,9 +27,9 @@ from rounds import (
 
 from raflora.common.errors import UnknownClient
 from raflora.coordinator.federation.events import ClientRevoked, MembershipChanged, RoundAbandoned, TaskClaimed
-from raflora.coordinator.federation.members import member
 from raflora.coordinator.federation.requests import Leave, Outcome
 from raflora.coordinator.federation.state import Membership, Phase
+from raflora.coordinator.federation.transitions.members import member
 from raflora.coordinator.stores.event_codec import entry_of, event_of
 
 

@@ -30,11 +30,11 @@ from rounds import (
     uploads,
 )
 
-from raflora.coordinator.federation.due import due, next_deadline
 from raflora.coordinator.federation.requests import AbortRound, Fail, Leave, Outcome, Resume, Tick
 from raflora.coordinator.federation.rounds import Contribution, Kind, Update
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import Aggregate, pending, step
+from raflora.coordinator.federation.transitions.due import due, next_deadline
 
 
 def contribution(client_id: str, rank: int) -> Contribution:

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from rounds import ADA, BOB, CEM, EVERYBODY, At, after, joins, lost, opened, publishes, started, tick, trains
 
-from raflora.coordinator.federation.due import next_deadline
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import ChangeRules, Leave, Pause, Resume
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.transitions.due import next_deadline
 
 
 def trained(rejoin_seconds: float = 60.0) -> State:

@@ -24,10 +24,10 @@ from rounds import (
 from raflora.common.errors import Evicted
 from raflora.coordinator.federation.events import ClientWithdrawn, RoundAbandoned
 from raflora.coordinator.federation.gains import Gain
-from raflora.coordinator.federation.members import member
 from raflora.coordinator.federation.requests import Evict, Leave, Outcome, Revoke, Withdraw
 from raflora.coordinator.federation.scores import scores_of
 from raflora.coordinator.federation.state import Membership, Phase, Profile, State
+from raflora.coordinator.federation.transitions.members import member
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
 
 

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.data import PreparedExamples, load_data, read_source
-from raflora.worker.trainer.tasks.groups import likely_grouping
+from raflora.worker.trainer.tasks.site_data.groups import likely_grouping
 
 UNPREPARED = SimpleNamespace(examples=lambda rows, **_: PreparedExamples(rows, len(rows)))
 

@@ -10,8 +10,8 @@ from raflora.common.lora.adapter import initial_adapter
 from raflora.common.lora.codec import WireDtype, encode
 from raflora.coordinator.federation.rounds import Contribution, Update
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.merging import make_pool, merge
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import make_pool, merge
 from raflora.coordinator.stores.blobs import FileBlobs
 
 RANK = 8

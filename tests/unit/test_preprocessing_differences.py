@@ -10,9 +10,9 @@ from raflora.cli.results.origin import PromptFormat
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.reports.preprocessing import CHANGED, CHAT, TEMPLATE, UNREPORTED, Preprocessing
-from raflora.coordinator.federation.members import enrolled
 from raflora.coordinator.federation.requests import Join
 from raflora.coordinator.federation.state import Profile, State
+from raflora.coordinator.federation.transitions.members import enrolled
 from raflora.coordinator.membership.preprocessing_check import differing_settings, trained_preprocessing
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.worker.agent import _join_entry

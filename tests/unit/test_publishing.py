@@ -17,10 +17,10 @@ from raflora.common.errors import InvalidRequest, LeaseSuperseded, QuotaExceeded
 from raflora.common.lora.codec import digest_of, encode
 from raflora.coordinator.federation.requests import Outcome
 from raflora.coordinator.federation.state import Profile
+from raflora.coordinator.global_adapter.publishing import PublishedAdapter
+from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.intake import Intake
-from raflora.coordinator.publishing import PublishedAdapter
 from raflora.coordinator.service import CoordinatorService
-from raflora.coordinator.slices import BlobReference
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import MemoryJournal
 from raflora.coordinator.stores.uploads import ChunkReceiver

@@ -14,8 +14,13 @@ from raflora.common.errors import CorruptStore, UnknownBlob, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter, slice_adapter
 from raflora.common.lora.codec import WireDtype, digest_of, encode
 from raflora.common.lora.remainder import quantize_adapter
+from raflora.coordinator.global_adapter.slices import (
+    MAX_CONCURRENT_BUILDS,
+    MAX_OBSERVER_SLICES,
+    Slices,
+    read_global_adapter,
+)
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.slices import MAX_CONCURRENT_BUILDS, MAX_OBSERVER_SLICES, Slices, read_global_adapter
 from raflora.coordinator.stores.blobs import FileBlobs
 
 

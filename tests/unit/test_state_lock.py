@@ -11,7 +11,7 @@ import pytest
 from raflora.common.errors import ConfigError, StateInUse
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.lock import lock_state_folder
-from raflora.coordinator.stores.owner import OWNER_FILE, Owner, claim_state_folder
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE, Owner, claim_state_folder
 
 DIGITS = Owner("digits", "")
 

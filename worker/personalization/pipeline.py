@@ -18,13 +18,13 @@ from raflora.common.lora.core_matrix import as_lora, core_spec, from_lora
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
 from raflora.common.system.durable import write_durably
 from raflora.worker.config import DataConfig
-from raflora.worker.personalization.baseline_search import best_baseline
 from raflora.worker.personalization.class_prior import with_class_prior
 from raflora.worker.personalization.context import PersonalizationContext
 from raflora.worker.personalization.data_digest import DataDigests, differs, discard_stale_runs
 from raflora.worker.personalization.evaluation import CandidateEvaluator
 from raflora.worker.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.personalization.history import TrainingHistory, held_out
+from raflora.worker.personalization.local_only.baseline_search import best_baseline
 from raflora.worker.personalization.messages import (
     first_sentence,
     gain_sentence,

@@ -195,7 +195,7 @@ class _Trainer:
         from raflora.worker.trainer.dp.dp_sgd import check_quantization  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.tasks.legacy_labels import prepare_data  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
+        from raflora.worker.trainer.tasks.site_data.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
 
         config, asked = launched.process_settings(config, self._group)
         is_private = config.policy.privacy is not None and not config.evaluator

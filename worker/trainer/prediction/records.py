@@ -11,8 +11,8 @@ from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
 from raflora.worker.trainer.tasks.columns.checks import setting
 from raflora.worker.trainer.tasks.columns.contents import holds_media, holds_strings, holds_text
 from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.data_warnings import warn_skipped_files
 from raflora.worker.trainer.tasks.images.class_folders import files_in, images_of, is_image
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_skipped_files
 
 MAX_COLUMNS = 16_000  # about a spreadsheet's limit
 _AUDIO_SUFFIXES = frozenset(

@@ -30,15 +30,15 @@ from raflora.worker.trainer.tasks.columns.checks import (
     unread_input,
 )
 from raflora.worker.trainer.tasks.columns.detection import suggested_settings
-from raflora.worker.trainer.tasks.data_warnings import (
+from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
+from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_empty_records,
     warn_skipped_files,
     warn_unknown_values,
     warn_unread_input,
 )
-from raflora.worker.trainer.tasks.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
-from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
-from raflora.worker.trainer.tasks.summary import Split, TextLengths, summary_of
+from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
+from raflora.worker.trainer.tasks.site_data.summary import Split, TextLengths, summary_of
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples

@@ -34,13 +34,13 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.record_scores import RecordScores
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
-from raflora.worker.trainer.tasks.data_warnings import warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
-from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.images.reading import check_image, image_fingerprint, image_size_bytes, read_image
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.images.sets import ImageCell, SharedIntensityRange, warn_low_contrast
-from raflora.worker.trainer.tasks.summary import TextLengths
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated, warn_unknown_tokens
+from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.targets import ClassReader, TargetReader, target_reader
 from raflora.worker.trainer.tasks.task import (
     Collator,

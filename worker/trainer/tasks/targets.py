@@ -16,8 +16,8 @@ from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, NumberText, Row, is_null, parse_literal, spelling_of, unwrapped
 from raflora.worker.trainer.tasks.columns.one_hot import class_columns, is_masked, is_unknown, is_unmarked, marks_of
-from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_missing_classes
 
 _DELIMITERS = (r"[;|\n]", r"[;|\n,]", r"[;|,\s]")  # tried in this order, because a name may contain a comma or a space
 _SPACED_GROUP = re.compile(r"(?<=[0-9])[ '\u2019\u00a0\u202f\u2009](?=[0-9]{3}(?![0-9]))")

@@ -29,9 +29,9 @@ from raflora.worker.trainer.tasks.columns.checks import (
 )
 from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
 from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, class_columns, indicator_columns
-from raflora.worker.trainer.tasks.groups import likely_grouping
-from raflora.worker.trainer.tasks.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
+from raflora.worker.trainer.tasks.site_data.groups import likely_grouping
+from raflora.worker.trainer.tasks.site_data.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.targets import LabelSetReader, number_texts, readings_of, separator_in, target_reader
 
 TEXTS, IMAGES = checks.TEXTS, checks.IMAGES  # earlier releases offered these names here

@@ -25,12 +25,12 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, parse_literal
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
-from raflora.worker.trainer.tasks.data_warnings import warn_missing_classes
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
 from raflora.worker.trainer.tasks.entities.spans import Span, spans_in, splits_word
-from raflora.worker.trainer.tasks.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.labels import Labels
-from raflora.worker.trainer.tasks.summary import TextLengths
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_missing_classes
+from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,

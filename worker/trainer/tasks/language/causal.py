@@ -22,8 +22,6 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
-from raflora.worker.trainer.tasks.data_warnings import warn_truncated
-from raflora.worker.trainer.tasks.hold_out import Fingerprint, answer_fingerprints, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.conversations import (
     PROMPT_RESPONSE,
@@ -50,7 +48,14 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
-from raflora.worker.trainer.tasks.summary import TextLengths
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
+from raflora.worker.trainer.tasks.site_data.hold_out import (
+    Fingerprint,
+    answer_fingerprints,
+    row_fingerprints,
+    text_fingerprint,
+)
+from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,

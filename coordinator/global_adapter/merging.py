@@ -45,9 +45,9 @@ from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.merging import merge_masked
-from raflora.coordinator.server_momentum import stored_momentum
 from raflora.coordinator.stores.blobs import FileBlobs
 
 MAX_THREADS = 4  # each thread holds one module's factors; use processes for more CPU cores

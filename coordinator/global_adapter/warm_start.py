@@ -20,8 +20,8 @@ from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
 from raflora.coordinator.aggregation.stacking import canonical
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.global_adapter.merging import AdapterDiverged, check_slices
 from raflora.coordinator.manifest import Manifest, WarmStart
-from raflora.coordinator.merging import AdapterDiverged, check_slices
 
 MAX_CORE_LOSS = 0.01  # of the energy; an adapter that was not trained in the cores' fixed bases loses nearly all
 _SHOWN = 3  # names in a message

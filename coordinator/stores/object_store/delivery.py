@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-from raflora.coordinator.stores.bucket import CHUNK_BYTES, Bucket, new_copy
-from raflora.coordinator.stores.signing import ADDRESS_SECONDS
+from raflora.coordinator.stores.object_store.bucket import CHUNK_BYTES, Bucket, new_copy
+from raflora.coordinator.stores.object_store.signing import ADDRESS_SECONDS
 
 MAX_PIECES = 8  # presigned URLs handed out at a time
 LONGEST_PUT_SECONDS = 180.0  # a site's timeout for uploading one piece

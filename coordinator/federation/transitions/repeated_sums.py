@@ -5,11 +5,11 @@ pause the federation before anything is unmasked, and resuming it accepts exactl
 """
 
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation.divergence import has_divergent_site
 from raflora.coordinator.federation.events import RoundAbandoned
 from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.federation.rounds import Cohort, Kind
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.transitions.divergence import has_divergent_site
 
 _SHOWN = 5  # sites named in the reason
 

@@ -19,13 +19,13 @@ from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending
-from raflora.coordinator.head_exchange import compute_head
+from raflora.coordinator.global_adapter.head_exchange import compute_head
+from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
+from raflora.coordinator.global_adapter.restored_head import restore_head
+from raflora.coordinator.global_adapter.slices import published_form, read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
-from raflora.coordinator.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
-from raflora.coordinator.restored_head import restore_head
-from raflora.coordinator.slices import published_form, read_global_adapter
 
 _MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
 

@@ -6,7 +6,7 @@ from hashlib import blake2b
 
 from raflora.common.reports.counts import MAX_CLASSES
 from raflora.common.reports.data_summary import DataSummary, length_histogram
-from raflora.worker.trainer.tasks.hold_out import Fingerprint
+from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint
 
 
 @dataclass(frozen=True)

@@ -19,9 +19,9 @@ import structlog
 from raflora.common.errors import ConfigError, CorruptStore, TooBusy, UnknownBlob
 from raflora.common.system.durable import named_failures, rename_durably, sync
 from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
-from raflora.coordinator.stores.bucket import CHUNK_BYTES, Bucket, complete_copies, new_copy
-from raflora.coordinator.stores.delivery import Delivery
-from raflora.coordinator.stores.owner import OWNER_FILE, Owner
+from raflora.coordinator.stores.object_store.bucket import CHUNK_BYTES, Bucket, complete_copies, new_copy
+from raflora.coordinator.stores.object_store.delivery import Delivery
+from raflora.coordinator.stores.object_store.owner import OWNER_FILE, Owner
 
 MAX_ADDRESSES = 16  # presigned URLs per response; a slow reader requests more before they expire
 DELETE_PAUSE_SECONDS = 60.0  # delay after a failed delete, which the bucket policy may never allow

@@ -2,7 +2,6 @@
 
 from raflora.common.errors import InvalidRequest, StaleRound, WrongRank
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation.divergence import recovery
 from raflora.coordinator.federation.events import (
     ClientRevoked,
     ClientWithdrawn,
@@ -13,10 +12,6 @@ from raflora.coordinator.federation.events import (
     RankSet,
     RoundAbandoned,
 )
-from raflora.coordinator.federation.exchanges import exchange_failed
-from raflora.coordinator.federation.invitations import end_of_wait, missing_invited
-from raflora.coordinator.federation.masked_rounds import abandon_attempt, after_step, is_masked, needed
-from raflora.coordinator.federation.members import known_client
 from raflora.coordinator.federation.requests import (
     NOTHING,
     AbortRound,
@@ -32,6 +27,11 @@ from raflora.coordinator.federation.requests import (
 )
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import Membership, Phase, State
+from raflora.coordinator.federation.transitions.divergence import recovery
+from raflora.coordinator.federation.transitions.exchanges import exchange_failed
+from raflora.coordinator.federation.transitions.invitations import end_of_wait, missing_invited
+from raflora.coordinator.federation.transitions.masked_rounds import abandon_attempt, after_step, is_masked, needed
+from raflora.coordinator.federation.transitions.members import known_client
 
 
 def pause(state: State, _request: Pause, _now: float) -> Decision:

@@ -17,10 +17,10 @@ from raflora.coordinator.federation.events import (
     RoundOpened,
 )
 from raflora.coordinator.federation.head import Asked, Head
-from raflora.coordinator.federation.masked_rounds import after_step
 from raflora.coordinator.federation.requests import Decision, Outcome, PublishHead
 from raflora.coordinator.federation.rounds import EXCHANGE, Kind, OpenRound
 from raflora.coordinator.federation.state import Client, Phase, State
+from raflora.coordinator.federation.transitions.masked_rounds import after_step
 
 MAX_TIMES_ASKED = 3  # per client
 MAX_IN_A_ROW = 3  # exchanges between two rounds, so that a stream of new clients cannot keep the next round waiting

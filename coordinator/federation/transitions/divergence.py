@@ -17,11 +17,11 @@ from dataclasses import dataclass, replace
 
 from raflora.common.errors import NotFinite, OutOfBounds
 from raflora.common.telemetry.metric_names import LOSS
-from raflora.coordinator.federation.changes import paused_if_unmasking, rollback_to
 from raflora.coordinator.federation.events import RolledBack
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, RoundRecord
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State
+from raflora.coordinator.federation.transitions.changes import paused_if_unmasking, rollback_to
 
 HIGH_RATE = 3.0  # the multiple of the usual learning rate above which the milder signs count
 MAX_CHANGE = 0.5  # per round; a layer whose weights preserve the size of its input has 1 on this scale

@@ -12,7 +12,7 @@ from raflora.common.errors import NotFinite
 from raflora.common.lora.codec import encode
 from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
 from raflora.common.system.durable import write_durably
-from raflora.worker.personalization.baseline import extra_stage, own_head_layer, with_own_head
+from raflora.worker.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
 from raflora.worker.personalization.resumable_run import DTYPE, ResumableRun
 from raflora.worker.personalization.selection import share
 from raflora.worker.personalization.training import CandidateTraining

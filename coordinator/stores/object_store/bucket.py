@@ -22,7 +22,7 @@ import structlog
 
 from raflora.common.errors import ConfigError, CorruptStore, StoreAway
 from raflora.common.settings import store_environment
-from raflora.coordinator.stores.signing import NO_ROLE, Signer, WebIdentity
+from raflora.coordinator.stores.object_store.signing import NO_ROLE, Signer, WebIdentity
 
 if TYPE_CHECKING:
     from obstore import GetOptions

@@ -30,10 +30,10 @@ from raflora.coordinator.aggregation.secure_aggregation import wide_total
 from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import SumStatistics
+from raflora.coordinator.global_adapter.merging import AdapterDiverged, check_slices
+from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.merging import AdapterDiverged, check_slices
 from raflora.coordinator.secure_aggregation.merging import inputs_of
-from raflora.coordinator.slices import read_global_adapter
 from raflora.coordinator.stores.blobs import FileBlobs
 
 MIN_COVERAGE = 0.5  # of the records; with less, many of the head's rows would be random

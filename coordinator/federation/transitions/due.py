@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from math import inf
 
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.coordinator.federation.divergence import has_divergent_site, rollback_after_round, rollback_in_round
 from raflora.coordinator.federation.events import (
     EvaluationClosed,
     Event,
@@ -14,13 +13,18 @@ from raflora.coordinator.federation.events import (
     RoundExtended,
     RoundOpened,
 )
-from raflora.coordinator.federation.exchanges import due_in_exchange, exchange_before_round
-from raflora.coordinator.federation.invitations import missing_invited, next_in_wait
-from raflora.coordinator.federation.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
-from raflora.coordinator.federation.repeated_sums import next_cohort, pause_for_other_members
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
 from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.transitions.divergence import (
+    has_divergent_site,
+    rollback_after_round,
+    rollback_in_round,
+)
+from raflora.coordinator.federation.transitions.exchanges import due_in_exchange, exchange_before_round
+from raflora.coordinator.federation.transitions.invitations import missing_invited, next_in_wait
+from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
+from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
 
 
 def due(state: State, now: float, full_at: float = -inf) -> Event | None:

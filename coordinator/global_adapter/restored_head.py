@@ -4,9 +4,9 @@ from raflora.common.lora.codec import encoded_pieces
 from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
 from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.step import SumStatistics
-from raflora.coordinator.head_exchange import publication, solve_head
+from raflora.coordinator.global_adapter.head_exchange import publication, solve_head
+from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.slices import read_global_adapter
 from raflora.coordinator.stores.blobs import FileBlobs
 
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.groups import groups_of, likely_grouping
+from raflora.worker.trainer.tasks.site_data.groups import groups_of, likely_grouping
 
 # A key that two records share if one leaks information about the other; None if unknown.
 Fingerprint: TypeAlias = Hashable | None

@@ -1,0 +1,1 @@
+"""How the global adapter is started, computed from a round's inputs, published and sliced."""
