@@ -1,15 +1,17 @@
-"""The constants of 0.4.0 that are fields of the recipe, with the helpers that went with them. Nothing here is used."""
+"""The constants of 0.4.0 that are fields of the recipe or of a quantity, with their helpers. Nothing here is used."""
 
 from collections.abc import Set
 from typing import Any
 
 from raflora.common.recipe.versions import FIRST
+from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, HEAD_STATISTICS
 
 CORE_STEP, MUON_STEP, MOMENTUM = FIRST.core_step, FIRST.muon_ratio, FIRST.muon_momentum
 MIN_SLOPE, MAX_SLOPE, MAX_AUTO = FIRST.min_slope, FIRST.max_slope, FIRST.max_momentum
 SHARE, SLICE_RATE, SMOOTHING = FIRST.drift_share, FIRST.corrected_slice_rate, FIRST.prior_smoothing
 SHRINKAGE, MAX_GAP, MIN_SKEW_FACTOR = FIRST.head_shrinkage, FIRST.label_gap, FIRST.min_skew_factor
 MAX_MARGIN, MAX_TOKEN_MARGIN = FIRST.few_classes_margin, FIRST.token_margin
+OFFERED, OFFERS_COUNTS, OFFERS_SUMMARY = HEAD_STATISTICS.mark, CLASS_COUNTS.mark, DATA_SUMMARY.mark
 
 
 def step_scale(tensor: str, cores: Set[str]) -> float:

@@ -246,6 +246,7 @@ MOVED = {
     "worker.gpu_sharing.turn": "worker.gpu_sharing.scheduler",
     "worker.group": "worker.distributed",
     "worker.guard.forms": "worker.guard.validation",
+    "worker.guard.statistics_offer": "worker.guard.report_offer",
     "worker.home": "worker.personalization",
     "worker.identity": "worker.auth.identity",
     "worker.launch": "worker.distributed.launch",
@@ -759,6 +760,9 @@ RENAMED = {
         "check_masks": "check_masked_task",
         "check_sums": "check_secure_aggregation",
         "check_welcome": "check_handshake",
+    },
+    "worker.guard.report_offer": {
+        n: f"raflora.old_constants.{n}" for n in ("OFFERED", "OFFERS_COUNTS", "OFFERS_SUMMARY")
     },
     "worker.guard.validation": {"check_place": "check_join_result", "check_welcome": "check_handshake"},
     "worker.messages": {

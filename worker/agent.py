@@ -42,6 +42,7 @@ from raflora.common.errors import (
 )
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import WireDtype
+from raflora.common.reports.quantities import HEAD_STATISTICS
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
@@ -50,11 +51,11 @@ from raflora.worker.drift_store import delete_drift_files
 from raflora.worker.guard import egress, policy, validation
 from raflora.worker.guard.report_offer import (
     SENDS_PREPROCESSING,
+    offered_layer,
     offered_reports,
     preprocessing_to_send,
     summary_to_send,
 )
-from raflora.worker.guard.statistics_offer import OFFERED, offered_layer
 from raflora.worker.lease import LeaseLost
 from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, TaskKind, printable
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
@@ -217,10 +218,10 @@ class Agent:
         )
         if welcome.trains_core:
             await self._refuse_unless(lambda: policy.check_core(config.policy, spec, welcome.model.global_rank))
-        layer = await asyncio.to_thread(offered_layer, config, welcome, spec)
+        offer = await asyncio.to_thread(offered_reports, config, welcome)
+        layer = offered_layer(config, welcome, spec, offer)
         max_rank = min(config.rank_in(welcome.model.global_rank), spec.largest_rank)
         profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None)
-        offer = await asyncio.to_thread(offered_reports, config, welcome)
         data = summary_to_send(offer, config.policy, loaded.summary)
         used = await asyncio.to_thread(preprocessing_to_send, config, welcome, loaded.preprocessing)
         enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
@@ -404,7 +405,7 @@ def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
     profile, spec = enrolment.profile, enrolment.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
-    more += OFFERED if profile.sends_statistics else ""
+    more += HEAD_STATISTICS.mark if profile.sends_statistics else ""
     more += offers
     if enrolment.preprocessing is not None:
         settings = (f"{name} {value!r}" for name, value in vars(enrolment.preprocessing).items() if value)

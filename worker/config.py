@@ -6,11 +6,12 @@ The settings reference is generated from the class and field docstrings in this 
 import math
 import re
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, create_model, field_validator, model_validator
 
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
+from raflora.common.reports.quantities import QUANTITIES
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import TASKS
@@ -241,7 +242,17 @@ class PrivacyPolicy(Section):
     down to two significant digits, or exactly."""
 
 
-class SitePolicy(Section):
+if TYPE_CHECKING:
+    _SumSwitches = Section
+else:  # one switch for each sum over sites
+    _SumSwitches = create_model(
+        "_SumSwitches",
+        __base__=Section,
+        **{one.setting: (bool | None, Field(default=None, description=one.description)) for one in QUANTITIES.values()},
+    )
+
+
+class SitePolicy(_SumSwitches):
     """Limits that the site enforces. The worker refuses anything outside them, whatever the coordinator requests.
 
     For every `allowed_*` list, unset allows any value and `[]` allows none.
@@ -293,18 +304,6 @@ class SitePolicy(Section):
     may_send_gain: bool | None = None
     """Whether to report this site's personalization result, the gain over local-only training, to the coordinator.
     Also requires `may_send_metrics`. Unset: not reported."""
-    may_send_head_statistics: bool | None = None
-    """Whether to send head statistics to a federation with a closed-form head. They reveal the number of records and
-    the mean features of each class. A site with `privacy` never sends them. Unset: true, unless this worker has
-    already joined without offering them, for example under an earlier release."""
-    may_send_class_counts: bool | None = None
-    """Whether to send counts per class: a confusion matrix and score histograms with each evaluation, and the records
-    per class in the data summary. They are never sent with `privacy` or under secure aggregation. Unset: true, unless
-    `may_send_metrics` or `may_send_head_statistics` is false or this worker has already joined without offering
-    them."""
-    may_send_data_summary: bool | None = None
-    """Whether to send the data summary that `raflora data` shows. A site with `privacy` never sends it. Unset: true,
-    unless `may_send_metrics` is false or this worker has already joined without sending it."""
     may_send_preprocessing: bool | None = None
     """Whether to send the preprocessing settings that exports publish: maximum length, prompt format and template, and
     image size and range. A measured range is withheld with `privacy`, or if `may_send_metrics` or

@@ -11,6 +11,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.reports.quantities import asked_sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
@@ -86,6 +87,11 @@ class HandshakeResult:
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
         object.__setattr__(self, "software_version", printable(self.software_version))
+
+    @property
+    def asked_sums(self) -> tuple[str, ...]:
+        """The names of the sums over sites that the federation asks for."""
+        return asked_sums(self.model.task, statistics=self.wants_statistics, reports=self.wants_reports)
 
     @property
     def core_beside(self) -> int:

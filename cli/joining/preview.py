@@ -11,11 +11,11 @@ from raflora.cli.support.formatting import plain
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
+from raflora.common.reports.quantities import HEAD_STATISTICS, Wording
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.guard.report_offer import offer_by_settings, offers_preprocessing
-from raflora.worker.guard.statistics_offer import reason_to_withhold
+from raflora.worker.guard.report_offer import limits_of, offer_by_settings, offers_preprocessing
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
@@ -78,8 +78,7 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
         )
     if welcome.min_organisations:
         yield disclosure.MASKING
-    yield from _statistics(config, welcome)
-    yield from _reports(config, welcome)
+    yield from _sums(config, welcome)
     if offers_preprocessing(config, welcome):
         yield f"{disclosure.PREPROCESSING} (to decline: --set policy.may_send_preprocessing=false)"
     if policy.may_send_metrics:
@@ -94,13 +93,9 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
 def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str]:
     """Return the settings that record the consent, so that the site sends only what `upload_lines` announced."""
     offer = offer_by_settings(config, welcome)
-    sends = {
-        "head_statistics": not reason_to_withhold(config) if welcome.wants_statistics else None,
-        "class_counts": offer.counts and offer.counts is CountsStatus.SENT,
-        "preprocessing": offers_preprocessing(config, welcome) or None,
-        "data_summary": offer.summary and offer.summary is CountsStatus.SENT,
-    }
-    return [f"policy.may_send_{what}={str(does).lower()}" for what, does in sends.items() if does is not None]
+    sends = {one.setting: one.name in offer.sent for one in offer.statuses}
+    sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, welcome) else {}
+    return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
 
 
 def _counts(summary: DataSummary, names: Sequence[str], task: str) -> Iterator[str]:
@@ -128,38 +123,12 @@ def _first(items: Sequence[str]) -> str:
     return ", ".join(items[:_MAX_LISTED]) + (f" and {len(items) - _MAX_LISTED} more" if items[_MAX_LISTED:] else "")
 
 
-def _statistics(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
-    if not welcome.wants_statistics:
-        return
-    if reason := reason_to_withhold(config):
-        yield f"no head statistics from this site, because {reason}"
-        return
-    seen = (
-        f"the coordinator can read them; classes with fewer than {config.policy.min_class_records} records are left out"
-    )
-    if welcome.min_organisations:
-        seen = f"the coordinator sees them only summed over at least {welcome.min_organisations} organizations"
-    words = disclosure.describe_statistics(welcome.model.task, "you have")
-    yield f"{words}; {seen} (to decline: --set policy.may_send_head_statistics=false)"
-
-
-def _reports(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
-    offer, policy = offer_by_settings(config, welcome), config.policy
-    has_counts = offer.counts is CountsStatus.SENT
-    if offer.summary is CountsStatus.SENT:
-        words = disclosure.describe_summary(has_class_counts=has_counts)
-        yield f"{words} (to decline: --set policy.may_send_data_summary=false)"
-    elif offer.summary is not None:
-        yield f"no data summary: {explain_status(offer.summary)}"
-    if has_counts:
-        cell = policy.min_cell_size
-        words = disclosure.CLASS_COUNTS if cell == 1 else disclosure.CLASS_COUNTS.rpartition(",")[0]
-        cells = (
-            f"no cell or bin holds fewer than {cell} records" if cell > 1 else "policy.min_cell_size hides small cells"
-        )
-        yield (
-            f"{words}; classes with fewer than {max(cell, policy.min_class_records)} records are left out; {cells} "
-            "(to decline: --set policy.may_send_class_counts=false)"
-        )
-    elif offer.counts is not None:
-        yield f"no class counts: {explain_status(offer.counts)}"
+def _sums(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
+    offer, limits, fewest = offer_by_settings(config, welcome), limits_of(config.policy), welcome.min_organisations
+    wording = Wording(welcome.model.task, "you have", offer.counts is CountsStatus.SENT, limits.min_cell_size)
+    for one, status in offer.statuses.items():
+        seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))
+        if fewest and one is HEAD_STATISTICS:
+            seen = f"the coordinator sees this only summed over at least {fewest} organizations"
+        sent = f"{one.words(wording)}; {seen} (to decline: --set policy.{one.setting}=false)"
+        yield sent if status is CountsStatus.SENT else f"no {one.title}: {explain_status(status)}"

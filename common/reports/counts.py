@@ -26,7 +26,7 @@ Histograms: TypeAlias = Mapping[int, tuple[Bin, ...]]  # by class index; bins as
 
 
 class CountsStatus(StrEnum):
-    """Whether an evaluation came with class counts, or why not. Journals store these values."""
+    """Whether a site sends class counts or another sum over sites, or why not. Journals store these values."""
 
     SENT = "sent"
     REDUCED = "reduced"  # sent, but small classes were left out or small cells were rounded
@@ -36,6 +36,7 @@ class CountsStatus(StrEnum):
     SECURE_AGGREGATION = "secure_aggregation"
     CUSTOM_SCRIPT = "custom_script"
     TOO_LARGE = "too_large"
+    EVALUATOR = "evaluator"
 
 
 _EXPLANATIONS: Mapping[str, str] = {
@@ -47,6 +48,7 @@ _EXPLANATIONS: Mapping[str, str] = {
     CountsStatus.SECURE_AGGREGATION: "withheld under secure aggregation",
     CountsStatus.CUSTOM_SCRIPT: "not reported by a custom training script",
     CountsStatus.TOO_LARGE: "not reported because there are too many classes",
+    CountsStatus.EVALUATOR: "not reported by a site that only evaluates",
 }
 
 

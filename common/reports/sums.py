@@ -5,11 +5,14 @@ Each site reports its own value with the sums that weight it, so these need no c
 
 from collections.abc import Mapping, Sequence
 from math import fsum, hypot, sqrt
+from typing import TypeAlias
 
 LABELS_PER_RECORD = "labels_per_record"  # true plus predicted labels, the denominator of micro-F1
 REFERENCE_WORDS = "words_per_record"  # the denominator of the word error rate
 TARGET_MEAN, TARGET_SD = "target_mean", "target_sd"
 _RATIOS = {"f1": LABELS_PER_RECORD, "wer": REFERENCE_WORDS}
+
+Sums: TypeAlias = Mapping[str, tuple[float, ...]]  # by the name of a quantity (quantities.py)
 
 
 def combined_metrics(sites: Sequence[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
@@ -30,6 +33,12 @@ def combined_metrics(sites: Sequence[tuple[int, Mapping[str, float]]]) -> dict[s
         if variance > 1e-30 * error:
             found["r2"] = 1 - error / variance
     return found
+
+
+def add_sums(parts: Sequence[Sums]) -> Sums:
+    """Add up each quantity over the parts that have it."""
+    names = sorted({name for part in parts for name in part})
+    return {name: tuple(map(fsum, zip(*(one[name] for one in parts if name in one), strict=True))) for name in names}
 
 
 def _mean(weighted: Sequence[tuple[float, float]]) -> float:

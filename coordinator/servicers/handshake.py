@@ -6,7 +6,7 @@ settings file.
 
 import time
 
-from raflora.common.reports.counts import class_names
+from raflora.common.reports.quantities import CLASS_COUNTS, HEAD_STATISTICS, QUANTITIES, Wording, asked_sums
 from raflora.common.tasks import task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
@@ -53,7 +53,8 @@ def handshake_response(
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     """List everything that a federation with these settings asks a site to send."""
     asked = handshake_response(config, "")
-    has_counts = bool(class_names(config.model.task, config.model.labels)) and not asked.min_organisations
+    sums = [QUANTITIES[name] for name in asked_sums(config.model.task, statistics=asked.wants_statistics, reports=True)]
+    sums = [one for one in sums if one is HEAD_STATISTICS or not (one.is_sensitive and asked.min_organisations)]
     update = disclosure.describe_update(
         trains_core=asked.trains_core,
         core_beside=asked.trains_core_beside,
@@ -61,9 +62,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         fewest=asked.min_organisations,
     )
     optional = (
-        (disclosure.describe_statistics(config.model.task, "a site has"), asked.wants_statistics),
-        (disclosure.describe_summary(has_class_counts=has_counts), True),
-        (disclosure.CLASS_COUNTS, has_counts),
+        *((one.words(Wording(config.model.task, "a site has", CLASS_COUNTS in sums)), True) for one in sums),
         (disclosure.PREPROCESSING, bool(task_spec(config.model.task).processor)),
         (disclosure.describe_metrics(config.model.task), True),
         (disclosure.GAIN, True),

@@ -6,12 +6,13 @@ independently of the policy.
 
 import math
 from collections.abc import Iterable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.core_matrix import lora_rank_like
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.reports.quantities import QUANTITIES
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.guard.egress import SentSoFar
@@ -34,7 +35,9 @@ class PolicyRefused(RafloraError):
 
 def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
     """Return the policy that allows only what both policies allow. The argument order does not matter."""
+    switches = (quantity.setting for quantity in QUANTITIES.values())
     return SitePolicy(
+        **dict[str, Any]({key: _if_both(getattr(one, key), getattr(other, key)) for key in switches}),
         allowed_federations=_in_both(one.allowed_federations, other.allowed_federations),
         allowed_manifests=_in_both(one.allowed_manifests, other.allowed_manifests),
         allowed_initial_adapters=_in_both(one.allowed_initial_adapters, other.allowed_initial_adapters),
@@ -54,10 +57,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
         max_new_tokens=min(one.max_new_tokens, other.max_new_tokens),
         may_send_metrics=one.may_send_metrics and other.may_send_metrics,
         may_send_gain=_if_both(one.may_send_gain, other.may_send_gain),
-        may_send_head_statistics=_if_both(one.may_send_head_statistics, other.may_send_head_statistics),
-        may_send_class_counts=_if_both(one.may_send_class_counts, other.may_send_class_counts),
         may_send_preprocessing=_if_both(one.may_send_preprocessing, other.may_send_preprocessing),
-        may_send_data_summary=_if_both(one.may_send_data_summary, other.may_send_data_summary),
         min_cell_size=max(one.min_cell_size, other.min_cell_size),
         min_class_records=max(one.min_class_records, other.min_class_records),
         require_offline=one.require_offline or other.require_offline,

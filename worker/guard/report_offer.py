@@ -1,70 +1,76 @@
-"""Whether class counts and the data summary leave this site. A site that offers neither at its join sends neither."""
+"""Which sums over sites this site adds to, and whether its preprocessing leaves it. It sends only what it offered."""
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 
 import structlog
 
-from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
+from raflora.common.lora.statistics_file import MAX_WIDTH
+from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names, explain_status
 from raflora.common.reports.data_summary import DataSummary, disclosed
 from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, Preprocessing
+from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Quantity
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.messages import HandshakeResult
 
-# These mark a join in the egress log. Logs are compared with them, so they must not change.
-OFFERS_COUNTS = "; offers class counts"
-OFFERS_SUMMARY = "; sends a data summary"
-
-SENDS_PREPROCESSING = "; preprocessing settings"
+SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change
 
 log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
 class ReportOffer:
-    """What this site reports. Each field is SENT or the reason for withholding; None: the federation does not ask."""
+    """What this site reports. Each status is SENT or the reason for withholding; None: the federation does not ask."""
 
     counts: CountsStatus | None = None
     summary: CountsStatus | None = None
+    others: Mapping[str, CountsStatus] = field(default_factory=dict)
+
+    @property
+    def statuses(self) -> dict[Quantity, CountsStatus]:
+        """The status of every quantity that the federation asks for."""
+        found = {CLASS_COUNTS.name: self.counts, DATA_SUMMARY.name: self.summary, **self.others}
+        return {one: status for name, one in QUANTITIES.items() if (status := found.get(name))}
+
+    @property
+    def sent(self) -> tuple[str, ...]:
+        """The names of the quantities that this site offers."""
+        return tuple(one.name for one, status in self.statuses.items() if status is CountsStatus.SENT)
 
     @property
     def marks(self) -> str:
-        """The words that record this offer in the egress log."""
-        offers = ((OFFERS_COUNTS, self.counts), (OFFERS_SUMMARY, self.summary))
-        return "".join(mark for mark, status in offers if status is CountsStatus.SENT)
+        """The words that record this offer in the egress log. Head statistics have theirs only with a layer."""
+        return "".join(QUANTITIES[name].mark for name in self.sent if name != HEAD_STATISTICS.name)
 
 
 def offer_by_settings(config: WorkerConfig, welcome: HandshakeResult) -> ReportOffer:
     """Return what the settings allow, as shown to a site that is about to consent."""
-    if not welcome.wants_reports:
-        return ReportOffer()
-    policy, num_classes = config.policy, len(class_names(welcome.model.task, welcome.model.labels))
-    # An unset permission follows the permissions for other data that reveal the same.
-    may_count = policy.may_send_metrics and policy.may_send_head_statistics is not False
-    counts = _status(config, policy.may_send_class_counts, by_default=may_count)
-    if counts is CountsStatus.SENT and welcome.min_organisations:
-        counts = CountsStatus.SECURE_AGGREGATION
-    if counts is CountsStatus.SENT and num_classes > MAX_CLASSES:
-        counts = CountsStatus.TOO_LARGE
-    summary = _status(config, policy.may_send_data_summary, by_default=policy.may_send_metrics)
-    return ReportOffer(counts if num_classes else None, summary)
+    return _offer({name: _status_in(welcome, config, QUANTITIES[name]) for name in welcome.asked_sums})
 
 
 def offered_reports(config: WorkerConfig, welcome: HandshakeResult) -> ReportOffer:
     """Return the offer for a join. Reads the egress log: an unset permission does not extend earlier terms."""
     offer = offer_by_settings(config, welcome)
-    if not offer.marks:
-        return offer
+    new = [one for name in offer.sent if _extends_terms(config, (one := QUANTITIES[name]).mark, one.setting)]
+    return _offer({one.name: CountsStatus.POLICY if one in new else status for one, status in offer.statuses.items()})
 
-    def agreed(status: CountsStatus | None, mark: str, setting: str) -> CountsStatus | None:
-        is_withheld = status is CountsStatus.SENT and _extends_terms(config, mark, setting)
-        return CountsStatus.POLICY if is_withheld else status
 
-    return ReportOffer(
-        agreed(offer.counts, OFFERS_COUNTS, "may_send_class_counts"),
-        agreed(offer.summary, OFFERS_SUMMARY, "may_send_data_summary"),
-    )
+def offered_layer(
+    config: WorkerConfig, welcome: HandshakeResult, spec: AdapterSpec, offer: ReportOffer | None = None
+) -> OutputLayer | None:
+    """Return the layer whose statistics this site sends on request, or None. `offer` is from `offered_reports`."""
+    layer = output_layer_for(spec, welcome.model.task, len(welcome.model.labels))
+    is_offered = HEAD_STATISTICS.name in (offer or offered_reports(config, welcome)).sent
+    return layer if is_offered and layer is not None and layer.width <= MAX_WIDTH else None
+
+
+def reason_to_withhold(config: WorkerConfig) -> str:
+    """Return why these settings rule out head statistics, or an empty string."""
+    return "" if (status := _status(config, HEAD_STATISTICS)) is CountsStatus.SENT else explain_status(status)
 
 
 def offers_preprocessing(config: WorkerConfig, welcome: HandshakeResult) -> bool:
@@ -118,9 +124,26 @@ def _extends_terms(config: WorkerConfig, mark: str, setting: str) -> bool:
     return True
 
 
-def _status(config: WorkerConfig, permission: bool | None, *, by_default: bool) -> CountsStatus:
+def _offer(statuses: dict[str, CountsStatus]) -> ReportOffer:
+    return ReportOffer(statuses.pop(CLASS_COUNTS.name, None), statuses.pop(DATA_SUMMARY.name, None), statuses)
+
+
+def _status_in(welcome: HandshakeResult, config: WorkerConfig, quantity: Quantity) -> CountsStatus:
+    if (status := _status(config, quantity)) is not CountsStatus.SENT:
+        return status
+    if welcome.min_organisations and quantity.is_sensitive and quantity is not HEAD_STATISTICS:
+        return CountsStatus.SECURE_AGGREGATION
+    is_large = quantity is CLASS_COUNTS and len(class_names(welcome.model.task, welcome.model.labels)) > MAX_CLASSES
+    return CountsStatus.TOO_LARGE if is_large else status
+
+
+def _status(config: WorkerConfig, quantity: Quantity) -> CountsStatus:
+    if config.evaluator and quantity is HEAD_STATISTICS:
+        return CountsStatus.EVALUATOR
     if config.policy.privacy is not None:
         return CountsStatus.DIFFERENTIAL_PRIVACY
     if config.trainer.script:
         return CountsStatus.CUSTOM_SCRIPT
-    return CountsStatus.SENT if (by_default if permission is None else permission) else CountsStatus.POLICY
+    if (permission := getattr(config.policy, quantity.setting)) is None:
+        permission = all(getattr(config.policy, other) is not False for other in quantity.follows)
+    return CountsStatus.SENT if permission else CountsStatus.POLICY

@@ -1,0 +1,110 @@
+"""Sums over sites: the quantities that sites add up, each declared once.
+
+A declaration yields the policy switch, the consent text, the marks in the egress log and, unless the quantity has a
+released format of its own, its validation and its place in the evaluation's request and journal events.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from raflora.common.errors import InvalidRequest
+from raflora.common.reports.counts import CountLimits
+from raflora.common.reports.sums import Sums
+from raflora.common.tasks import Target, task_spec
+from raflora.common.text import disclosure
+
+
+@dataclass(frozen=True)
+class Wording:
+    """What the words for a quantity depend on."""
+
+    task: str
+    holder: str  # "you have" or "a site has"
+    has_class_counts: bool
+    min_cell_size: int = 1
+
+
+@dataclass(frozen=True)
+class Quantity:
+    """Something that each site computes from its records, and whose sum over the sites the federation uses."""
+
+    name: str  # in the policy, on the wire, in the journal and in the egress log; it can never change
+    mark: str  # records the offer in the egress log's join entry; it can never change
+    words: Callable[[Wording], str]  # for the consent text
+    switch: str  # the first part of the policy switch's description
+    follows: tuple[str, ...] = ("may_send_metrics",)  # an unset switch is off if one of these is false
+    left_out: Callable[[CountLimits], str] = lambda _: ""  # what a site hides if the coordinator can read its part
+    targets: Collection[Target] = tuple(Target)  # of the tasks that have the quantity
+    is_sensitive: bool = True  # with secure aggregation, it is summed securely or not at all
+    size: int = 0  # the number of its values, which come with each evaluation; 0: it has a format of its own
+    bound: float = 0.0  # each value lies between 0 and this, times the number of evaluated records
+
+    @property
+    def title(self) -> str:
+        """The name in messages."""
+        return self.name.replace("_", " ")
+
+    @property
+    def setting(self) -> str:
+        """The key of the policy switch."""
+        return f"may_send_{self.name}"
+
+    @property
+    def description(self) -> str:
+        """The policy switch's entry in the settings reference."""
+        others = f"{' or '.join(f'`{key}`' for key in self.follows)} is false or " if self.follows else ""
+        return (
+            f"{self.switch} Never sent with `privacy`. Unset: true, unless {others}this worker has already joined "
+            "without this offer, for example under an earlier release."
+        )
+
+
+HEAD_STATISTICS = Quantity(
+    name="head_statistics",
+    mark="; offers head statistics",
+    words=lambda to: disclosure.describe_statistics(to.task, to.holder),
+    switch="Whether to send head statistics to a federation with a closed-form head. They reveal the number of records "
+    "and the mean features of each class.",
+    follows=(),
+    left_out=lambda limits: f"classes with fewer than {limits.min_class_records} records are left out",
+)
+CLASS_COUNTS = Quantity(
+    name="class_counts",
+    mark="; offers class counts",
+    words=lambda to: disclosure.CLASS_COUNTS if to.min_cell_size == 1 else disclosure.CLASS_COUNTS.rpartition(",")[0],
+    switch="Whether to send counts per class: a confusion matrix and score histograms with each evaluation, and the "
+    "records per class in the data summary.",
+    follows=("may_send_metrics", HEAD_STATISTICS.setting),
+    left_out=lambda limits: (
+        f"classes with fewer than {max(limits.min_cell_size, limits.min_class_records)} records are left out; "
+        + ("policy.min_cell_size hides small cells" if limits.min_cell_size == 1 else "")
+        + (f"no cell or bin holds fewer than {limits.min_cell_size} records" if limits.min_cell_size > 1 else "")
+    ),
+    targets=(Target.CLASS, Target.TAGS, Target.LABEL_SET),
+)
+DATA_SUMMARY = Quantity(
+    name="data_summary",
+    mark="; sends a data summary",
+    words=lambda to: disclosure.describe_summary(has_class_counts=to.has_class_counts),
+    switch="Whether to send the data summary that `raflora data` shows.",
+    is_sensitive=False,
+)
+QUANTITIES = {one.name: one for one in (HEAD_STATISTICS, CLASS_COUNTS, DATA_SUMMARY)}
+
+
+def checked_sums(sums: Mapping[str, Sequence[float]], num_examples: int, wanted: Collection[str]) -> Sums:
+    """Return the sums of an evaluation. Raises InvalidRequest unless each is wanted and fits its declaration."""
+    for name, values in sums.items():
+        if name not in wanted or not (quantity := QUANTITIES[name]).size:
+            raise InvalidRequest(f"sums: {name[:63]!r} is not among those that this federation adds up")
+        most = quantity.bound * num_examples
+        if len(values) != quantity.size or not all(0 <= value <= most for value in values):
+            raise InvalidRequest(f"{quantity.title}: {len(values)} values; expected {quantity.size} from 0 to {most:g}")
+    return {name: tuple(values) for name, values in sums.items()}
+
+
+def asked_sums(task: str, *, statistics: bool, reports: bool, others: Collection[str] = ()) -> tuple[str, ...]:
+    """Return the names of the known quantities that a handshake with these fields asks for."""
+    asked = {**dict.fromkeys(others, True), HEAD_STATISTICS.name: statistics}
+    asked |= {CLASS_COUNTS.name: reports, DATA_SUMMARY.name: reports}
+    return tuple(name for name, one in QUANTITIES.items() if asked.get(name) and task_spec(task).target in one.targets)
