@@ -42,7 +42,7 @@ from raflora.common.errors import (
 )
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import WireDtype
-from raflora.common.reports.quantities import HEAD_STATISTICS
+from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
@@ -244,6 +244,7 @@ class Agent:
             core_beside=welcome.core_beside,
             statistics_layer=layer,
             class_counts=offer.counts,
+            sums=tuple(name for name in offer.sent if QUANTITIES[name].size),
         )
         size_bytes = terms.layout(place.lora_rank).size_bytes
         more = {"computes_with": f"all {terms.global_rank} ranks"} if welcome.gives_whole_adapter else {}

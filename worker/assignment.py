@@ -20,8 +20,9 @@ from raflora.worker.config import PrivacyPolicy
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress
 from raflora.worker.drift_store import DriftStore
 from raflora.worker.guard import egress, validation
-from raflora.worker.guard.counts_release import counting_for, release_of
+from raflora.worker.guard.counts_release import counting_for, release_of, sums_to_send
 from raflora.worker.guard.policy import check_masked_task, check_size, check_task, steps_of
+from raflora.worker.guard.report_offer import limits_of
 from raflora.worker.lease import Lease
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Outcome, Progress, Task, TaskKind, Update
 from raflora.worker.personalization import history
@@ -271,6 +272,7 @@ class Assignment:
         slice_path, remainder = await self._fetch()
         request = Evaluate(
             counting=counting_for(self._terms.class_counts, policy, task.max_count_bytes),
+            wants_sums=bool(self._terms.sums),
             slice_path=str(slice_path.absolute()),
             lora_rank=task.lora_rank,
             scaling=task.scaling,
@@ -291,9 +293,10 @@ class Assignment:
         num_examples = reported_examples(policy, evaluated.num_examples)
         counts = await asyncio.to_thread(release_of, self._terms.class_counts, request.counting, evaluated.counts)
         blob, words = Blob(task.adapter.digest, len(counts.content)), counts.status and f"class counts: {counts.status}"
-        await self._record_egress("evaluation", blob, num_examples, metrics, words, report=counts.logged)
+        sums = sums_to_send(evaluated.sums, num_examples, self._terms.sums, limits_of(policy))
+        await self._record_egress("evaluation", blob, num_examples, metrics, words, report={**counts.logged, **sums})
         log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in metrics.items()})
-        return Evaluation(task, num_examples, metrics, counts.content, counts.status)
+        return Evaluation(task, num_examples, metrics, counts.content, counts.status, sums)
 
     def _remainder_bytes(self) -> int:
         """Return the size of the task's remainder. Raises AdapterMismatch if it does not match this federation."""

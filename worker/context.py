@@ -40,6 +40,7 @@ class JoinTerms:
     core_beside: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
     statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
     class_counts: CountsStatus | None = None  # as in ReportOffer
+    sums: tuple[str, ...] = ()  # the offered quantities that come with an evaluation in a format that all share
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""

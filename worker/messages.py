@@ -12,6 +12,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.quantities import asked_sums
+from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.formatting import plain
 from raflora.worker.trainer_protocol import EvaluationPlan, ModelOrder
@@ -83,6 +84,7 @@ class HandshakeResult:
     wants_statistics: bool = False  # the head is computed from the sites' head statistics
     wants_reports: bool = False  # the coordinator accepts a data summary and class counts
     initial_adapter_digest: str = ""  # of the adapter of a warm start; empty: there is none
+    wants_sums: tuple[str, ...] = ()  # the further quantities that the coordinator adds up
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
@@ -91,7 +93,9 @@ class HandshakeResult:
     @property
     def asked_sums(self) -> tuple[str, ...]:
         """The names of the sums over sites that the federation asks for."""
-        return asked_sums(self.model.task, statistics=self.wants_statistics, reports=self.wants_reports)
+        return asked_sums(
+            self.model.task, statistics=self.wants_statistics, reports=self.wants_reports, others=self.wants_sums
+        )
 
     @property
     def core_beside(self) -> int:
@@ -292,3 +296,4 @@ class Evaluation:
     metrics: Mapping[str, float]
     class_counts: bytes = b""
     counts_status: str = ""  # a CountsStatus; empty: the federation does not ask for counts
+    sums: Sums = field(default_factory=dict)

@@ -13,6 +13,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.data_summary import DataSummary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, preprocessing_from
+from raflora.common.reports.sums import Sums
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
@@ -119,6 +120,7 @@ class Evaluate:
     by_record: bool = False  # request Evaluated.outcomes
     trains_core: bool = False  # as in Train
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
+    wants_sums: bool = False  # request Evaluated.sums
 
 
 @dataclass(frozen=True)
@@ -224,6 +226,7 @@ class Evaluated:
     metric: str = ""  # the name of the mean of `outcomes`; empty if a custom script defines it
     missed_classes: tuple[int, ...] = ()  # with `outcomes`: the classes that occur but are never found
     record_weight: float = 0.0  # how far one record can move the sum of `outcomes`; 0: not known
+    sums: Sums = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -355,7 +358,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             return Trained(**content)
         case "Evaluated":
             outcomes, missed = (tuple(content.pop(name, ())) for name in ("outcomes", "missed_classes"))
-            return Evaluated(outcomes=outcomes, missed_classes=missed, **content)
+            sums = {name: tuple(values) for name, values in content.pop("sums", {}).items()}
+            return Evaluated(outcomes=outcomes, missed_classes=missed, sums=sums, **content)
         case "Collected":
             return Collected(**content)
         case "DryRunDone":

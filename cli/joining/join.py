@@ -264,6 +264,12 @@ def _summary_lines(token: JoinToken, welcome: HandshakeResult, base: str, data: 
     yield f"federation  {plain(welcome.federation)} at {plain(token.address)}, joining as {token.site}"
     yield f"model       {plain(base)}"
     yield f"task        {model.task}{': ' if model.labels else ''}{plain(', '.join(model.labels))}"
+    if model.chat_template:
+        yield (
+            f"template    the coordinator sends its initial adapter's chat template ({len(model.chat_template):,} "
+            "characters of Jinja), which runs here in a sandbox to format your records (to decline: --set "
+            "'policy.allowed_initial_adapters=[]')"
+        )
     yield f"your data   {data}"
 
 

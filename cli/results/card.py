@@ -39,6 +39,12 @@ class ExportDetails:
     made: date
 
 
+_CALIBRATION = (
+    "temperature {:.3g}, fitted on the sites' test records and included in the output layer; the loss and the "
+    "calibration error on this page were measured without it"
+)
+
+
 def card_of(origin: Origin, edition: ExportDetails) -> str:
     """Return the contents of README.md."""
     sections = [
@@ -136,6 +142,7 @@ def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
         "LoRA scaling": "" if edition.place.merged else repr(edition.scaling),
         "Adapted layers": _layers_of(origin.modules),
         "Fully trained modules": _listed(origin.modules_to_save),
+        "Calibration": _CALIBRATION.format(origin.temperature) if origin.temperature else "",
         "Preprocessing": describe_preprocessing(origin.preprocessing),
         "Prompt format": _prompt_format(origin),
         "Stop tokens": _stop_tokens(origin, edition),

@@ -55,6 +55,7 @@ from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.target_range import in_target_units
+from raflora.common.reports.calibration import with_temperature
 from raflora.common.reports.preprocessing import CHANGED, CHAT, CHAT_DEFAULT, PROMPT_FORMAT, TEMPLATE, UNREPORTED
 from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
@@ -245,6 +246,7 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
     rounds = await list_rounds(connection)
     header = download.header
     origin = origin_of(header, answer.status, rounds.rounds, with_client_names=form.with_client_names)
+    adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
     return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), header.scaling, origin)
 
 

@@ -117,6 +117,7 @@ class Origin:
     changes: tuple[str, ...] = ()  # the changes of settings and the rollbacks before this adapter
     protection: Protection | None = None  # None if it is not recorded
     chat_template: str = ""  # which replaces the base model's; the folder also holds it as chat_template.jinja
+    temperature: float | None = None  # by which the output layer's weight and bias are divided; None: not calibrated
 
     def __post_init__(self) -> None:
         used = self.preprocessing
@@ -174,6 +175,7 @@ def origin_of(
         changes=tuple(change.sentence for change in status.changes if change.after_round < header.round),
         protection=_protection(header.protection) if header.HasField("protection") else None,
         chat_template=header.chat_template,
+        temperature=header.temperature or None,
     )
 
 
@@ -202,6 +204,7 @@ def origin_of_published(published: "PublishedAdapter") -> Origin:
         changes=tuple(change.sentence for change in published.changes if change.after_round < published.round),
         protection=published.protection,
         chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
+        temperature=published.temperature,
     )
 
 

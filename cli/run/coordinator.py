@@ -18,6 +18,7 @@ from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
 from raflora.common.lora.adapter import slice_adapter
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.target_range import in_target_units
+from raflora.common.reports.calibration import with_temperature
 from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
 from raflora.common.system.durable import sweep_parts
 from raflora.common.system.failpoints import arm_as_planned
@@ -88,6 +89,7 @@ def _export(folder: Path, published: "PublishedAdapter") -> None:
     scaling, dtype = manifest.scaling(rank), manifest.adapter.wire_dtype
     content = encode(slice_adapter(published.adapter, rank, scaling=scaling), dtype)
     adapter = decode(content, Layout(manifest.spec, rank, dtype), whose="the global adapter")
+    adapter = with_temperature(adapter, len(manifest.model.labels), published.temperature)
     sweep_parts(folder)  # left by an export that a crash interrupted
     write_peft_folder(
         folder,

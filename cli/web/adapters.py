@@ -52,24 +52,27 @@ class ExportCache:
         self._lock = Lock()
         self._folder = tempfile.TemporaryDirectory(prefix="raflora-web-")
         self._exports: dict[str, ExportedAdapter] = {}  # by digest of the global adapter
+        self._unevaluated: set[str] = set()  # exported before the evaluation, which may bring a temperature
 
     def kept(self, digest: str) -> ExportedAdapter | None:
         """Return the cached export of an adapter, or None if it was never exported or has been evicted."""
         return self._exports.get(digest)
 
-    def export(self, digest: str, federation: str, *, best: bool) -> ExportedAdapter:
+    def export(self, digest: str, federation: str, *, best: bool, is_evaluated: bool = True) -> ExportedAdapter:
         """Return the export of an adapter, creating it if needed. Concurrent callers wait for the same export.
 
         If a newer adapter was published in the meantime, the newer one is exported and cached under its own digest.
         Raises ExportFailed if the export fails or times out.
         """
         with self._lock:
-            if digest in self._exports:
+            if digest in self._exports and not (is_evaluated and digest in self._unevaluated):
                 return self._exports[digest]
             exported = self._export(digest, re.sub(r"[^A-Za-z0-9_-]", "_", federation), best=best)
             if same := self._exports.pop(exported.digest, None):
                 same.path.unlink(missing_ok=True)
             self._exports[exported.digest] = exported
+            is_final = is_evaluated and exported.digest == digest
+            (self._unevaluated.discard if is_final else self._unevaluated.add)(exported.digest)
             for old in list(self._exports)[:-_MAX_EXPORTS]:
                 self._exports.pop(old).path.unlink(missing_ok=True)
             return exported

@@ -205,7 +205,8 @@ class _Handler(BaseHTTPRequestHandler):
         if status is None or not digest or not status.last_round.round:
             return self._send_text(HTTPStatus.NOT_FOUND, "No adapter is published yet.")
         try:
-            export = self.server.adapters.export(digest, status.federation, best=best)
+            is_evaluated = digest != status.last_round.adapter_digest or bool(status.last_round.evaluations)
+            export = self.server.adapters.export(digest, status.federation, best=best, is_evaluated=is_evaluated)
         except ExportFailed as error:
             return self._send_text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
         body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings")}

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.sums import Sums
 from raflora.common.tasks import Target, task_spec
@@ -89,7 +90,19 @@ DATA_SUMMARY = Quantity(
     switch="Whether to send the data summary that `raflora data` shows.",
     is_sensitive=False,
 )
-QUANTITIES = {one.name: one for one in (HEAD_STATISTICS, CLASS_COUNTS, DATA_SUMMARY)}
+CALIBRATION = Quantity(
+    name="calibration",
+    mark="; offers calibration sums",
+    words=lambda _: (
+        f"with each evaluation, calibration sums: the number of test labels, and their loss at {len(TEMPERATURES)} "
+        "temperatures"
+    ),
+    switch="Whether to send the test loss at several temperatures, with which exports are calibrated.",
+    targets=(Target.CLASS, Target.TAGS),
+    size=1 + len(TEMPERATURES),
+    bound=1e9,
+)
+QUANTITIES = {one.name: one for one in (HEAD_STATISTICS, CLASS_COUNTS, DATA_SUMMARY, CALIBRATION)}
 
 
 def checked_sums(sums: Mapping[str, Sequence[float]], num_examples: int, wanted: Collection[str]) -> Sums:

@@ -10,7 +10,7 @@ from dataclasses import asdict, replace
 
 from raflora.common.reports.counts import MAX_COUNT_BYTES, add_counts, decode_counts
 from raflora.common.reports.report import class_coverage, report_of
-from raflora.common.reports.sums import combined_metrics
+from raflora.common.reports.sums import Sums, add_sums, combined_metrics
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, Pooled, RoundRecord
 from raflora.coordinator.federation.state import State
@@ -60,6 +60,11 @@ def pooled_in(state: State, copies: Sequence[str]) -> tuple[Pooled, ...]:
         elif summed:
             pooled.append(Pooled(is_central, sum(result.num_examples for result in own if result.metrics), summed))
     return tuple(pooled)
+
+
+def sums_in(state: State, copies: Sequence[str]) -> Sums:
+    """Return the totals of the further quantities that came with the open round's evaluations."""
+    return add_sums([result.sums for assignment, result in _evaluated(state) if assignment.client_id not in copies])
 
 
 def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tuple[RoundRecord, ...]:

@@ -6,6 +6,7 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Any, TypeAlias
 
+from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.schedule import Training
 
@@ -48,6 +49,7 @@ class Evaluation:
     counts: str = ""  # the encoded class counts in Base64; the state drops them when the evaluation closes
     counts_status: str = ""  # a CountsStatus; empty: the worker said nothing about counts
     is_copy: bool = False  # another client evaluated on the same records
+    sums: Sums = field(default_factory=dict)  # the state drops them when the evaluation closes
 
 
 @dataclass(frozen=True)
@@ -233,6 +235,7 @@ class RoundRecord:
     pooled: tuple[Pooled, ...] = ()
     training: Training | None = None  # copied from the open round
     is_discarded: bool = False  # after a rollback, the global adapter does not build on this round
+    sums: Sums = field(default_factory=dict)  # over the sites that evaluated this round
 
     def pooled_of(self, *, is_central: bool) -> Pooled | None:
         """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""

@@ -11,8 +11,11 @@ import structlog
 
 from raflora.common.errors import NotFinite, RafloraError, StaleRound, StorageFailed, TooBusy
 from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.head_statistics import output_layer_of
+from raflora.common.reports.calibration import fitted_temperature
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.protection import Protection
+from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
@@ -44,6 +47,14 @@ class PublishedAdapter:
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
     changes: tuple[Change, ...] = ()
     protection: Protection | None = None
+    temperature: float | None = None  # for the export to apply; `adapter` does not include it
+
+
+def temperature_of(manifest: Manifest, state: State, number: int) -> float | None:
+    """Return the temperature that calibrates a round's adapter, or None if the sites' sums give none."""
+    record = state.record_of(number)
+    temperature = fitted_temperature(record.sums.get(CALIBRATION.name, ())) if record else None
+    return temperature if temperature and output_layer_of(manifest.spec, len(manifest.model.labels)) else None
 
 
 def protection_of(manifest: Manifest, state: State) -> Protection:
@@ -75,7 +86,7 @@ class Publisher:
         self._pool = make_pool(foundation.config.aggregation.processes)
         self._merging = 0
         self._exporting = asyncio.Lock()  # allows only one writer of the export folder
-        self._exported = (0, 0)  # the latest round and the adapter's round at this process's last export
+        self._exported: tuple[int, int, float | None] = (0, 0, None)  # `_newest` at this process's last export
 
     def close(self) -> None:
         """Shut down the aggregation pool."""
@@ -122,7 +133,10 @@ class Publisher:
             await self._export_newest(self._on_published)
 
     async def watch_attempts(self) -> None:
-        """Sweep after every rollback and retried round, whose uploads may fill the disk. Runs until stopped."""
+        """Sweep after every rollback and retried round, whose uploads may fill the disk. Runs until stopped.
+
+        Also exports the latest adapter again once its evaluation has given it a temperature.
+        """
         engine, version, swept = self._foundation.engine, -1, 1
         changes = len(engine.state.changes)
         while not engine.is_stopping:
@@ -131,6 +145,8 @@ class Publisher:
             changes = len(engine.state.changes)
             if (attempt > 1 and attempt != swept) or has_changed or self._foundation.blobs.is_behind:
                 await self.sweep_if_possible()
+            elif self._on_published is not None and self._newest[2] and self._newest != self._exported:
+                await self._export_newest(self._on_published)
             swept = attempt
 
     async def sweep_if_possible(self) -> None:
@@ -229,12 +245,18 @@ class Publisher:
         except (RafloraError, OSError, MemoryError) as error:  # the next request rebuilds the slice or gets the error
             log.warning("a slice could not be made", why=str(error))
 
+    @property
+    def _newest(self) -> tuple[int, int, float | None]:
+        """The latest round, the global adapter's round, and its temperature, which its evaluation brings later."""
+        state, manifest = self._foundation.engine.state, self._foundation.manifest
+        return state.round, state.adapter_round, manifest and temperature_of(manifest, state, state.adapter_round)
+
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
         async with self._exporting:
             foundation, state = self._foundation, self._foundation.engine.state
-            if (state.round, state.adapter_round) == self._exported:
+            if self._newest == self._exported:
                 return
-            self._exported = state.round, state.adapter_round
+            self._exported = self._newest
             with foundation.pinned(state.adapter_digest):
                 await self._export(export, state.adapter_round, state.adapter_digest)
 
@@ -248,7 +270,15 @@ class Publisher:
             used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
             num_rounds, protection = state.known_rules.num_rounds, protection_of(manifest, state)
             published = PublishedAdapter(
-                adapter, manifest, number, num_rounds, used, differs, state.changes, protection
+                adapter,
+                manifest,
+                number,
+                num_rounds,
+                used,
+                differs,
+                state.changes,
+                protection,
+                temperature_of(manifest, state, number),
             )
             await foundation.on_disk(export, published)
             reach("adapter.exported")

@@ -9,7 +9,7 @@ import math
 import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
-from dataclasses import asdict, fields
+from dataclasses import asdict, fields, replace
 from typing import Any, TypeAlias
 
 import grpc.aio
@@ -19,6 +19,7 @@ from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, Modu
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
+from raflora.common.reports.quantities import checked_sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.tasks import SEQ2SEQ
@@ -27,6 +28,7 @@ from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, software_version
 from raflora.coordinator.aggregation.methods import make_method
+from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
@@ -39,7 +41,7 @@ from raflora.coordinator.incoming.intake import MAX_METRICS
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
-from raflora.coordinator.servicers.handshake import handshake_response
+from raflora.coordinator.servicers.handshake import handshake_response, wanted_sums
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
@@ -271,7 +273,6 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         self, request: pb.SubmitEvaluationRequest, context: _Context
     ) -> pb.SubmitEvaluationResponse:
         """Commit an evaluation."""
-        evaluation = Evaluation(request.num_examples, _metrics_of(request))
         if request.class_counts:
             await self._service.known_member(request.client_id, request.enrol_key)  # before the costly decoding
             state = self._service.engine.state
@@ -284,7 +285,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             number=request.round,
             attempt=request.attempt,
             slice_digest=request.slice_digest,
-            evaluation=with_counts(evaluation, request.class_counts, request.counts_status, self._service.config),
+            evaluation=evaluation_of(request, self._service.config),
         )
         outcome = await self._service.intake.submit_evaluation(submission, request.enrol_key)
         reach("evaluation.answering")
@@ -399,6 +400,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             masked=None if task.masked is None else message_of(task.masked),
             max_change=0.0 if task.masked is None else self._service.config.aggregation.max_change or 0.0,
         )
+
+
+def evaluation_of(request: pb.SubmitEvaluationRequest, config: CoordinatorConfig) -> Evaluation:
+    """Decode an evaluation. Raises InvalidRequest if its class counts or sums do not fit the federation."""
+    sums = checked_sums({one.name: one.values for one in request.sums}, request.num_examples, wanted_sums(config))
+    evaluation = Evaluation(request.num_examples, _metrics_of(request))
+    return replace(with_counts(evaluation, request.class_counts, request.counts_status, config), sums=sums)
 
 
 def message_of(task: MaskedTask) -> pb.MaskedTask:

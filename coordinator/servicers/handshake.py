@@ -35,6 +35,7 @@ def handshake_response(
         trains_core_beside=config.adapter.core,
         wants_statistics=has_head and config.adapter.head == "closed-form",
         wants_reports=True,
+        wants_sums=wanted_sums(config),
         min_organisations=config.aggregation.min_organisations if config.aggregation.masked else 0,
         model=pb.ModelRequest(
             base_model=config.model.base_model,
@@ -50,10 +51,16 @@ def handshake_response(
     )
 
 
+def wanted_sums(config: CoordinatorConfig) -> list[str]:
+    """Return the names of the quantities that SubmitEvaluationRequest.sums may hold."""
+    return [name for name, one in QUANTITIES.items() if one.size and task_spec(config.model.task).target in one.targets]
+
+
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     """List everything that a federation with these settings asks a site to send."""
     asked = handshake_response(config, "")
-    sums = [QUANTITIES[name] for name in asked_sums(config.model.task, statistics=asked.wants_statistics, reports=True)]
+    names = asked_sums(config.model.task, statistics=asked.wants_statistics, reports=True, others=asked.wants_sums)
+    sums = [QUANTITIES[name] for name in names]
     sums = [one for one in sums if one is HEAD_STATISTICS or not (one.is_sensitive and asked.min_organisations)]
     update = disclosure.describe_update(
         trains_core=asked.trains_core,

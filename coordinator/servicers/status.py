@@ -11,7 +11,7 @@ from raflora.common.errors import InvalidRequest, UnknownBlob
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.federation.state import Phase
-from raflora.coordinator.global_adapter.publishing import protection_of
+from raflora.coordinator.global_adapter.publishing import protection_of, temperature_of
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
@@ -105,6 +105,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             preprocessing_differs=differs,
             protection=federation_pb2.Protection(**asdict(protection_of(manifest, self._service.engine.state))),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
+            temperature=temperature_of(manifest, self._service.engine.state, found.round),
             skipped_rounds=sorted(set(range(1, found.round)) - self._service.engine.state.lineage_of(found.round)),
         )
 

@@ -33,6 +33,7 @@ _OMITTED_DEFAULTS = (
     ',"is_copy":false',
     ',"pooled":[]',
     ',"copies":[]',
+    ',"sums":{}',
     ',"data":null',
     ',"preprocessing":null',
     ',"changed_preprocessing":false',

@@ -1,11 +1,15 @@
-"""The class counts that leave with an evaluation, and their description in the egress log. All functions are pure."""
+"""The class counts and other sums that leave with an evaluation. All functions are pure."""
 
 from base64 import b64decode
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 
+from raflora.common.errors import InvalidRequest
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountLimits, CountsStatus, decode_counts
+from raflora.common.reports.quantities import checked_sums
+from raflora.common.reports.sums import Sums
 from raflora.worker.config import SitePolicy
 from raflora.worker.guard.report_offer import limits_of
 
@@ -42,3 +46,12 @@ def release_of(offered: CountsStatus | None, limits: CountLimits | None, encoded
         "sha256": sha256(content).hexdigest(),
     }
     return CountsRelease(content, str(CountsStatus.REDUCED if counts.is_reduced else CountsStatus.SENT), logged)
+
+
+def sums_to_send(sums: Sums, num_examples: int, offered: Collection[str], limits: CountLimits) -> Sums:
+    """Return the trainer's sums that were offered and are within their bounds, unless they cover too few records."""
+    found = dict[str, tuple[float, ...]]()
+    for name in sums if num_examples >= max(limits.min_class_records, limits.min_cell_size) else ():
+        with suppress(InvalidRequest):
+            found |= checked_sums({name: sums[name]}, num_examples, offered)
+    return found

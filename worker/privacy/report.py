@@ -6,6 +6,7 @@ The report is built from the worker's state folder only, without network access.
 from dataclasses import dataclass
 from pathlib import Path
 
+from raflora.common.reports.quantities import QUANTITIES
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard import egress
 from raflora.worker.privacy.accounting import compute_epsilon
@@ -26,6 +27,7 @@ class EgressSummary:
     masked_head_statistics: int = 0  # those of them that the coordinator sees only in a sum
     class_counts: int = 0  # evaluations that came with class counts
     data_summaries: int = 0
+    other_sums: tuple[str, ...] = ()  # names of the further sums over sites ever sent
 
 
 @dataclass(frozen=True)
@@ -69,6 +71,9 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
         masked_head_statistics=sum(words == egress.MASKED for words in statistics.values()),
         class_counts=sum("confusion" in entry.get("report", ()) for entry in entries),
         data_summaries=sum(bool(entry.get("report", {}).get("num_records")) for entry in entries),
+        other_sums=tuple(
+            n for n, one in QUANTITIES.items() if one.size and any(n in e.get("report", ()) for e in entries)
+        ),
     )
 
 
@@ -89,6 +94,7 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None) -> tuple[str
         found.append(f"evaluations with a confusion matrix and score histograms: {left.class_counts}")
     if left.data_summaries:
         found.append("a data summary: counts of records by class and by length")
+    found += (f"sums over the test records, for {QUANTITIES[name].title}" for name in left.other_sums)
     found += (
         "how long a training took, and whether it failed",
         "training on the same records by other workers or with other state folders",

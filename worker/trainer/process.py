@@ -353,7 +353,7 @@ class _Trainer:
             pace = EvaluationOptions(limit, progress, self._group or SINGLE_PROCESS)
             if request.by_record:
                 return outcomes_by(request.plan, session.model, tests, pace)
-            if request.counting is not None:
+            if request.counting is not None or request.wants_sums:
                 return counts_by(request.plan, session.model, tests, pace, request.counting)
             return Evaluated(*evaluate_by(request.plan, session.model, tests, pace))
 

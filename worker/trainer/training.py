@@ -26,8 +26,9 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.reports.calibration import TEMPERATURES, tempered_losses
-from raflora.common.tasks import Target, task_spec
+from raflora.common.reports.calibration import tempered_losses
+from raflora.common.reports.quantities import CALIBRATION
+from raflora.common.tasks import task_spec
 from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
@@ -58,6 +59,7 @@ class WorkOutcome:
     metrics: Mapping[str, float]
     seconds: float
     tempered_losses: tuple[float, ...] = ()  # of a classifier's evaluation: the mean loss at each of TEMPERATURES
+    num_labels: int = 0  # behind `tempered_losses`
 
 
 @dataclass(frozen=True)
@@ -203,9 +205,9 @@ def evaluate(
     )
     started = time.monotonic()
     tempered = _TemperedLosses()
-    if task_spec(model.task.name).target in (Target.CLASS, Target.TAGS):
-        trainer.model.register_forward_hook(tempered, with_kwargs=True)
-    found = _run(trainer, trainer.evaluate)
+    has_logits = task_spec(model.task.name).target in CALIBRATION.targets
+    with trainer.model.register_forward_hook(tempered, with_kwargs=True) if has_logits else nullcontext():
+        found = _run(trainer, trainer.evaluate)
     seconds = time.monotonic() - started
     found["eval_loss"] = share.mean(found["eval_loss"])
     if not math.isfinite(found["eval_loss"]):
@@ -213,7 +215,9 @@ def evaluate(
     measured = {name for name in found if name.startswith("eval_")} - TIMING_METRICS
     metrics = {name.removeprefix("eval_"): float(found[name]) for name in measured}
     metrics["eval_loss"] = metrics.pop("loss")
-    return WorkOutcome(metrics, seconds, tuple(share.mean(loss) for loss in tempered.means))
+    # Every process takes part in this sum, even one without labels. A placeholder example counts for nothing.
+    labels, *losses = group.gather_rows(tempered.sums[None] * bool(share.count)).sum(axis=0).tolist()
+    return WorkOutcome(metrics, seconds, tuple(loss / labels for loss in losses if labels), int(labels))
 
 
 # Timing metrics that the Trainer adds to the task's metrics.
@@ -229,18 +233,15 @@ class _TemperedLosses:
     """A forward hook that adds up a classifier's losses at every temperature, so that no logits are kept."""
 
     def __init__(self) -> None:
-        self._sums, self._count = np.zeros(len(TEMPERATURES)), 0
+        self.sums = np.zeros(CALIBRATION.size)  # the number of labels, then the loss at each temperature
 
     def __call__(self, _: nn.Module, __: Any, inputs: Mapping[str, torch.Tensor], outputs: Any) -> None:
         labels = inputs["labels"].cpu()
         logits = outputs["logits"].detach().float().cpu()
-        self._sums += tempered_losses(logits[labels >= 0].numpy(), labels[labels >= 0].numpy())
-        self._count += int((labels >= 0).sum())
-
-    @property
-    def means(self) -> list[float]:
-        """The mean loss per label at each temperature; empty if no label was seen."""
-        return (self._sums / self._count).tolist() if self._count else []
+        self.sums += [
+            int((labels >= 0).sum()),
+            *tempered_losses(logits[labels >= 0].numpy(), labels[labels >= 0].numpy()),
+        ]
 
 
 class _ProgressCallback(TrainerCallback):

@@ -309,6 +309,7 @@ class CoordinatorClient:
             metrics=evaluation.metrics,
             class_counts=evaluation.class_counts,
             counts_status=evaluation.counts_status,
+            sums=[pb.SiteSum(name=name, values=values) for name, values in evaluation.sums.items()],
         )
         answer = await self._answer(self._connection.federation.SubmitEvaluation(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)

@@ -57,6 +57,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         wants_statistics=answer.wants_statistics,
         wants_reports=answer.wants_reports,
         initial_adapter_digest=answer.initial_adapter_digest,
+        wants_sums=tuple(answer.wants_sums),
     )
 
 

@@ -17,6 +17,7 @@ from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts, entity_types
+from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.tasks import task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
@@ -42,7 +43,7 @@ from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.kinds import ScoredTask
 from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
-from raflora.worker.trainer.training import Diverged, Report, evaluate
+from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan
 
 log = structlog.get_logger()
@@ -138,18 +139,19 @@ def evaluate_by(
 
 
 def counts_by(
-    plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions, limits: CountLimits
+    plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions, limits: CountLimits | None
 ) -> Evaluated:
-    """Evaluate like `evaluate_by`, and add the class counts if the task has classes."""
+    """Evaluate like `evaluate_by`. If the task has classes, add its sums, and its class counts if there are limits."""
     task = model.task
     if plan.method != LOSS or not isinstance(task, SupportsCounts):
         return Evaluated(*evaluate_by(plan, model, tests, pace))
     seen: list[EvalPrediction] = []
-    metrics = _Evaluation(plan, model, tests, pace).losses(seen.append)
-    content = encode_counts(task.counts(seen[0], limits))
+    found = _Evaluation(plan, model, tests, pace).outcome(seen.append)
     # Counts that cannot fit are cut, so that the answer fits on a line. The agent does not send them.
-    encoded = b64encode(content[: limits.max_bytes + 1]).decode()
-    return Evaluated(len(seen[0].label_ids), metrics, counts=encoded)
+    content = b"" if limits is None else encode_counts(task.counts(seen[0], limits))[: limits.max_bytes + 1]
+    labels = float(found.num_labels)
+    sums = {CALIBRATION.name: (labels, *(labels * loss for loss in found.tempered_losses))} if labels else {}
+    return Evaluated(len(seen[0].label_ids), dict(found.metrics), counts=b64encode(content).decode(), sums=sums)
 
 
 def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:
@@ -218,7 +220,11 @@ class _Evaluation:
 
     def losses(self, look: Callable[[EvalPrediction], None] = lambda _: None) -> dict[str, float]:
         """Return the loss on the selected examples and the task's other metrics."""
-        outcome = evaluate(
+        return dict(self.outcome(look).metrics)
+
+    def outcome(self, look: Callable[[EvalPrediction], None]) -> WorkOutcome:
+        """Evaluate the selected examples. `look` receives the predictions."""
+        return evaluate(
             self.model,
             self.chosen(self.tests.data.test),
             collator=self.tests.preparation.collator,
@@ -227,7 +233,6 @@ class _Evaluation:
             group=self.pace.group,
             look=look,
         )
-        return dict(outcome.metrics)
 
 
 def text_terms(
