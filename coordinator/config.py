@@ -313,7 +313,7 @@ class MethodConfig(Section):
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
     It applies from round 3. `auto` chooses it from the number of sites in the round. 0: no momentum. `raflora init`
-    writes `auto`, except with `--secure-aggregation` or `--method core`."""
+    writes `auto`, except with `--method core`."""
 
     @property
     def options(self) -> MethodOptions:
@@ -336,8 +336,8 @@ class AggregationConfig(MethodConfig):
     """Enable secure aggregation (SecAgg): the coordinator learns only sums of updates, never an individual update.
     Requires the method `raflora-factors` or `core`, and at least three organizations."""
     min_organisations: int = Field(default=MIN_ORGANISATIONS, ge=MIN_ORGANISATIONS, le=1000)
-    """With secure aggregation, the minimum number of organizations in any sum. Ranks trained by fewer organizations
-    stay unchanged."""
+    """With secure aggregation, the minimum number of organizations in any sum. With `adapter.core`, no site trains a
+    rank that fewer organizations share. Without it, such ranks stay unchanged."""
 
     processes: int = Field(default=0, ge=0, le=256)
     """Number of processes that aggregate modules in parallel. 0: use up to four threads of the coordinator process."""

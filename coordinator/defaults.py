@@ -20,10 +20,6 @@ core = true                       # each site also trains a small core matrix th
 _HEAD = """\
 head = "closed-form"              # compute the head from the sites' statistics; see `raflora docs closed-form-head`
 """
-_MASKED_RANKS = """\
-global_rank = {rank}
-download = "whole"                # each site downloads the full adapter and trains only its rank slice
-"""
 _CORE_RANK = """\
 global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per layer
 """
@@ -76,11 +72,9 @@ def default_sections(
     if method == "core":
         ranks, max_rank, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
         learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
-    elif masked:
-        ranks, max_rank = _MASKED_RANKS, 64
-        aggregation = f'method = "raflora-factors"\n{masks}{_SHRINKAGE}'
     else:
         ranks, max_rank, aggregation = _RANKS, 128, _SHRINKAGE + _MOMENTUM
+        aggregation = f'method = "raflora-factors"\n{masks}{aggregation}' if masked else aggregation
         optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)
         if task_spec(task).corrects_drift:
             final = 0.4
@@ -108,7 +102,7 @@ def evaluation_section(task: str) -> str:
     return f"\n[evaluation]\n{generation if spec.is_encoder_decoder else ''}{metric}"
 
 
-def default_settings(narrowest_layer: int = 0, task: str = "") -> dict[str, dict[str, Any]]:
-    """Return the parsed sections of a federation that is created without options."""
-    sections = default_sections(narrowest_layer=narrowest_layer, task=task)
+def default_settings(narrowest_layer: int = 0, task: str = "", *, masked: bool = False) -> dict[str, dict[str, Any]]:
+    """Return the parsed sections of a federation that is created without other options."""
+    sections = default_sections(masked=masked, narrowest_layer=narrowest_layer, task=task)
     return {name: tomllib.loads(text) for name, text in sections.items()}

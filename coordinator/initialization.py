@@ -284,7 +284,7 @@ def check_settings(config: CoordinatorConfig) -> None:
     check_download(config.adapter.download, config.aggregation.options)
     check_momentum(config.aggregation.momentum, config.aggregation.options)
     if config.adapter.core:
-        check_core(config.adapter.download, config.aggregation.options)
+        check_core(config.adapter.download, config.aggregation.options, masked=config.aggregation.masked)
     check_ranks(config)
     if config.aggregation.masked:
         check_secure_aggregation(config)

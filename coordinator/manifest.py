@@ -280,7 +280,7 @@ class Manifest:
 
     def update_bytes(self, rank: int) -> int:
         """Return the number of bytes that a client of this rank uploads per round."""
-        return vector_bytes(self.trained_spec, rank) if self.aggregation.masked else self.update_layout(rank).size_bytes
+        return vector_bytes(self.update_spec, rank) if self.aggregation.masked else self.update_layout(rank).size_bytes
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
         """Return the file layout of the remainder that accompanies a slice at this rank."""
@@ -420,6 +420,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     rounds, ranks, evaluation = source.rounds, source.ranks, source.evaluation
     metric = evaluation.metric_of(source.model.task)
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
+    counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source)
     tries, usual = source.recovery.max_rollbacks, source.recovery.usual_learning_rate
     return Rules(
         first_round_seconds=rounds.first_round_seconds,
@@ -429,7 +430,8 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         training=training_of(source.training) if tries or rounds.continue_schedule else None,
         has_momentum=bool(source.aggregation.momentum),
         exchanges_statistics=exchanges,
-        min_organisations=source.aggregation.min_organisations if exchanges and source.aggregation.masked else 0,
+        min_organisations=source.aggregation.min_organisations if counts_organisations else 0,
+        caps_rare_ranks=caps_rare_ranks(source),
         num_rounds=rounds.num_rounds,
         global_rank=source.adapter.global_rank,
         seed=rounds.seed,
@@ -459,6 +461,11 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
             fallback_metric=LOSS if metric in POOLED and source.model.task != "custom" else "",
         ),
     )
+
+
+def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:
+    """Return whether a site gets a lower rank if too few share its own. A core matrix makes up for the rest."""
+    return source.aggregation.masked and source.adapter.core
 
 
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:

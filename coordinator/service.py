@@ -28,6 +28,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.failover.leadership import Leadership
 from raflora.coordinator.federation.explain import explain, explain_no_best
+from raflora.coordinator.federation.ranks import rare_rank_reason
 from raflora.coordinator.federation.requests import (
     ChangeRules,
     Claim,
@@ -50,7 +51,7 @@ from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_adapter_size
 from raflora.coordinator.initialization import CoordinatorContext, check_base_model, check_spec
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, caps_rare_ranks
 from raflora.coordinator.membership.invitations import Invitations
 from raflora.coordinator.membership.loading import PendingJoins
 from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
@@ -108,6 +109,7 @@ class Task:
     remainder: BlobReference | None = None  # the frozen rest of the adapter, if clients download the full adapter
     masked: MaskedTask | None = None  # set under secure aggregation
     steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
+    rank_reason: str = field(default="", kw_only=True)  # why the rank is below the granted one, if it is
 
 
 @dataclass(frozen=True)
@@ -381,7 +383,7 @@ class CoordinatorService:
         """Keep a client's offer of head statistics only if the federation can use it, and note its organization."""
         layer = self.foundation.known_manifest.closed_form_layer
         sends = profile.sends_statistics and layer is not None and layer.width <= MAX_WIDTH
-        needs_organisation = sends or self.config.recovery.max_rollbacks
+        needs_organisation = sends or self.config.recovery.max_rollbacks or caps_rare_ranks(self.config)
         organisation = self.security.organisation_of(client_id) if needs_organisation else ""
         return replace(profile, sends_statistics=sends, organisation=organisation)
 
@@ -454,4 +456,5 @@ class CoordinatorService:
             steps_changed=any(getattr(plan, name) != getattr(manifest.training, name) for name in STEP_SETTINGS),
             deadline_seconds=max(0.0, now_open.deadline_at - self.engine.now),
             masked=masked,
+            rank_reason=rare_rank_reason(state.known_rules, state.clients[client_id].rank, assignment.rank),
         )

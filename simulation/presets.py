@@ -4,13 +4,13 @@ from typing import Any, Literal, TypeAlias
 
 from raflora.coordinator.defaults import default_settings
 
-Preset: TypeAlias = Literal["init", "init-0.3.0"]
+Preset: TypeAlias = Literal["init", "init-secure", "init-0.3.0"]
 
 
 def preset_settings(preset: Preset, task: str, narrowest_layer: int = 0) -> dict[str, dict[str, Any]]:
     """Return the sections [adapter], [aggregation] and [training]. The narrowest layer, if known, limits the rank."""
-    if preset == "init":
-        return default_settings(narrowest_layer, task)
+    if preset != "init-0.3.0":
+        return default_settings(narrowest_layer, task, masked=preset == "init-secure")
     rank = min(128, narrowest_layer or 128)
     return {
         "adapter": {"global_rank": rank, "download": "whole", "core": True, "wire_dtype": "bfloat16"},

@@ -14,6 +14,7 @@ from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import check_file, digest_of
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.worker.config import PrivacyPolicy
@@ -36,7 +37,7 @@ from raflora.worker.privacy.ledger import FILE as LEDGER
 from raflora.worker.privacy.ledger import spend
 from raflora.worker.result_cache import TrainingResult, blob_of, load_result, save_result, work_digest
 from raflora.worker.secure_aggregation.participant import Participant
-from raflora.worker.secure_aggregation.vector import KeptTraining
+from raflora.worker.secure_aggregation.vector import KeptTraining, has_trained_cores
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, Train, to_line
 from raflora.worker.transport import uploads
@@ -178,7 +179,10 @@ class Assignment:
         """Train, and return the public keys for the sum that the update goes into."""
         done = await self._fetch_and_train()
         num_examples = reported_examples(self._context.config.policy, done.trained.num_examples)
-        return await asyncio.to_thread(part.offer, done.update.digest, num_examples)
+        trained = not part.has_cores or await asyncio.to_thread(
+            has_trained_cores, self._update_path, self._update_layout
+        )
+        return await asyncio.to_thread(part.offer, done.update.digest, num_examples, trained_cores=trained)
 
     async def _mask(self, request: MaskedTask) -> Update:
         """Mask this round's trained update and upload the masked vector in its place."""
@@ -191,13 +195,17 @@ class Assignment:
         slice_path = await self._with_timeout(self._context.slices.fetch(self._task.adapter), "download")
         usual = part.usual_change(done.trained.num_examples)
         trained = KeptTraining(slice_path, path, self._layout, self._task.scaling, loss, usual, self._task.max_change)
-        vector = await asyncio.to_thread(part.vector, replace(trained, freezes_head=self._task.plan.freezes_head))
+        plan = self._task.plan
+        reach = muon_reach(plan, steps_in(plan, done.trained.num_examples))
+        trained = replace(trained, freezes_head=plan.freezes_head, update_layout=self._update_layout, muon_reach=reach)
+        vector = await asyncio.to_thread(part.vector, trained)
         words = egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED
         return await self._upload(done, vector, await asyncio.to_thread(blob_of, vector), {}, words)
 
     def _participant(self, request: MaskedTask) -> Participant:
         config, client = self._context.config, self._context.client
-        return Participant(config.state_dir, client.client_id, client.papers, config.policy, self._task, request)
+        site = config.state_dir, client.client_id, client.papers, config.policy
+        return Participant(*site, self._task, request, has_cores=bool(self._terms.core_beside))
 
     @property
     def _upload_bytes(self) -> int:
@@ -222,7 +230,8 @@ class Assignment:
             request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
         async with self._context.trainer.turn("train", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress("training"))
-            shown = {"drift_correction": bool(request.drift_path)} if corrects_drift else {}
+            shown: dict[str, object] = {"drift_correction": bool(request.drift_path)} if corrects_drift else {}
+            shown |= {"why": task.rank_reason} if task.rank_reason else {}
             log.info("training", round=task.round, rank=task.lora_rank, examples=self._terms.num_examples, **shown)
             if privacy is not None:
                 request, mark = await self._spend_budget(privacy, request)

@@ -224,6 +224,7 @@ class Task:
     deadline_seconds: float = 0.0  # measured from the assignment; 0: no deadline
     max_count_bytes: int = 0  # the size limit of an evaluation's class counts; 0: none are wanted
     steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
+    rank_reason: str = field(default="", kw_only=True)  # why `lora_rank` is below the granted rank, if it is
     discarded_rounds: tuple[int, ...] = ()  # by rollbacks
     reference: Blob | None = None  # DPO's reference, in the form of `adapter`; None: the base model
     reference_remainder: Blob | None = None

@@ -27,7 +27,7 @@ _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", 
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
-    *("steps_changed", "discarded_rounds", "reference", "reference_remainder"),
+    *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
 )
 # Plan fields that older releases lack. They are left out of the work digest when unset.
 _NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name"})

@@ -174,9 +174,9 @@ def _slice_bytes(question: PlanInputs, rank: int) -> int:
 
 
 def _update_bytes(question: PlanInputs, rank: int) -> int:
-    if question.config.aggregation.masked:
-        return vector_bytes(question.trained_spec, rank)
     spec = trained_spec(question.spec, rank, question.setting)
+    if question.config.aggregation.masked:
+        return vector_bytes(spec if question.config.adapter.core else question.trained_spec, rank)
     return Layout(spec, rank, WireDtype(question.config.adapter.wire_dtype)).size_bytes
 
 
@@ -310,9 +310,14 @@ def _warnings(question: PlanInputs, partitions: Sequence[PlannedPartition], roun
     floor, masked = question.config.aggregation.weight_floor, question.config.aggregation.masked
     if masked:
         fewest = question.config.aggregation.min_organisations
-        warnings += [
-            too_few_organizations_warning(p.low, p.high, p.sites, fewest) for p in partitions if 0 < p.sites < fewest
-        ]
+        rare = [p for p in partitions if 0 < p.sites < fewest]
+        if not question.config.adapter.core:
+            warnings += [too_few_organizations_warning(p.low, p.high, p.sites, fewest) for p in rare]
+        elif rare and rare[0].low:
+            warnings.append(
+                f"no site will train above rank {rare[0].low}, because secure aggregation needs {fewest} organizations "
+                "at a rank; the larger sites will need less than is listed, and the cores train all directions"
+            )
         warnings += [why for site in question.sites for why in _too_few_batches(site, question.config.training)]
     # A core matrix still trains ranks that no slice covers. Secure aggregation has its own warning for few sites above.
     seen = [p for p in partitions if not (masked if p.sites else question.config.adapter.core)]

@@ -42,6 +42,12 @@ _STATE = "state"
 _DEFAULT_NAME = "federation"
 _MAX_NAME_CHARS = 40
 _WARM_RATE = "# A third of the usual rate, because the adapter is already trained.\nlearning_rate = {rate}"
+_ASK_SECURE = "Hide each site's updates with secure aggregation? It needs three organizations. [y/N]: "
+_SEES_SUMS = "Secure aggregation is on: the coordinator will see only sums of the sites' updates.\n"
+_SEES_UPDATES = (
+    "The coordinator will see each site's updates and statistics. With three organizations, --secure-aggregation hides "
+    "them.\n"
+)
 
 _SETTINGS = """\
 name = {name}
@@ -103,7 +109,7 @@ def init(
     federation: Annotated[str, Parameter(help="Name of the federation. Default: the name of FOLDER.")] = "",
     port: Annotated[UInt16, Parameter(help="Port that the coordinator listens on.")] = 7070,
     if_missing: Annotated[bool, Parameter(help="Create only the parts that do not exist yet.")] = False,
-    ask: Annotated[bool, Parameter(help="Prompt for the base model and the task.")] = False,
+    ask: Annotated[bool, Parameter(help="Prompt for the base model, the task and secure aggregation.")] = False,
     from_adapter: Annotated[
         Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder, which also names the model.")
     ] = None,
@@ -129,7 +135,12 @@ def init(
     if settings not in found and from_adapter is not None:
         text, note = _warm_settings(place, from_adapter, subject, updates)
     elif settings not in found:
-        text = _settings(place, model_sections(subject, ask=ask), updates)
+        sections = model_sections(subject, ask=ask)
+        if ask and updates.masked is None and not subject.model:
+            updates = replace(updates, masked=input(_ASK_SECURE).strip().lower() in ("y", "yes"))
+        text = _settings(place, sections, updates)
+    if text:
+        note += _SEES_SUMS if tomllib.loads(text)["aggregation"].get("masked") else _SEES_UPDATES
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
         _make_authority(authority, federation, ",".join(f"{host}:{port}" for host in hosts))

@@ -196,6 +196,7 @@ def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
         human_bytes(summary.bytes_sent),
         ("  in ", "dim"),
         human_seconds(summary.training_seconds + summary.aggregation_seconds + summary.evaluation_seconds),
+        (f"  {percent(summary.clipped_share)} clipped by the sites" if summary.clipped_share else "", "yellow"),
         ("  discarded" if summary.discarded else "", "yellow"),
     )
 

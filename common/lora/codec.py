@@ -181,6 +181,24 @@ def check_numbers(content: bytes | memoryview, layout: Layout, whose: str) -> No
             _check_accepted(raw[start : start + _CHECKED_BLOCK], name, whose, start)
 
 
+@dataclass(frozen=True)
+class StoredAdapter:
+    """An adapter in a file, which is read one module at a time."""
+
+    path: Path
+    layout: Layout
+
+
+def module_in(adapter: Adapter | StoredAdapter, name: str) -> Factors:
+    """Return one module of an adapter in memory or on disk."""
+    return adapter.modules[name] if isinstance(adapter, Adapter) else read_module(adapter.path, adapter.layout, name)
+
+
+def tensor_in(adapter: Adapter | StoredAdapter, name: str) -> Array:
+    """Return one fully trained tensor of an adapter in memory or on disk."""
+    return adapter.tensors[name] if isinstance(adapter, Adapter) else read_tensor(adapter.path, adapter.layout, name)
+
+
 def read_module(path: Path, layout: Layout, module: str, whose: str = "") -> Factors:
     """Read one module from a file that was validated when it was stored, without reading the rest."""
     names = name_of_lora_A(module), name_of_lora_B(module)

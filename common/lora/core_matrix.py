@@ -47,6 +47,12 @@ def slice_and_core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
     return AdapterSpec(spec.modules, core_spec(spec, rank).tensors)
 
 
+def without_cores(spec: AdapterSpec) -> AdapterSpec:
+    """Return the spec of the global adapter for updates of this spec, which may hold cores beside their slices."""
+    cores = slice_core_names((module.name for module in spec.modules), (tensor.name for tensor in spec.tensors))
+    return AdapterSpec(spec.modules, tuple(each for each in spec.tensors if each.name not in cores)) if cores else spec
+
+
 def name_of_core(module: str) -> str:
     """Return the wire name of a module's core matrix."""
     return f"{module}{CORE}"

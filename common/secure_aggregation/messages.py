@@ -40,6 +40,7 @@ class Offer:
     plan: str  # digest of the member's training plan, which must be the same for all members
     certificate: str = ""  # PEM
     signature: bytes = b""
+    has_cores: bool = True  # as in Member
 
     def to_bytes(self) -> bytes:
         """Serialize the message."""
@@ -52,6 +53,7 @@ class Offer:
                 "plan": self.plan,
                 "certificate": self.certificate,
                 "signature": _text(self.signature),
+                **({} if self.has_cores else {"has_cores": False}),
             }
         )
 
@@ -84,7 +86,10 @@ def read_offer(content: bytes, whose: str) -> Offer:
     """Parse and validate a member's key offer."""
     if len(content) > _MAX_OFFER_BYTES:
         raise InvalidRequest(f"{whose}: keys of {len(content)} bytes; at most {_MAX_OFFER_BYTES} are accepted")
-    payload = _read(content, whose, set(_OFFERED))
+    payload = _read(content, whose, None)
+    has_cores = payload.pop("has_cores", True)
+    if set(payload) != set(_OFFERED) or not isinstance(has_cores, bool):
+        raise InvalidRequest(f"{whose}: not a secure aggregation message")
     wrong = next((name for name, kind in _OFFERED.items() if type(payload[name]) is not kind), None)
     if wrong or payload["num_examples"] < 1 or not 0 < payload["scaling"] < inf:
         raise InvalidRequest(f"{whose}: the key offer has an invalid {wrong or 'num_examples or scaling'}")
@@ -96,6 +101,7 @@ def read_offer(content: bytes, whose: str) -> Offer:
         payload["plan"],
         payload["certificate"],
         _bytes(payload["signature"], None, whose),
+        has_cores,
     )
 
 

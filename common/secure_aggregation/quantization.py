@@ -4,6 +4,7 @@ A parameter moves by at most about learning rate x steps in a round, so the rang
 Each change is clipped to this range before it is weighted, and the weights sum to 1, so an honest sum stays in range.
 """
 
+from hashlib import shake_128
 from math import ceil, sqrt
 from typing import TypeAlias
 
@@ -34,9 +35,14 @@ def steps_of(num_examples: int, *, local_steps: int, local_epochs: float, batch_
     return local_steps or ceil(ceil(num_examples / batch_size) * local_epochs)
 
 
-def to_words(changes: Numbers, weight: float, *, limit: float, members: int) -> Words:
-    """Clip the changes to `limit`, multiply them by `weight` and quantize them for a sum of `members` vectors."""
+def to_words(changes: Numbers, weight: float, *, limit: float, members: int, dither: str = "") -> Words:
+    """Clip the changes to `limit`, multiply them by `weight` and quantize them for a sum of `members` vectors.
+
+    With `dither`, which seeds it, rounding is stochastic, so that a change below half a step still counts on average.
+    """
     steps = np.clip(changes, -limit, limit) * (weight * (_LARGEST - members) / limit)
+    if dither:
+        steps += (np.frombuffer(shake_128(dither.encode()).digest(len(steps)), np.uint8) - 127.5) / 256
     return np.rint(steps).astype(np.int16).view(np.uint16)
 
 

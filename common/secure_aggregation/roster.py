@@ -55,6 +55,7 @@ class Member:
     scaling: float  # the factor by which the client multiplies lora_B @ lora_A
     channel_key: bytes  # public X25519 key for encrypted messages between two members
     mask_key: bytes  # public X25519 key for pairwise masks
+    has_cores: bool = True  # False: it left the federation's core matrices at zero, as a site with DP-SGD does
 
 
 def threshold_of(members: int) -> int:
@@ -84,12 +85,17 @@ class Roster:
     members: tuple[Member, ...]  # sorted by client id
     limit: float  # the clipping limit; see quantization.py
     min_organisations: int = MIN_ORGANISATIONS
+    # For core matrices that are trained with the slices, which are part of the first segment:
+    core_limit: float = 0.0  # their clipping limit, before a layer's factor; 0: there are none
+    core_divisors: tuple[float, ...] = ()  # of each member's number of examples, as in Manifest.core_steps
 
     @cached_property
     def digest(self) -> bytes:
         """The SHA-256 of all fields."""
         header = [self.attempt.manifest_digest, self.attempt.round, self.attempt.attempt]
         header += [self.limit.hex(), self.min_organisations]
+        if self.core_limit:
+            header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
         members = [
             [
                 m.client_id,
@@ -138,32 +144,42 @@ class Roster:
         return tuple(member for member in self.members if member.rank >= self.segments[segment][1])
 
     def weights(self, segment: int) -> Mapping[str, float]:
-        """Return each owner's weight in a segment's sum. Weights are proportional to num_examples and sum to 1.
+        """Return each owner's weight in a segment's sum. Weights follow num_examples and sum to 1."""
+        return self._capped({member.client_id: float(member.num_examples) for member in self.owners(segment)})
 
-        An organization's weight is capped at that of all others combined. Otherwise the sum would be close to its
-        own update.
-        """
-        owners = self.owners(segment)
-        totals = _by_organisation({m.client_id: float(m.num_examples) for m in owners}, owners)
-        largest = max(totals, key=lambda name: (totals[name], name))
-        others = sum(totals.values()) - totals[largest]
-        factor = min(1.0, others / totals[largest]) if others else 1.0
-        capped = {m.client_id: m.num_examples * (factor if m.organisation == largest else 1.0) for m in owners}
-        whole = sum(capped.values())
-        return {client_id: examples / whole for client_id, examples in capped.items()}
+    @cached_property
+    def core_weights(self) -> Mapping[str, float]:
+        """Each member's weight in the sum of the cores. All are 0 if too few organizations have trained theirs."""
+        pairs = zip(self.members, self.core_divisors, strict=False)
+        weights = self._capped({m.client_id: m.num_examples / divisor for m, divisor in pairs if m.has_cores})
+        hides = self._hides(weights, weights)
+        return {name: weights.get(name, 0.0) * hides for name in self.places}
 
     def opens(self, segment: int, arrived: Collection[str]) -> bool:
         """Return whether a segment may be unmasked, given the clients whose vectors arrived."""
-        owners = [member for member in self.owners(segment) if member.client_id in arrived]
-        weights = self.weights(segment)
-        sent = _by_organisation({m.client_id: weights[m.client_id] for m in owners}, owners)
-        return len(sent) >= self.min_organisations and max(sent.values()) <= _MAX_ORGANIZATION_WEIGHT * sum(
-            sent.values()
-        )
+        if not segment and any(self.core_weights.values()) and not self._hides(self.core_weights, arrived):
+            return False
+        return self._hides(self.weights(segment), arrived)
 
+    def _capped(self, amounts: Mapping[str, float]) -> Mapping[str, float]:
+        """Normalize the amounts, with no organization above all others combined: the sum would be close to its own."""
+        totals = self._by_organisation(amounts)
+        largest = max(totals, key=lambda name: (totals[name], name), default="")
+        others = sum(totals.values()) - totals.get(largest, 0.0)
+        factor = min(1.0, others / totals[largest]) if others else 1.0
+        capped = {
+            c: amount * (factor if self.member(c).organisation == largest else 1.0) for c, amount in amounts.items()
+        }
+        whole = sum(capped.values())
+        return {client_id: amount / whole for client_id, amount in capped.items()}
 
-def _by_organisation(amounts: Mapping[str, float], members: Collection[Member]) -> dict[str, float]:
-    totals: dict[str, float] = {}
-    for member in members:
-        totals[member.organisation] = totals.get(member.organisation, 0.0) + amounts[member.client_id]
-    return totals
+    def _hides(self, weights: Mapping[str, float], arrived: Collection[str]) -> bool:
+        sent = self._by_organisation({c: weight for c, weight in weights.items() if weight and c in arrived}).values()
+        return len(sent) >= self.min_organisations and max(sent) <= _MAX_ORGANIZATION_WEIGHT * sum(sent)
+
+    def _by_organisation(self, amounts: Mapping[str, float]) -> dict[str, float]:
+        totals: dict[str, float] = {}
+        for client_id, amount in amounts.items():
+            organisation = self.member(client_id).organisation
+            totals[organisation] = totals.get(organisation, 0.0) + amount
+        return totals

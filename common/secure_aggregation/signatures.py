@@ -39,10 +39,11 @@ def signer_of(offer: Offer, attempt: Attempt, client_id: str, authority: bytes |
 def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | None) -> Member:
     """Build a client's roster entry from its offer."""
     organisation = client_id if signer is None else signer.subject.organisation
-    return Member(client_id, organisation, rank, offer.num_examples, offer.scaling, offer.channel_key, offer.mask_key)
+    keys = offer.channel_key, offer.mask_key
+    return Member(client_id, organisation, rank, offer.num_examples, offer.scaling, *keys, offer.has_cores)
 
 
 def _content(offer: Offer, attempt: Attempt, client_id: str) -> bytes:
     sum_of = (attempt.manifest_digest, attempt.round, attempt.attempt, client_id)
-    terms = (offer.num_examples, offer.scaling, offer.plan)
+    terms = (offer.num_examples, offer.scaling, offer.plan, *(() if offer.has_cores else ("without cores",)))
     return f"raflora masked sum {sum_of} {terms} {offer.channel_key.hex()} {offer.mask_key.hex()}".encode()

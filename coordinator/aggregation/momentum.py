@@ -13,26 +13,17 @@ needed. Core matrices change nothing outside that space. Fully trained tensors g
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Literal
 
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Array, Factors
-from raflora.common.lora.codec import Layout, read_module, read_tensor
+from raflora.common.lora.codec import StoredAdapter, module_in, tensor_in
 from raflora.common.recipe.rules import server_momentum
 from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.coordinator.aggregation.low_rank import completed
 from raflora.coordinator.aggregation.method import MergedModule
 from raflora.coordinator.aggregation.stacking import canonical
-
-
-@dataclass(frozen=True)
-class StoredAdapter:
-    """A global adapter in a file, which is read one module at a time."""
-
-    path: Path
-    layout: Layout
 
 
 @dataclass(frozen=True)
@@ -49,9 +40,7 @@ class Momentum:
 
     def on_module(self, name: str, merged: MergedModule, previous: Factors) -> MergedModule:
         """Add the momentum term to a module's aggregate, whose lora_A must have orthonormal rows."""
-        held = self.earlier
-        earlier = held.modules[name] if isinstance(held, Adapter) else read_module(held.path, held.layout, name)
-        rows = merged.factors.lora_A
+        earlier, rows = module_in(self.earlier, name), merged.factors.lora_A
         change = previous.lora_B @ (previous.lora_A @ rows.T) - earlier.lora_B @ (earlier.lora_A @ rows.T)
         columns = merged.factors.lora_B + self.beta * change.astype(np.float64)
         # Slices are prefixes, so the directions must be orthogonal and sorted by strength again.
@@ -62,8 +51,7 @@ class Momentum:
 
     def on_tensor(self, name: str, mean: Array, previous: Array) -> Array:
         """Add the momentum term to a fully trained tensor's aggregate."""
-        held = self.earlier
-        earlier = held.tensors[name] if isinstance(held, Adapter) else read_tensor(held.path, held.layout, name)
+        earlier = tensor_in(self.earlier, name)
         return np.asarray(mean + np.float32(self.beta) * (previous - earlier), np.float32)
 
 

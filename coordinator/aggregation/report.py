@@ -50,7 +50,10 @@ class RoundReport:
 
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""
-        return asdict(self)
+        content = asdict(self)
+        if not self.clipping.clipped_share:  # earlier releases reject the field
+            del content["clipping"]["clipped_share"]
+        return content
 
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> "RoundReport":

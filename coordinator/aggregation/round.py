@@ -26,6 +26,7 @@ from raflora.common.lora.core_matrix import (
     name_of_core,
     prepare_for_core_training,
     slice_core_names,
+    without_cores,
 )
 from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.certificate import worst_of
@@ -101,8 +102,7 @@ class AggregationJob:
     @cached_property
     def previous_spec(self) -> AdapterSpec:
         """The spec of the global adapter, which excludes those core matrices."""
-        tensors = tuple(tensor for tensor in self.spec.tensors if tensor.name not in self.cores)
-        return AdapterSpec(self.spec.modules, tensors) if self.cores else self.spec
+        return without_cores(self.spec)
 
 
 @dataclass(frozen=True)

@@ -1,14 +1,14 @@
 """The coordinator's side of secure aggregation: unmask the sum and add it to the global factors (raflora-factors).
 
 Only sums are ever unmasked. A segment sent by too few organizations stays masked, and its rank indices keep their
-previous directions.
+previous directions. Core matrices are in the first segment, to which every site contributes.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import cached_property
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
 from hashlib import sha256
-from math import prod
+from math import inf, prod
 from pathlib import Path
 from typing import TypeVar
 
@@ -16,21 +16,34 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest
-from raflora.common.lora.adapter import AdapterSpec, Array
-from raflora.common.lora.codec import Layout, WireDtype, name_of_lora_A, name_of_lora_B, read_module, read_tensor
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
+from raflora.common.lora.codec import (
+    Layout,
+    StoredAdapter,
+    WireDtype,
+    module_in,
+    name_of_lora_A,
+    name_of_lora_B,
+    tensor_in,
+)
+from raflora.common.lora.core_matrix import balanced, core_delta, name_of_core, slice_core_names, without_cores
+from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
-from raflora.common.secure_aggregation.quantization import Numbers, from_words
-from raflora.common.secure_aggregation.roster import Roster
+from raflora.common.secure_aggregation.quantization import Numbers, Words, from_words
+from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
 from raflora.common.secure_aggregation.wide_sum import WideWords
+from raflora.coordinator.aggregation.clipping import Clipping
 from raflora.coordinator.aggregation.factor_means import apply_changes
-from raflora.coordinator.aggregation.method import MethodOptions
+from raflora.coordinator.aggregation.low_rank import truncate_by_squares, truncate_product
+from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import weight_rule
 from raflora.coordinator.aggregation.momentum import Momentum
 from raflora.coordinator.aggregation.report import Participation
 from raflora.coordinator.aggregation.round import AggregationResult, assembled, blas
+from raflora.coordinator.aggregation.stacking import canonical
 
 Word = TypeVar("Word", np.uint16, np.uint64)
 
@@ -49,7 +62,7 @@ class MaskedInputs:
 class MaskedJob:
     """All inputs of a round's secure aggregation."""
 
-    spec: AdapterSpec
+    spec: AdapterSpec  # of the updates
     global_rank: int
     previous: Path  # the global adapter that the round started from, in float32
     options: MethodOptions
@@ -65,6 +78,7 @@ class MaskedSum:
     changes: Mapping[str, Numbers] = field(repr=False)  # the owners' weighted mean change; zero where still masked
     cut: float  # the fraction of changes that were clipped to the limit
     train_loss: float | None  # None if no client reported a loss
+    members: tuple[Member, ...] = ()  # whose changes it holds
 
 
 def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
@@ -72,71 +86,107 @@ def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
 
     Raises InvalidRequest if no segment may be unmasked, or CorruptTransfer if a revealed share is invalid.
     """
+    spec = without_cores(job.spec)
+    previous = StoredAdapter(job.previous, Layout(spec, job.global_rank, WireDtype.FLOAT32))
+    mean = mean_change(job.inputs, job.spec, job.global_rank)
+    return apply_sum(previous, mean, job.options, job.levels, job.momentum), mean
+
+
+def apply_sum(
+    previous: Adapter | StoredAdapter,
+    mean: MaskedSum,
+    options: MethodOptions,
+    levels: Sequence[int],
+    momentum: Momentum | None,
+) -> AggregationResult:
+    """Return the global adapter that follows from an unmasked sum."""
+    ranks, examples = tuple(m.rank for m in mean.members), tuple(m.num_examples for m in mean.members)
+    spec, rank = (
+        (previous.spec, previous.rank)
+        if isinstance(previous, Adapter)
+        else (previous.layout.spec, previous.layout.rank)
+    )
+    shrinkage, merged, tensors = weight_rule(options)(ranks, examples, rank).updates.sum(axis=0), {}, dict[str, Array]()
     with blas().limit(limits=1):
-        mean = mean_change(job.inputs, job.spec, job.global_rank)
-        layout = Layout(job.spec, job.global_rank, WireDtype.FLOAT32)
-        arrived = [job.inputs.roster.member(client_id) for client_id in sorted(job.inputs.vectors)]
-        ranks, examples = tuple(m.rank for m in arrived), tuple(m.num_examples for m in arrived)
-        shrinkage = weight_rule(job.options)(ranks, examples, job.global_rank).updates.sum(axis=0)
-        merged = {}
-        for module in job.spec.modules:
-            lora_A, lora_B = (mean.changes[name(module.name)] for name in (name_of_lora_A, name_of_lora_B))
-            previous = read_module(job.previous, layout, module.name)
-            merged[module.name] = apply_changes(previous, lora_B * shrinkage, shrinkage[:, None] * lora_A)
-            if job.momentum is not None:
-                merged[module.name] = job.momentum.on_module(module.name, merged[module.name], previous)
-        tensors: dict[str, Array] = {}
-        for tensor in job.spec.tensors:
-            before = read_tensor(job.previous, layout, tensor.name)
-            tensors[tensor.name] = (before + mean.changes[tensor.name].reshape(tensor.shape)).astype(np.float32)
-            if job.momentum is not None:
-                tensors[tensor.name] = job.momentum.on_tensor(tensor.name, tensors[tensor.name], before)
-    return assembled(merged, tensors, Participation(ranks, examples, job.levels)), mean
+        for name in (module.name for module in spec.modules):
+            lora_A, lora_B = (mean.changes[name_of(name)] for name_of in (name_of_lora_A, name_of_lora_B))
+            before, changes = module_in(previous, name), (lora_B * shrinkage, shrinkage[:, None] * lora_A)
+            core = mean.changes.get(name_of_core(name))
+            module = apply_changes(before, *changes) if core is None else _with_core(name, before, *changes, core)
+            merged[name] = module if momentum is None else momentum.on_module(name, module, before)
+        for tensor in spec.tensors:
+            was = tensor_in(previous, tensor.name)
+            tensors[tensor.name] = (was + mean.changes[tensor.name].reshape(tensor.shape)).astype(np.float32)
+            if momentum is not None:
+                tensors[tensor.name] = momentum.on_tensor(tensor.name, tensors[tensor.name], was)
+    has_cores = any(name_of_core(name) in mean.changes for name in merged)
+    result = assembled(merged, tensors, Participation(ranks, examples, tuple(levels), has_cores))
+    return replace(result, report=replace(result.report, clipping=Clipping(clipped_share=mean.cut)))
+
+
+def _with_core(name: str, previous: Factors, lora_B: Numbers, lora_A: Numbers, core: Numbers) -> MergedModule:
+    """Add the changes to the balanced factors from which the sites started, and the mean core to their product."""
+    started, rows = balanced(name, previous), previous.lora_A.astype(np.float64)
+    columns, changed = started.lora_B + lora_B, lora_A.any(axis=1)
+    along_rows = columns * np.linalg.norm(started.lora_A, axis=1) + core_delta(
+        name, previous, core.reshape(len(rows), -1)
+    )
+    left, right = np.hstack([along_rows, columns[:, changed]]), np.vstack([rows, lora_A[changed]])
+    return canonical(truncate_by_squares(left, right, rows) or truncate_product(left, right, rows))
 
 
 def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> MaskedSum:
     """Unmask and dequantize the sum. Raises the same errors as `aggregate_masked`."""
-    roster, unmasking = inputs.roster, _Unmasking(inputs)
-    _check_opens(inputs)
+    unmasking = _Unmasking(inputs)
+    return dequantized(inputs.roster, inputs.vectors, partial(unmasking.total, word=np.uint16), spec, global_rank)
+
+
+def dequantized(
+    roster: Roster,
+    arrived: Collection[str],
+    total: Callable[[int, int, int], Words],
+    spec: AdapterSpec,
+    global_rank: int,
+) -> MaskedSum:
+    """Return the mean changes. `total` returns the sum of a segment, given its index, offset and number of words."""
+    _check_opens(roster, arrived)
     changes = {tensor.name: np.zeros((1, prod(tensor.shape))) for tensor in spec.tensors}
     for module in spec.modules:
         changes[name_of_lora_A(module.name)] = np.zeros((global_rank, module.in_features))
         changes[name_of_lora_B(module.name)] = np.zeros((module.out_features, global_rank))
-    offset, meters = 0, np.zeros(len(METERS))
+    cores = slice_core_names((module.name for module in spec.modules), changes)
+    of_cores = sum(weight for name, weight in roster.core_weights.items() if name in arrived) or inf
+    offset, meters, members = 0, np.zeros(len(METERS)), len(roster.members)
     for segment, bounds in enumerate(roster.segments):
         count = segment_words(spec, bounds)
-        if roster.opens(segment, inputs.vectors):
-            words = unmasking.total(segment, offset, count, np.uint16)
-            sent = sum(weight for name, weight in roster.weights(segment).items() if name in inputs.vectors)
-            members, at = len(roster.members), 0
+        if roster.opens(segment, arrived):
+            words, at = total(segment, offset, count), 0
+            sent = sum(weight for name, weight in roster.weights(segment).items() if name in arrived)
             for piece in pieces_of(spec, bounds):
-                of_piece = words[at : at + piece.count]
-                numbers = (
-                    from_words(
-                        of_piece, limit=roster.scaled_limit if piece.is_scaled else roster.limit, members=members
-                    )
-                    / sent
-                )
+                limit, weight = roster.scaled_limit if piece.is_scaled else roster.limit, sent
+                if piece.name in cores:
+                    limit, weight = roster.core_limit * layer_factor(piece.name), of_cores
+                numbers = from_words(words[at : at + piece.count], limit=limit, members=members) / weight
                 changes[piece.name][slice(*piece.rows), slice(*piece.columns)] = numbers.reshape(piece.shape)
                 at += piece.count
             for place, limit in enumerate(METERS if segment == 0 else ()):
                 meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0] / sent
         offset += count
     cut, train_loss, reporting_weight = map(float, meters)
-    return MaskedSum(changes, cut, train_loss / reporting_weight if reporting_weight > 0.0 else None)
+    loss = train_loss / reporting_weight if reporting_weight > 0.0 else None
+    return MaskedSum(changes, cut, loss, tuple(map(roster.member, sorted(arrived))))
 
 
 def wide_total(inputs: MaskedInputs, count: int) -> WideWords:
     """Unmask a sum of head statistics with `count` words. Raises the same errors as `aggregate_masked`."""
-    _check_opens(inputs)
+    _check_opens(inputs.roster, inputs.vectors)
     return _Unmasking(inputs).total(0, 0, count, np.uint64)
 
 
-def _check_opens(inputs: MaskedInputs) -> None:
-    roster = inputs.roster
-    if not roster.opens(0, inputs.vectors):
+def _check_opens(roster: Roster, arrived: Collection[str]) -> None:
+    if not roster.opens(0, arrived):
         raise InvalidRequest(
-            f"secure aggregation of {len(inputs.vectors)} clients: unmasking needs at least {roster.min_organisations} "
+            f"secure aggregation of {len(arrived)} clients: unmasking needs at least {roster.min_organisations} "
             "organizations, none with more than two thirds of the weight"
         )
 

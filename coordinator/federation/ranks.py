@@ -65,7 +65,33 @@ def select_cohort(rules: Rules, clients: tuple[Client, ...], number: int, attemp
     if rules.masks_updates:
         size = min(size, largest_roster(len({client.rank for client in clients})))
     drawn = sorted(clients, key=lambda c: _sampling_key(rules.seed, number, attempt, c.client_id))[:size]
-    return tuple(sorted((c.client_id, c.rank) for c in drawn))
+    return cohort_of(rules, drawn)
+
+
+def cohort_of(rules: Rules, clients: Sequence[Client]) -> tuple[tuple[str, int], ...]:
+    """Return the clients' (client ID, rank) pairs, sorted, with no training rank above `shared_rank`."""
+    highest = shared_rank(rules, clients)
+    return tuple(sorted((c.client_id, c.rank if c.profile.evaluates_only else min(c.rank, highest)) for c in clients))
+
+
+def shared_rank(rules: Rules, clients: Sequence[Client]) -> int:
+    """Return the highest rank whose secure sum would have enough organizations, or else the global rank."""
+    highest: dict[str, int] = {}
+    for client in (each for each in clients if rules.caps_rare_ranks and not each.profile.evaluates_only):
+        organisation = client.profile.organisation or client.client_id
+        highest[organisation] = max(client.rank, highest.get(organisation, 0))
+    ranks = sorted(highest.values(), reverse=True)
+    return ranks[rules.min_organisations - 1] if 0 < rules.min_organisations <= len(ranks) else rules.global_rank
+
+
+def rare_rank_reason(rules: Rules, granted: int, trained: int) -> str:
+    """Return why a client trains below its granted rank, or "" if the rule for rare ranks has not lowered it."""
+    if not rules.caps_rare_ranks or trained >= granted:
+        return ""
+    return (
+        f"rank {trained} in place of {granted}: secure aggregation needs {rules.min_organisations} organizations at a "
+        "rank; the core matrix still trains all directions"
+    )
 
 
 def _declared(rules: Rules, profile: Profile) -> Grant:

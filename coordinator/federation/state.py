@@ -118,13 +118,14 @@ class Rules:
     masks_updates: bool = False  # secure aggregation: a round goes through the steps of `MaskedStep`
     trains_core: bool = False  # every client trains the same core matrices, at the global rank
     exchanges_statistics: bool = False  # the head is computed from the clients' head statistics
-    min_organisations: int = 0  # in a secure sum of head statistics; 0: there is none
+    min_organisations: int = 0  # in a secure sum of head statistics, and per rank with `caps_rare_ranks`
     has_momentum: bool = False  # server momentum: a round also reads the adapter before the latest one
     first_round_seconds: float = 0.0  # how long round 1 waits for invited sites
     continues_schedule: bool = False  # added rounds continue from the current learning rate
     is_warm: bool = False  # the initial adapter is already trained
     recovery: Recovery | None = None
     training: Training | None = None  # the initial settings; set only if `recovery` or `continues_schedule` needs them
+    caps_rare_ranks: bool = False  # no client trains a rank whose secure sum could not be unmasked
 
     def quorum_of(self, cohort: int) -> int:
         """Return the number of updates that a round with this cohort size needs.

@@ -32,7 +32,7 @@ from raflora.coordinator.federation.events import (
     evolve,
 )
 from raflora.coordinator.federation.gains import GainReported, check_gain
-from raflora.coordinator.federation.head import DECLINED
+from raflora.coordinator.federation.head import DECLINED, Head
 from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.requests import (
     NOTHING,
@@ -92,6 +92,7 @@ class Aggregate:
     earlier_digest: str = ""  # see State.earlier_digest
     training: Training | None = field(default=None, kw_only=True)  # as in OpenRound
     measures_change: bool = field(default=False, kw_only=True)  # automatic recovery will look at the round's change
+    head: Head | None = field(default=None, kw_only=True, compare=False)  # its skew factor sets a secure sum's range
 
 
 @dataclass(frozen=True)
@@ -152,7 +153,12 @@ def pending(state: State) -> tuple[Command, ...]:
     measures = is_rate_high(state, opened)
     return (
         Aggregate(
-            *inputs, state.freezes_head, state.earlier_digest, training=opened.training, measures_change=measures
+            *inputs,
+            state.freezes_head,
+            state.earlier_digest,
+            training=opened.training,
+            measures_change=measures,
+            head=state.head,
         ),
     )
 

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.codec import Layout
-from raflora.coordinator.aggregation.momentum import Momentum, StoredAdapter, coefficient_of
+from raflora.common.lora.codec import Layout, StoredAdapter
+from raflora.coordinator.aggregation.momentum import Momentum, coefficient_of
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs

@@ -5,6 +5,7 @@ import structlog
 from raflora.common.secure_aggregation.messages import read_revealed_shares
 from raflora.coordinator.aggregation.round import AggregationResult
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
@@ -26,12 +27,12 @@ def merge_masked(
     for digest in (command.previous_digest, *(c.update.digest for c in command.inputs)):
         blobs.verify(digest)
     job = MaskedJob(
-        spec=manifest.trained_spec,
+        spec=manifest.update_spec,
         global_rank=manifest.adapter.global_rank,
         previous=blobs.open(command.previous_digest),
         options=manifest.aggregation.options,
         levels=levels,
-        inputs=inputs_of(manifest, closed, blobs),
+        inputs=inputs_of(manifest, closed, blobs, command.head),
         momentum=stored_momentum(command, manifest, blobs),
     )
     aggregated, total = aggregate_masked(job)
@@ -44,9 +45,9 @@ def merge_masked(
     return aggregated, total.train_loss
 
 
-def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore) -> MaskedInputs:
+def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore, head: Head | None = None) -> MaskedInputs:
     """Collect all messages that the members of a closed round have sent. Blocking."""
-    roster = roster_of(manifest, closed, blobs)
+    roster = roster_of(manifest, closed, blobs, head)
     sharers, arrived = sharers_of(closed), arrived_of(closed)
     shares = {part.client_id: shares_of(part, roster, blobs) for part in closed.assignments if part.shares}
     openings = {

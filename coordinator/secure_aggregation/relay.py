@@ -100,7 +100,7 @@ class MaskedRounds:
         """Return a warning for each rank partition that has too few organizations for its sum to be unmasked."""
         state, config = self._foundation.engine.state, self._foundation.config.aggregation
         found: list[str] = []
-        if not config.masked:
+        if not config.masked or self._foundation.config.adapter.core:  # no site then trains such ranks
             return found
         for low, high in pairwise((0, *state.rank_levels)):
             owners = {organisation_of(c.client_id) for c in state.enrolled_to_train if c.rank >= high}
@@ -145,7 +145,8 @@ class MaskedRounds:
         parts = tuple((opened.number, opened.attempt, part.client_id, part.keys) for part in opened.assignments)
         if self._cache is None or self._cache.of != parts:
             manifest, blobs = self._foundation.known_manifest, self._foundation.blobs
-            self._cache = _MessageCache(parts, partial(roster_of, manifest, opened, blobs), blobs)
+            head = self._foundation.engine.state.head
+            self._cache = _MessageCache(parts, partial(roster_of, manifest, opened, blobs, head), blobs)
         return self._cache
 
 

@@ -3,13 +3,15 @@
 from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer, read_shares
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, signer_of
+from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
 
 
-def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore) -> Roster:
+def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Head | None = None) -> Roster:
     """Build the round's roster, once its members are fixed. Blocking."""
     attempt = attempt_of(manifest, opened)
     members = []
@@ -19,9 +21,13 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore) -> Roster
             members.append(member_of(offer, part.client_id, part.rank, signer_of(offer, attempt, part.client_id)))
     if opened.kind is Kind.STATISTICS:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
-    largest = max(member.num_examples for member in members)
-    limit = manifest.change_limit(opened.number, largest, num_rounds=opened.num_rounds, training=opened.training)
-    return Roster(attempt, tuple(members), limit, manifest.aggregation.min_organisations)
+    num_rounds, num_sites = opened.num_rounds, len(opened.assignments)
+    plan = manifest.plan(
+        opened.number, "", num_rounds=num_rounds, head=head, training=opened.training, num_sites=num_sites
+    )
+    return training_roster(
+        attempt, members, plan, manifest.aggregation.min_organisations, has_cores=manifest.adapter.core
+    )
 
 
 def attempt_of(manifest: Manifest, opened: OpenRound) -> Attempt:

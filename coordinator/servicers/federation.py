@@ -349,6 +349,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lacks = "train a core matrix, which this federation requires (aggregation.method)"
         if config.adapter.core and not request.trains_cores_beside:
             lacks = "train a core matrix alongside its slice, which this federation requires (adapter.core)"
+        if config.adapter.core and config.aggregation.masked and not request.masks_cores:
+            lacks = (
+                "add core matrices to a secure sum, which this federation requires (adapter.core, aggregation.masked)"
+            )
         start, has_languages = self._service.foundation.warm_start, config.model.task == SEQ2SEQ and config.model.labels
         if (
             has_languages or (start and (start.chat_template or start.is_reference))
@@ -393,6 +397,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             evaluation=self._evaluation(),
             deadline_seconds=task.deadline_seconds,
             steps_changed=task.steps_changed,
+            rank_reason=task.rank_reason,
             discarded_rounds=discarded[-_MAX_DISCARDED:],
             manifest_digest=self._service.foundation.known_manifest.digest,
             num_rounds=state.known_rules.num_rounds,

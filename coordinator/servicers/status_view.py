@@ -1,15 +1,17 @@
 """Builds status messages from the federation's state, without making calls or changing anything."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from math import inf, nan
 
+from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.version import is_older, software_version
 from raflora.coordinator.aggregation.clipping import Clipped
 from raflora.coordinator.config import AggregationConfig
 from raflora.coordinator.federation.explain import explain_head
 from raflora.coordinator.federation.gains import gains_of
 from raflora.coordinator.federation.leaving import NO_NAME
+from raflora.coordinator.federation.ranks import rare_rank_reason
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Evaluation, Kind, RoundRecord
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
 from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
@@ -80,7 +82,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         warnings=_warnings(service),
         security=service.security.sentence,
         max_change=config.aggregation.max_change or 0.0,
-        privacy=_privacy_sentence(state, config.aggregation),
+        privacy=_privacy_sentence(state, config.aggregation, service.security.organisation_of),
         head=explain_head(state),
         reports=metrics_reports(state, config),
         sent_by_sites=sent_by_sites(config),
@@ -130,7 +132,7 @@ def _warnings(service: CoordinatorService) -> list[str]:
     ]
 
 
-def _privacy_sentence(state: State, aggregation: AggregationConfig) -> str:
+def _privacy_sentence(state: State, aggregation: AggregationConfig, organisation_of: Callable[[str], str] = str) -> str:
     masked = ""
     if aggregation.masked:
         masked = (
@@ -138,6 +140,11 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig) -> str:
             "organizations"
         )
     sites = state.enrolled_to_train
+    if not masked and len({organisation_of(site.client_id) for site in sites}) >= MIN_ORGANISATIONS:
+        masked = (
+            "the coordinator sees every site's update, although there are enough organizations to hide them with "
+            "`raflora init --secure-aggregation`"
+        )
     claimed = [site.profile.privacy.epsilon for site in sites if site.profile.privacy is not None]
     if not claimed:
         return masked
@@ -194,7 +201,7 @@ def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSumm
         device=client.profile.device,
         memory_bytes=client.profile.memory_bytes,
         num_examples=client.profile.num_examples,
-        rank_reason=client.rank_reason,
+        rank_reason=_rank_reason(service.engine.state, client),
         evaluates_only=client.profile.evaluates_only,
         quantization=client.profile.measured.quantization if client.profile.measured else "",
         examples_per_second=client.profile.examples_per_second,
@@ -212,6 +219,12 @@ def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSumm
         claimed_delta=client.profile.privacy.delta if client.profile.privacy else 0.0,
         gain=pb.Gain(**asdict(client.gain)) if client.gain else None,
     )
+
+
+def _rank_reason(state: State, client: Client) -> str:
+    opened = state.open.assignment_of(client.client_id) if state.open is not None else None
+    lowered = rare_rank_reason(state.known_rules, client.rank, opened.rank) if opened is not None else ""
+    return "; trains ".join(filter(None, (client.rank_reason, lowered)))
 
 
 def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.AssignmentStatus:
@@ -275,6 +288,7 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         energy_lost=report.energy_lost,
         contributions=[_contribution(c, clipped.get(c.client_id)) for c in record.contributions],
         furthest=report.clipping.furthest,
+        clipped_share=report.clipping.clipped_share,
         # The cost of one transfer per client. The running totals in the status also include retries.
         bytes_sent=sum(
             manifest.layout(c.rank).size_bytes + manifest.remainder_bytes(c.rank) for c in record.contributions

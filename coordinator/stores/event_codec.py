@@ -49,6 +49,7 @@ _OMITTED_DEFAULTS = (
     ',"invited":null',
     ',"is_outdated":false',  # of a head
     ',"other_members":[]',
+    ',"caps_rare_ranks":false',
     ',"accepted_members":[]',
 )
 

@@ -18,17 +18,22 @@ import numpy as np
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, effective
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
-from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics, OutputLayer
 from raflora.common.lora.statistics_file import (
     StatisticsLayout,
     check_statistics,
     decode_statistics,
     encode_statistics,
     max_count_of,
+    read_values,
+    statistics_of,
 )
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.secure_aggregation.roster import Attempt
+from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
+from raflora.coordinator.aggregation.secure_aggregation import apply_sum
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.requests import (
     AbortRound,
@@ -67,6 +72,7 @@ from raflora.simulation.clients.local_work import (
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
 from raflora.simulation.engine.drift import Drifts, drifts_content, next_drifts
+from raflora.simulation.engine.secure_sum import Trained, secure_sum
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.seeds import seeded_generator
@@ -162,7 +168,11 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     manifest = setup.manifest
     adapter = manifest.first_adapter()
     driver = _FederationDriver(setup, Checkpoint(State(), 0.0, adapter))
-    driver.ask(Initialize(manifest.rules, digest_of(manifest.content), digest_of(encode(adapter))))
+    driver.ask(
+        Initialize(
+            replace(manifest.rules, masks_updates=False), digest_of(manifest.content), digest_of(encode(adapter))
+        )
+    )
     driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:
         profile = Profile(
@@ -195,6 +205,7 @@ class _FederationDriver:
         self._events: list[tuple[float, Event]] = []
         self._download_bytes = 0  # since the last published round
         self._upload_bytes = 0
+        self._trained: dict[str, Trained] = {}  # under secure aggregation, by client
         self._started, self._cpu_started = time.perf_counter(), time.process_time()
 
     def advance(self) -> CheckpointUpdate:
@@ -252,13 +263,16 @@ class _FederationDriver:
         for assignment in opened.assignments:
             client, got = clients[assignment.client_id], for_rank(assignment.rank)
             token, name = self._claim(opened, assignment, got.digest), client.client_id
-            content = encode_statistics(work.collect(StatisticsTask(client, got.adapter, layer)), layout)
+            task = StatisticsTask(client, got.adapter, layer, 1 if manifest.aggregation.masked else MIN_CLASS_RECORDS)
+            content = encode_statistics(work.collect(task), layout)
             statistics = decode_statistics(content, layout, name)
             check_statistics(statistics, max_count_of(manifest.model.task, client.num_examples), name)
             update = Update(digest_of(content), len(content), client.num_examples)
             self.ask(SubmitUpdate(name, token, opened.number, opened.attempt, got.digest, update))
             self._upload_bytes += len(content)
             callbacks.trained(replace(opened, number=1), 0)
+            if manifest.aggregation.masked:
+                statistics = statistics_of(from_wide_words(to_wide_words(read_values(content, layout, name), 1)), layer)
             yield statistics
 
     # ------------------------------------------------------------ the clients' part
@@ -354,6 +368,8 @@ class _FederationDriver:
             training_seconds=trained.seconds,
         )
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
+        if manifest.aggregation.masked:
+            self._trained[client_id] = task, received
         examples, scaling = task.client.num_examples, task.scaling
         steps, core_steps = manifest.steps(examples), manifest.core_steps(examples)
         return EffectiveUpdate(client_id, effective(received, scaling=scaling), examples, steps, scaling, core_steps)
@@ -390,7 +406,14 @@ class _FederationDriver:
             run = setup.work.run if isinstance(setup.work, ParallelWork) else map
             previous, earlier = self.standing.adapter, self.standing.earlier
             momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
-            merged = aggregate_adapters(previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum)
+            if setup.manifest.aggregation.masked:
+                trained = {each.client_id: self._trained[each.client_id] for each in inputs}
+                total = secure_sum(setup.manifest, Attempt("", command.number, command.attempt), trained)
+                merged = apply_sum(previous, total, options, state.rank_levels, momentum)
+            else:
+                merged = aggregate_adapters(
+                    previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum
+                )
             if command.freezes_head:
                 head = {tensor.name: previous.tensors[tensor.name] for tensor in setup.manifest.spec.tensors}
                 merged = replace(merged, adapter=Adapter(merged.adapter.modules, {**merged.adapter.tensors, **head}))

@@ -49,6 +49,7 @@ def _one_thread() -> Iterator[None]:
 
 def plan_of(method: Mapping[str, Any], per_round: int, num_rounds: int) -> RunPlan:
     muon = {"training__core_optimizer": "muon"} if "preset" in method else {}
+    is_secure = method.get("preset") == "init-secure"  # it needs four batches
     return run_plan(
         **muon,
         method={name: value for name, value in method.items() if name != "drift_correction"},
@@ -58,11 +59,12 @@ def plan_of(method: Mapping[str, Any], per_round: int, num_rounds: int) -> RunPl
         clients__per_round=per_round,
         clients__ranks=[2, 4, 8],
         clients__alpha=2.0,
+        **({"clients__min_examples": 18} if is_secure else {}),
         rounds__num_rounds=num_rounds,
         rounds__quorum=1.0,
         rounds__evaluate_every=1,
         training__learning_rate=5e-3,
-        training__local_steps=3,
+        training__local_steps=4 if is_secure else 3,
         training__batch_size=4,
     )
 
@@ -170,6 +172,7 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({"method": "core"}, 3, 2, ("classifier",)),
         ({**WHOLE, "max_change": 1.05, "core": True}, 2, 2, ()),
         ({"preset": "init"}, 3, 3, ("classifier",)),
+        pytest.param({"preset": "init-secure"}, 3, 3, ("classifier",), marks=pytest.mark.search),
         pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.search),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.search),
         pytest.param({"method": "ffa-lora"}, 2, 2, ("classifier",), marks=pytest.mark.search),

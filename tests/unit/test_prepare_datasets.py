@@ -17,7 +17,21 @@ REQUEST = [
     {"text": "and "},
     {"text": "Sia", "entity": "artist"},
 ]
+ANSWER = "<QAPair><Question>What is {0} ?</Question><Answer>{0} is a condition of the skin and joints. More.</Answer></QAPair>"
+SENTENCE = "The\tO\n{0}\tB-Protein\nkinase\tI-Protein\nbinds\tO\nzinc\tB-Chemical\n\nToo\tO\nshort\tO\n"
 CLONES: dict[str, dict[str, str]] = {
+    "reviews": {
+        f"raw_data/{domain}/review_{label}": "".join(f"a {label} review in {domain} {n}\n" for n in (*range(121), 0))
+        for domain in prepare_datasets.REVIEW_DOMAINS
+        for label in ("negative", "positive")
+    },
+    "genes": {
+        f"data/{corpus}-IOB/{split}.tsv": SENTENCE.format("shared") + "\n" + SENTENCE.format(split + corpus)
+        for corpus in prepare_datasets.GENE_CORPORA
+        for split in ("train", "test")
+    },
+    "medquad": {f"8_NHLBI_QA_XML/{n}.xml": f"<Document>{2 * ANSWER.format(n)}</Document>" for n in range(7)},
+    "pacs": {f"PACS/{domain}/dog/{n}.jpg": f"{domain} {n}" for domain in ("photo", "sketch") for n in range(61)},
     "banking77": {
         "banking_data/train.csv": 'text,category\n"Where is\n my  card?",card\n"I paid £5, twice",Refund\n',
         "banking_data/test.csv": "text,category\nNo card yet,card\n",
@@ -109,6 +123,25 @@ def test_snips_tolerates_invalid_utf8(tmp_path: Path) -> None:
     invalid = b'{"PlayMusic": [{"data": [{"text": "a\xffb"}]}]}'
     assert prepare(tmp_path, "snips", changed={f"{SNIPS}/validate_PlayMusic.json": invalid}) == 0
     assert records_in(tmp_path / "data/snips/test.jsonl")[0]["text"] == "a\ufffdb"
+
+
+@pytest.mark.parametrize(
+    ("dataset", "key", "sizes", "sites"),
+    [
+        ("reviews", "text", (10, 1200), 5),
+        ("genes", "text", (9, 10), 9),
+        ("medquad", "document", (10, 4), 1),
+        ("pacs", "image", (120, 2), 2),
+    ],
+)
+def test_real_sources_keep_their_site_and_share_nothing_between_the_splits(tmp_path, dataset, key, sizes, sites):
+    assert prepare(tmp_path, dataset) == 0
+    train, test = (records_in(tmp_path / "data" / dataset / f"{split}.jsonl") for split in ("train", "test"))
+    assert (len(train), len(test), len({record["site"] for record in train})) == (*sizes, sites)
+    assert not {record[key] for record in train} & {record[key] for record in test}
+    if dataset == "genes":
+        (entity,) = train[0]["entities"]
+        assert train[0]["text"][entity["start"] : entity["end"]] == f"train{train[0]['site']} kinase"
 
 
 def test_cifar10_keeps_a_fixed_sample_of_each_class_or_all_images(

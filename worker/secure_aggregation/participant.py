@@ -15,9 +15,10 @@ import structlog
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import Offer, read_offer
-from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, limit_of, steps_of, usual_change
+from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
+from raflora.common.secure_aggregation.training_roster import steps_in, training_roster
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.common.transport.channel import Pem
 from raflora.worker.config import SitePolicy
@@ -29,10 +30,9 @@ from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers,
 from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
 
 _VECTOR = "masked-update"
-# Plan fields that members do not compare. Earlier releases lack most of them, and none can isolate a site: a frozen
-# head is replaced by noise (vector.py), Muon and drift correction need core matrices that secure aggregation does not
-# have, and the skew factor only describes the learning rate.
-_NOT_COMPARED = ("seed", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
+# Plan fields that members compare only in a federation with core matrices, because earlier releases lack them. In any
+# other, none can isolate a site: a frozen head is replaced by noise (vector.py), and the rest concerns only the cores.
+_COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
 
 log = structlog.get_logger()
 
@@ -47,6 +47,7 @@ class Participant:
     policy: SitePolicy
     task: Task
     asked: MaskedTask
+    has_cores: bool = False  # the federation trains core matrices with the slices
 
     @property
     def attempt(self) -> Attempt:
@@ -58,14 +59,16 @@ class Participant:
     @cached_property
     def plan(self) -> str:
         """The digest of the training plan, which must be the same for all members."""
-        received = {name: value for name, value in asdict(self.task.plan).items() if name not in _NOT_COMPARED}
+        left_out = ("seed", *(() if self.has_cores else _COMPARED_WITH_CORES))
+        received = {name: value for name, value in asdict(self.task.plan).items() if name not in left_out}
+        received |= {"max_change": self.task.max_change} if self.has_cores else {}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
 
-    def offer(self, update: str, num_examples: int) -> bytes:
+    def offer(self, update: str, num_examples: int, *, trained_cores: bool = True) -> bytes:
         """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
-        offer = Offer(*keys, num_examples, float(self.task.scaling), self.plan)
+        offer = Offer(*keys, num_examples, float(self.task.scaling), self.plan, has_cores=trained_cores)
         papers = self.papers
         if papers is not None and papers.certificate is not None and papers.key is not None:
             offer = sign_offer(offer, self.attempt, self.client_id, papers.certificate, papers.key)
@@ -73,11 +76,7 @@ class Participant:
 
     def usual_change(self, num_examples: int) -> float:
         """Return the typical size of the change after training on `num_examples` examples."""
-        plan = self.task.plan
-        steps = steps_of(
-            num_examples, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size
-        )
-        return usual_change(plan.learning_rate, steps)
+        return usual_change(self.task.plan.learning_rate, steps_in(self.task.plan, num_examples))
 
     def share(self) -> bytes:
         """Return the Shamir shares of this site's secrets, encrypted for the members of the roster."""
@@ -140,12 +139,8 @@ class Participant:
             members.append(found)
         if self.task.kind is TaskKind.STATISTICS:
             return statistics_roster(self.attempt, members, self.asked.min_organisations)
-        plan, largest = self.task.plan, max(member.num_examples for member in members)
-        steps = steps_of(
-            largest, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size
-        )
-        limit = limit_of(plan.learning_rate, steps)
-        return Roster(self.attempt, tuple(members), limit, self.asked.min_organisations)
+        fewest = self.asked.min_organisations
+        return training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)
 
     @cached_property
     def _sealed(self) -> Mapping[str, bytes]:

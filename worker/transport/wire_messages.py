@@ -8,6 +8,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.text.formatting import plain
 from raflora.common.transport.chunk_message import Chunk, chunk_in
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.messages import (
@@ -75,6 +76,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         trains_cores=True,
         trains_cores_beside=True,
         follows_conventions=True,
+        masks_cores=True,
         reading=enrolment.reading,
         data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
         preprocessing=None if enrolment.preprocessing is None else pb.Preprocessing(**asdict(enrolment.preprocessing)),
@@ -200,6 +202,7 @@ def task_of(task: pb.Task) -> Task:
         max_change=task.max_change,
         deadline_seconds=task.deadline_seconds,
         steps_changed=task.steps_changed,
+        rank_reason=plain(task.rank_reason, 200),
         discarded_rounds=tuple(task.discarded_rounds),
         max_count_bytes=task.evaluation.max_count_bytes,
         reference=_blob_of(task.reference) if task.HasField("reference") else None,

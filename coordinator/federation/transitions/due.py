@@ -13,6 +13,7 @@ from raflora.coordinator.federation.events import (
     RoundExtended,
     RoundOpened,
 )
+from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
 from raflora.coordinator.federation.state import Phase, State
@@ -101,7 +102,7 @@ def _initial_evaluation(state: State, now: float) -> RoundOpened | None:
 
 
 def _evaluation(state: State, now: float) -> RoundOpened:
-    cohort = tuple((client.client_id, client.rank) for client in state.active_clients)
+    cohort = cohort_of(state.known_rules, state.active_clients)
     deadline = now + state.known_rules.round_deadline_seconds
     return RoundOpened(Kind.EVALUATE, state.round, state.attempt + 1, now, deadline, cohort)
 

@@ -6,7 +6,7 @@ pause the federation before anything is unmasked, and resuming it accepts exactl
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import RoundAbandoned
-from raflora.coordinator.federation.ranks import select_cohort
+from raflora.coordinator.federation.ranks import cohort_of, select_cohort
 from raflora.coordinator.federation.rounds import Cohort, Kind
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.transitions.divergence import has_divergent_site
@@ -17,7 +17,7 @@ _SHOWN = 5  # sites named in the reason
 def next_cohort(state: State) -> Cohort:
     """Return the next round's clients: those of the discarded sum if enough of them are active, or else a sample."""
     earlier = dict(_discarded_members(state))
-    cohort = tuple((c.client_id, c.rank) for c in state.training_clients if c.client_id in earlier)
+    cohort = cohort_of(state.known_rules, [c for c in state.training_clients if c.client_id in earlier])
     if earlier and len(cohort) >= min(len(earlier), state.known_rules.min_clients):
         return cohort
     return select_cohort(state.known_rules, state.training_clients, state.round + 1, state.attempt + 1)

@@ -1,0 +1,34 @@
+"""The roster of a training round, whose ranges and weights the coordinator and every member derive from the plan."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.rules import core_reach, core_weight_divisor
+from raflora.common.secure_aggregation.quantization import limit_of, steps_of
+from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
+
+
+def training_roster(
+    attempt: Attempt, members: Sequence[Member], plan: TrainingPlan, min_organisations: int, *, has_cores: bool
+) -> Roster:
+    """Return the roster. `has_cores` says whether the federation trains core matrices with the slices."""
+    steps = [steps_in(plan, member.num_examples) for member in members]
+    roster = Roster(attempt, tuple(members), limit_of(plan.learning_rate, max(steps)), min_organisations)
+    if not has_cores:
+        return roster
+    divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
+    limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
+    return replace(roster, core_limit=limit, core_divisors=tuple(each if plan.muon_step else 1.0 for each in divisors))
+
+
+def steps_in(plan: TrainingPlan, num_examples: int) -> int:
+    """Return the number of optimizer steps of a site with this many examples."""
+    return steps_of(
+        num_examples, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size
+    )
+
+
+def muon_reach(plan: TrainingPlan, steps: int) -> float:
+    """Return the plan's `core_reach` after so many steps, which is 0 without Muon."""
+    return core_reach(plan.recipe, plan.muon_step, steps, corrects_drift=plan.corrects_drift)

@@ -1,0 +1,72 @@
+"""The recipe's version in the manifest, an experiment's overrides, and clipping under Muon in both directions."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from coordinators import SPEC, config_of
+
+from raflora.common.errors import ConfigError, CorruptStore
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
+from raflora.common.lora.core_matrix import prepare_for_core_training
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.rules import full_steps
+from raflora.common.recipe.versions import FIRST, recipe_named
+from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
+from raflora.coordinator.aggregation.method import MethodOptions
+from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
+from raflora.coordinator.manifest import Manifest
+
+RANK, RATE, STEPS = 8, 1e-3, 10
+T5 = "decoder.block.0.layer.2.DenseReluDense.wo"
+
+
+def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
+    config = config_of(tmp_path, adapter__download="whole", adapter__core=True, training__core_optimizer="muon")
+    manifest = Manifest.of(config, SPEC, "")
+    assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "1"
+    assert b"recipe" not in Manifest.of(config_of(tmp_path), SPEC, "").content
+    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1; upgrade"):
+        Manifest.from_content(replace(manifest, recipe_name="99").content)
+    assert replace(manifest, recipe_name="1 muon_ratio=10").plan(1, "ada").muon_step == pytest.approx(10 * 0.1)
+
+
+@pytest.mark.parametrize("name", ["1 no_such_field=1", "1 muon_ratio=large", "99"])
+def test_a_wrong_name_is_an_error(name):
+    with pytest.raises(ConfigError, match="recipe"):
+        recipe_named(name)
+
+
+def clipped(sites, layer, *, corrects_drift):
+    """Aggregate sites given as (optimizer of the cores, gain of the slice, gain of the core)."""
+    plan = TrainingPlan(RATE, STEPS, 0.0, 8, 0.0, 1.0, 0, 0, muon_step=300 * RATE, corrects_drift=corrects_drift)
+    previous = initial_adapter(AdapterSpec((ModuleShape(layer, 20, 20),), ()), RANK, seed=0)
+    begun = slice_adapter(prepare_for_core_training(previous), 4, scaling=1.0).modules[layer]
+    updates = []
+    for number, (optimizer, of_slice, of_core) in enumerate(sites):
+        rate, core = RATE, np.full((RANK, RANK), FIRST.core_step * RATE * STEPS / 3)
+        if optimizer == "muon":  # the furthest that it can go
+            distance = plan.muon_step * full_steps(FIRST, STEPS, corrects_drift=corrects_drift)
+            rate, core = RATE * (0.22 if corrects_drift else 1), 1.2 * layer_factor(layer) * distance * np.eye(RANK)
+        moved = np.float32(of_slice * rate * STEPS / 3)
+        factors = {layer: Factors(begun.lora_A + moved, begun.lora_B + moved)}
+        update = Adapter(factors, {f"{layer}.core": np.float32(of_core * core)})
+        updates.append(EffectiveUpdate(str(number), update, 10, STEPS))
+    rule = ChangeRule(4.0, RATE, pace=0.1, by_factors=True, muon=MuonReach(plan, RANK))
+    result = aggregate_adapters(previous, updates, MethodOptions("raflora"), rule=rule)
+    factors = result.adapter.modules[layer]
+    return set(result.report.clipping.worst), float(np.linalg.norm(factors.lora_B @ factors.lora_A))
+
+
+@pytest.mark.parametrize("corrects_drift", [False, True])
+@pytest.mark.parametrize("layer", ["q", T5])
+@pytest.mark.parametrize("optimizers", ["muon muon muon", "muon muon adamw", "adamw adamw muon", "adamw adamw adamw"])
+def test_honest_sites_pass_and_a_broken_one_changes_little(optimizers, layer, corrects_drift):
+    *others, last = [(optimizer, 1, 1) for optimizer in optimizers.split()]
+    names, honest = clipped([*others, last], layer, corrects_drift=corrects_drift)
+    assert names == set()
+    for gains in ((1000, 1000), (1, 100_000), (30, 1000)):
+        names, broken = clipped([*others, (last[0], *gains)], layer, corrects_drift=corrects_drift)
+        assert names == {"2"}
+        assert broken < 7 * honest if layer == T5 else broken < 1.5 * honest
