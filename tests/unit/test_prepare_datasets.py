@@ -17,7 +17,7 @@ REQUEST = [
     {"text": "and "},
     {"text": "Sia", "entity": "artist"},
 ]
-ANSWER = "<QAPair><Question>What is {0} ?</Question><Answer>{0} is a condition of the skin and joints. More.</Answer></QAPair>"
+ANSWER = "<QAPair><Question>What is {0} ?</Question><Answer>{0} is a condition of the skin, too. So.</Answer></QAPair>"
 SENTENCE = "The\tO\n{0}\tB-Protein\nkinase\tI-Protein\nbinds\tO\nzinc\tB-Chemical\n\nToo\tO\nshort\tO\n"
 CLONES: dict[str, dict[str, str]] = {
     "reviews": {
