@@ -338,6 +338,10 @@ class AggregationConfig(MethodConfig):
     min_organisations: int = Field(default=MIN_ORGANISATIONS, ge=MIN_ORGANISATIONS, le=1000)
     """With secure aggregation, the minimum number of organizations in any sum. With `adapter.core`, no site trains a
     rank that fewer organizations share. Without it, such ranks stay unchanged."""
+    secure_reports: bool = False
+    """With secure aggregation, also sum the sites' metrics, class counts, calibration sums and data summaries securely.
+    Without it, the coordinator reads each site's metrics and gets no class counts. `raflora init --secure-aggregation`
+    sets it."""
 
     processes: int = Field(default=0, ge=0, le=256)
     """Number of processes that aggregate modules in parallel. 0: use up to four threads of the coordinator process."""

@@ -25,6 +25,7 @@ global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per
 """
 _MASKED = """\
 masked = true                     # the coordinator sees only the sum of updates; see `raflora docs secure-aggregation`
+secure_reports = true             # it also sees only the sums of the metrics, class counts and data summaries
 """
 _WIRE_DTYPE = """\
 wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1e-3 to the product B @ A

@@ -82,6 +82,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("training", "drift_correction"): False,
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
+    ("aggregation", "secure_reports"): False,
     ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
     ("aggregation", "max_change"): None,
 }
@@ -420,7 +421,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     rounds, ranks, evaluation = source.rounds, source.ranks, source.evaluation
     metric = evaluation.metric_of(source.model.task)
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
-    counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source)
+    counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
     tries, usual = source.recovery.max_rollbacks, source.recovery.usual_learning_rate
     return Rules(
         first_round_seconds=rounds.first_round_seconds,
@@ -432,6 +433,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         exchanges_statistics=exchanges,
         min_organisations=source.aggregation.min_organisations if counts_organisations else 0,
         caps_rare_ranks=caps_rare_ranks(source),
+        sums_reports=sums_reports(source),
         num_rounds=rounds.num_rounds,
         global_rank=source.adapter.global_rank,
         seed=rounds.seed,
@@ -461,6 +463,11 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
             fallback_metric=LOSS if metric in POOLED and source.model.task != "custom" else "",
         ),
     )
+
+
+def sums_reports(source: Manifest | CoordinatorConfig) -> bool:
+    """Return whether evaluations and data summaries are summed securely."""
+    return source.aggregation.masked and source.aggregation.secure_reports
 
 
 def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:

@@ -60,13 +60,15 @@ async def at_work(
     policies: Mapping[str, SitePolicy] = {},
     tokens: Mapping[str, str] = {},
     names: Iterable[str] = tuple(RANKS),
+    *,
+    trainer: tuple[str, ...] = TRAINER,
 ) -> AsyncIterator[dict[str, asyncio.Task[None]]]:
     """Run these sites until the block exits."""
     tasks = {}
     for name in names:
         config = site_of(folder, address, name, policies.get(name, SitePolicy()), tokens.get(name, ""))
         config.state_dir.mkdir(exist_ok=True)
-        tasks[name] = asyncio.create_task(work(config, TRAINER))
+        tasks[name] = asyncio.create_task(work(config, trainer))
     try:
         yield tasks
     finally:

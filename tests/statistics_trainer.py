@@ -5,6 +5,8 @@ Like an older worker, it trains the head even if the plan freezes it. Start it a
 
 import json
 import sys
+from base64 import b64encode
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +16,23 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
-from raflora.worker.trainer_protocol import Collect, Collected, Load, Loaded, Train, Trained, request_from_line, to_line
+from raflora.common.reports.calibration import tempered_losses
+from raflora.common.reports.counting import count_predictions, softmax
+from raflora.common.reports.counts import CountLimits, encode_counts
+from raflora.common.reports.data_summary import DataSummary
+from raflora.worker.trainer_protocol import (
+    Collect,
+    Collected,
+    Evaluate,
+    Evaluated,
+    Failed,
+    Load,
+    Loaded,
+    Train,
+    Trained,
+    request_from_line,
+    to_line,
+)
 
 LAYER = OutputLayer("classifier", 3, 4, has_bias=True)
 SPEC = AdapterSpec(
@@ -33,6 +51,26 @@ def statistics_of(site: str, layer: OutputLayer = LAYER, min_records: int = 1) -
     return HeadStatistics(members.sum(axis=0), members.T @ features, features.T @ features)
 
 
+def predictions_of(site: str, number: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return a site's test logits after a round, which improve and are overconfident, and its labels."""
+    random = np.random.default_rng(list(site.encode()))
+    labels = random.choice(3, NUM_EXAMPLES, p=(0.6, 0.35, 0.05))
+    return 4 * (random.normal(size=(NUM_EXAMPLES, 3)) + (1 + number / 4) * np.eye(3)[labels]), labels
+
+
+def _evaluated(site: str, request: Evaluate) -> Evaluated | Failed:
+    if (site, request.round) == ("eve", 2):
+        return Failed("out_of_memory", "eve never evaluates round 2")
+    logits, labels = predictions_of(site, request.round)
+    losses, counts = (
+        tempered_losses(logits, labels),
+        count_predictions(softmax(logits), labels, request.counting or CountLimits()),
+    )
+    metrics = {"accuracy": float(np.mean(logits.argmax(axis=1) == labels)), "eval_loss": losses[12] / NUM_EXAMPLES}
+    sums = {"calibration": (float(NUM_EXAMPLES), *losses.tolist())}
+    return Evaluated(NUM_EXAMPLES, metrics, counts=b64encode(encode_counts(counts)).decode(), sums=sums)
+
+
 def main() -> None:
     site = ""
     for line in sys.stdin.buffer:
@@ -41,7 +79,9 @@ def main() -> None:
                 site = Path(json.loads(request.config_json)["model"]["path"]).name
                 modules = tuple((m.name, m.out_features, m.in_features) for m in SPEC.modules)
                 tensors = tuple((t.name, t.shape) for t in SPEC.tensors)
-                answer = to_line(Loaded(tiny_trainer.BASE_MODEL_DIGEST, modules, tensors, NUM_EXAMPLES, "cpu", 1 << 30))
+                loaded = Loaded(tiny_trainer.BASE_MODEL_DIGEST, modules, tensors, NUM_EXAMPLES, "cpu", 1 << 30)
+                summary = DataSummary(NUM_EXAMPLES, (19, 19, 2), num_duplicates=len(site))
+                answer = to_line(replace(loaded, num_test_examples=NUM_EXAMPLES, summary=summary))
             case Collect():
                 statistics = statistics_of(site, min_records=request.min_records)
                 Path(request.statistics_path).write_bytes(encode_statistics(statistics, StatisticsLayout(LAYER)))
@@ -51,6 +91,8 @@ def main() -> None:
                 head = {name: tensor + 0.5 for name, tensor in given.tensors.items()}
                 Path(request.update_path).write_bytes(encode(Adapter(tiny_trainer.trained(given).modules, head)))
                 answer = to_line(Trained(NUM_EXAMPLES, 1.5, {"train_loss": 0.25}, request.privacy is not None))
+            case Evaluate():
+                answer = to_line(_evaluated(site, request))
             case _:
                 continue
         sys.stdout.buffer.write(answer)

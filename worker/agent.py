@@ -42,7 +42,10 @@ from raflora.common.errors import (
 )
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import WireDtype
+from raflora.common.reports.counts import CountsStatus
+from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
+from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
@@ -51,16 +54,19 @@ from raflora.worker.drift_store import delete_drift_files
 from raflora.worker.guard import egress, policy, validation
 from raflora.worker.guard.report_offer import (
     SENDS_PREPROCESSING,
+    is_summing,
     offered_layer,
     offered_reports,
     preprocessing_to_send,
     summary_to_send,
+    summary_to_sum,
 )
 from raflora.worker.lease import LeaseLost
-from raflora.worker.messages import HandshakeResult, JoinDetails, RankProfile, Task, TaskKind, printable
+from raflora.worker.messages import HandshakeResult, JoinDetails, JoinResult, RankProfile, Task, TaskKind, printable
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.profiling.measurement import ResolvedConfig, apply_probe
+from raflora.worker.report_assignment import SummedEvaluation
 from raflora.worker.result_cache import compute_data_stamp
 from raflora.worker.statistics_assignment import StatisticsAssignment
 from raflora.worker.supervision.custom_script import ScriptLeft, check_script, deliver_final_adapter
@@ -222,7 +228,11 @@ class Agent:
         layer = offered_layer(config, welcome, spec, offer)
         max_rank = min(config.rank_in(welcome.model.global_rank), spec.largest_rank)
         profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None)
-        data = summary_to_send(offer, config.policy, loaded.summary)
+        data, summed = summary_to_send(offer, config.policy, loaded.summary), None
+        if (sums := is_summing(config, welcome)) and (
+            summed := summary_to_sum(offer, config.policy, loaded.summary, welcome)
+        ):
+            data = DataSummary(test_digest=summed.test_digest, status=CountsStatus.SUMMED.value)
         used = await asyncio.to_thread(preprocessing_to_send, config, welcome, loaded.preprocessing)
         enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         await record_egress(self._context, _join_entry(enrolment, offer.marks))
@@ -245,7 +255,15 @@ class Agent:
             statistics_layer=layer,
             class_counts=offer.counts,
             sums=tuple(name for name in offer.sent if QUANTITIES[name].size),
+            is_summing=sums,
+            summary=summed,
+            scale=scale_of(welcome.model.task, welcome.model.labels) if sums else None,
         )
+        self._log_join(welcome, place, terms, loaded)
+        return terms
+
+    def _log_join(self, welcome: HandshakeResult, place: JoinResult, terms: JoinTerms, loaded: Loaded) -> None:
+        certificates = self._context.client.papers
         size_bytes = terms.layout(place.lora_rank).size_bytes
         more = {"computes_with": f"all {terms.global_rank} ranks"} if welcome.gives_whole_adapter else {}
         if welcome.min_organisations and certificates is not None and certificates.certificate is not None:
@@ -262,7 +280,6 @@ class Agent:
         for warning in place.warnings:
             log.warning("the coordinator warns", why=warning)
         self._log_status(place.status_sentence)
-        return terms
 
     async def _serve(self, terms: JoinTerms) -> None:
         """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
@@ -299,6 +316,7 @@ class Agent:
         try:
             await self._check_budget(task)
             kind = StatisticsAssignment if task.kind is TaskKind.STATISTICS else Assignment
+            kind = SummedEvaluation if task.kind is TaskKind.EVALUATE and terms.is_summing else kind
             outcome = await kind(self._context, terms, task).carry_out()
         except (LeaseLost, LeaseSuperseded) as error:
             log.info("dropped", why=str(error))

@@ -13,6 +13,7 @@ import structlog
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import check_file, digest_of
 from raflora.common.lora.remainder import RemainderLayout
+from raflora.common.reports.counts import CountLimits
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in
 from raflora.common.system.durable import write_durably
@@ -40,7 +41,15 @@ from raflora.worker.result_cache import TrainingResult, blob_of, load_result, sa
 from raflora.worker.secure_aggregation.participant import Participant
 from raflora.worker.secure_aggregation.vector import KeptTraining, has_trained_cores
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
-from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, Train, to_line
+from raflora.worker.trainer_protocol import (
+    REFERENCE_FILE,
+    Evaluate,
+    Evaluated,
+    ProgressMade,
+    RemainderFile,
+    Train,
+    to_line,
+)
 from raflora.worker.transport import uploads
 from raflora.worker.transport.downloads import SliceCache
 
@@ -84,14 +93,14 @@ class Assignment:
         check_size(self._context.config.policy, self._task, max(down, self._upload_bytes))
         client, contact = self._context.client, self._context.contact
         # Heartbeats stop before the submission, because submitting ends the lease and must not look like losing it.
-        if self._task.kind is TaskKind.EVALUATE:
+        request, is_evaluation = self._task.masked, self._task.kind is TaskKind.EVALUATE
+        if is_evaluation and (request is None or request.step is MaskedStep.WORK or not self._terms.is_summing):
             evaluation = await self._lease.hold(self._evaluate())
             reach("evaluation.submitting")
             outcome = await contact.insist(lambda: client.submit_evaluation(evaluation))
             reach("evaluation.submitted")
             return outcome
-        if self._task.masked is not None and self._task.masked.step is not MaskedStep.MASK:
-            request = self._task.masked
+        if request is not None and (request.step is not MaskedStep.MASK or is_evaluation):
             content = await self._lease.hold(self._answer(request))
             await self._record_egress("masking", Blob(digest_of(content), len(content)), 0, {}, request.step.value)
             return await contact.insist(lambda: client.answer_step(self._task, request, content))
@@ -276,11 +285,12 @@ class Assignment:
         )
         return replace(request, privacy=privacy), mark
 
-    async def _evaluate(self) -> Evaluation:
-        task, policy = self._task, self._context.config.policy
+    async def _measure(self, counting: CountLimits | None) -> Evaluated:
+        """Evaluate the slice, and show the results to this site."""
+        task = self._task
         slice_path, remainder = await self._fetch()
         request = Evaluate(
-            counting=counting_for(self._terms.class_counts, policy, task.max_count_bytes),
+            counting=counting,
             wants_sums=bool(self._terms.sums),
             slice_path=str(slice_path.absolute()),
             lora_rank=task.lora_rank,
@@ -298,13 +308,21 @@ class Assignment:
         metrics = _finite(evaluated.metrics)
         self._context.course.done(task, metrics, {"examples": float(evaluated.num_examples)})
         self._context.meter.done(task)
-        metrics = reported_evaluation(policy, metrics, evaluated.num_examples)
+        log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in metrics.items()})
+        return evaluated
+
+    async def _evaluate(self) -> Evaluation:
+        task, policy = self._task, self._context.config.policy
+        evaluated = await self._measure(
+            counting := counting_for(self._terms.class_counts, policy, task.max_count_bytes)
+        )
+        own = {} if policy.may_send_own_results is False else evaluated.metrics
+        metrics = reported_evaluation(policy, own, evaluated.num_examples)
         num_examples = reported_examples(policy, evaluated.num_examples)
-        counts = await asyncio.to_thread(release_of, self._terms.class_counts, request.counting, evaluated.counts)
+        counts = await asyncio.to_thread(release_of, self._terms.class_counts, counting, evaluated.counts)
         blob, words = Blob(task.adapter.digest, len(counts.content)), counts.status and f"class counts: {counts.status}"
         sums = sums_to_send(evaluated.sums, num_examples, self._terms.sums, limits_of(policy))
         await self._record_egress("evaluation", blob, num_examples, metrics, words, report={**counts.logged, **sums})
-        log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in metrics.items()})
         return Evaluation(task, num_examples, metrics, counts.content, counts.status, sums)
 
     def _remainder_bytes(self) -> int:

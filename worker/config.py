@@ -304,6 +304,10 @@ class SitePolicy(_SumSwitches):
     may_send_gain: bool | None = None
     """Whether to report this site's personalization result, the gain over local-only training, to the coordinator.
     Also requires `may_send_metrics`. Unset: not reported."""
+    may_send_own_results: bool | None = None
+    """Whether the coordinator may read this site's own evaluation results and data summary. If false, they leave only
+    in a secure sum. If true, they are never part of one. Unset: true, unless the federation has
+    `aggregation.secure_reports` and this site trains."""
     may_send_preprocessing: bool | None = None
     """Whether to send the preprocessing settings that exports publish: maximum length, prompt format and template, and
     image size and range. A measured range is withheld with `privacy`, or if `may_send_metrics` or

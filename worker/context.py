@@ -9,7 +9,9 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
 from raflora.common.lora.head_statistics import OutputLayer
+from raflora.common.lora.target_range import TargetRange
 from raflora.common.reports.counts import CountsStatus
+from raflora.common.reports.data_summary import DataSummary
 from raflora.common.telemetry.trackers import Trackers
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
@@ -41,6 +43,9 @@ class JoinTerms:
     statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
     class_counts: CountsStatus | None = None  # as in ReportOffer
     sums: tuple[str, ...] = ()  # the offered quantities that come with an evaluation in a format that all share
+    is_summing: bool = False  # evaluations leave this site only in secure sums
+    summary: DataSummary | None = None  # what it adds to each of them
+    scale: TargetRange | None = None  # of a regression's metrics in them
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""

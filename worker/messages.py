@@ -85,6 +85,7 @@ class HandshakeResult:
     wants_reports: bool = False  # the coordinator accepts a data summary and class counts
     initial_adapter_digest: str = ""  # of the adapter of a warm start; empty: there is none
     wants_sums: tuple[str, ...] = ()  # the further quantities that the coordinator adds up
+    sums_reports: bool = False  # evaluations and data summaries are summed securely
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
@@ -298,3 +299,4 @@ class Evaluation:
     class_counts: bytes = b""
     counts_status: str = ""  # a CountsStatus; empty: the federation does not ask for counts
     sums: Sums = field(default_factory=dict)
+    keys: bytes = b""  # the offer for a secure sum, in place of the results

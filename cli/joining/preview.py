@@ -11,11 +11,11 @@ from raflora.cli.support.formatting import plain
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
-from raflora.common.reports.quantities import HEAD_STATISTICS, Wording
+from raflora.common.reports.quantities import DATA_SUMMARY, HEAD_STATISTICS, Wording
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.guard.report_offer import limits_of, offer_by_settings, offers_preprocessing
+from raflora.worker.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
 from raflora.worker.messages import HandshakeResult
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
@@ -81,7 +81,10 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
     yield from _sums(config, welcome)
     if offers_preprocessing(config, welcome):
         yield f"{disclosure.PREPROCESSING} (to decline: --set policy.may_send_preprocessing=false)"
-    if policy.may_send_metrics:
+    if policy.may_send_metrics and is_summing(config, welcome):
+        seen = disclosure.SUMMED.format(welcome.min_organisations)
+        yield f"{disclosure.describe_metrics(welcome.model.task)}; {seen}"
+    elif policy.may_send_metrics:
         yield disclosure.describe_metrics(welcome.model.task)
     if policy.may_send_gain and policy.may_send_metrics:
         yield disclosure.GAIN
@@ -95,6 +98,7 @@ def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str
     offer = offer_by_settings(config, welcome)
     sends = {one.setting: one.name in offer.sent for one in offer.statuses}
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, welcome) else {}
+    sends |= {"may_send_own_results": False} if is_summing(config, welcome) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
 
 
@@ -128,7 +132,7 @@ def _sums(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
     wording = Wording(welcome.model.task, "you have", offer.counts is CountsStatus.SENT, limits.min_cell_size)
     for one, status in offer.statuses.items():
         seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))
-        if fewest and one is HEAD_STATISTICS:
-            seen = f"the coordinator sees this only summed over at least {fewest} organizations"
+        if fewest and (one is HEAD_STATISTICS or is_summing(config, welcome)):
+            seen = disclosure.SUMMED.format(fewest) + ", except for the test records' digest" * (one is DATA_SUMMARY)
         sent = f"{one.words(wording)}; {seen} (to decline: --set policy.{one.setting}=false)"
         yield sent if status is CountsStatus.SENT else f"no {one.title}: {explain_status(status)}"

@@ -46,7 +46,7 @@ def data_text_of(report: pb.DataReport, *, max_columns: int = MAX_COLUMNS) -> Da
         ("Records by length", "Tokens", length_names(report.length_edges), "lengths"),
     ):
         sites = [(_name(site), getattr(site.summary, field)) for site in report.sites if getattr(site.summary, field)]
-        if sites:
+        if sites or getattr(report.total, field):
             columns = [*sites[:max_columns], ("Total", getattr(report.total, field))]
             tables.append(_distribution(title, heading, labels, [column for column in columns if column[1]]))
     return DataText(tuple(report.findings), tuple(tables), tuple(_notes(report, max_columns)))

@@ -48,6 +48,16 @@ def sigmoid(logits: ArrayLike) -> Probabilities:
     return np.asarray(np.exp(-np.logaddexp(0.0, -np.asarray(logits, dtype=np.float64))), np.float64)
 
 
+def score_of(log_odds: NDArray[np.float64]) -> Integers:
+    """Return the scores by which histograms order these log-odds."""
+    return np.asarray(np.rint((log_odds.clip(_LOWEST, _HIGHEST) - _LOWEST) * _STEPS_PER_LOG_ODDS), np.int64)
+
+
+def log_odds_of(scores: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Return the inverse of `score_of`."""
+    return scores / _STEPS_PER_LOG_ODDS + _LOWEST
+
+
 def count_predictions(probabilities: ArrayLike, labels: ArrayLike, limits: CountLimits = CountLimits()) -> ClassCounts:
     """Count a classifier's predictions. The predicted class is the most probable one.
 
@@ -213,7 +223,7 @@ def _with_histograms(
     for index, is_member in members.items():
         with np.errstate(divide="ignore"):
             log_odds = np.log(scores[:, index]) - np.log1p(-scores[:, index])
-        keys = np.rint((log_odds.clip(_LOWEST, _HIGHEST) - _LOWEST) * _STEPS_PER_LOG_ODDS).astype(np.int64)
+        keys = score_of(log_odds)
         for side, chosen in ((positives, keys[is_member == 1]), (negatives, keys[is_member == 0])):
             if len(chosen):
                 side[index] = _histogram(chosen, coarseness, minimum)

@@ -37,6 +37,8 @@ class CountsStatus(StrEnum):
     CUSTOM_SCRIPT = "custom_script"
     TOO_LARGE = "too_large"
     EVALUATOR = "evaluator"
+    SUMMED = "summed"
+    NOT_SUMMED = "not_summed"  # offered for a secure sum that does not include them
 
 
 _EXPLANATIONS: Mapping[str, str] = {
@@ -45,10 +47,12 @@ _EXPLANATIONS: Mapping[str, str] = {
     CountsStatus.POLICY: "withheld by the site's policy",
     CountsStatus.TOO_FEW: "withheld because a class has fewer records than the site's policy.min_class_records",
     CountsStatus.DIFFERENTIAL_PRIVACY: "withheld under differential privacy",
-    CountsStatus.SECURE_AGGREGATION: "withheld under secure aggregation",
+    CountsStatus.SECURE_AGGREGATION: "withheld under secure aggregation without aggregation.secure_reports",
     CountsStatus.CUSTOM_SCRIPT: "not reported by a custom training script",
     CountsStatus.TOO_LARGE: "not reported because there are too many classes",
     CountsStatus.EVALUATOR: "not reported by a site that only evaluates",
+    CountsStatus.SUMMED: "reported only as part of the secure sum of each evaluation",
+    CountsStatus.NOT_SUMMED: "left out of the secure sum",
 }
 
 

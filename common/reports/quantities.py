@@ -37,6 +37,7 @@ class Quantity:
     left_out: Callable[[CountLimits], str] = lambda _: ""  # what a site hides if the coordinator can read its part
     targets: Collection[Target] = tuple(Target)  # of the tasks that have the quantity
     is_sensitive: bool = True  # with secure aggregation, it is summed securely or not at all
+    is_fixed: bool = False  # some of it is the same for every adapter, so secure sums of it keep their members
     size: int = 0  # the number of its values, which come with each evaluation; 0: it has a format of its own
     bound: float = 0.0  # each value lies between 0 and this, times the number of evaluated records
 
@@ -82,6 +83,7 @@ CLASS_COUNTS = Quantity(
         + (f"no cell or bin holds fewer than {limits.min_cell_size} records" if limits.min_cell_size > 1 else "")
     ),
     targets=(Target.CLASS, Target.TAGS, Target.LABEL_SET),
+    is_fixed=True,
 )
 DATA_SUMMARY = Quantity(
     name="data_summary",
@@ -89,6 +91,7 @@ DATA_SUMMARY = Quantity(
     words=lambda to: disclosure.describe_summary(has_class_counts=to.has_class_counts),
     switch="Whether to send the data summary that `raflora data` shows.",
     is_sensitive=False,
+    is_fixed=True,
 )
 CALIBRATION = Quantity(
     name="calibration",

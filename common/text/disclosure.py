@@ -25,6 +25,7 @@ PREPROCESSING = (
     "data.image_range is set"
 )
 MASKING = "for secure aggregation, public keys and encrypted shares of each round's secrets"
+SUMMED = "the coordinator sees this only summed over at least {} organizations"
 
 
 def describe_update(*, trains_core: bool, core_beside: bool, modules_to_save: Sequence[str], fewest: int) -> str:

@@ -183,6 +183,12 @@ def wide_total(inputs: MaskedInputs, count: int) -> WideWords:
     return _Unmasking(inputs).total(0, 0, count, np.uint64)
 
 
+def wide_totals(inputs: MaskedInputs, sizes: Sequence[int]) -> dict[int, WideWords]:
+    """Unmask those segments of a 64-bit sum that may be unmasked, given the number of words in each."""
+    unmasking, opened = _Unmasking(inputs), (n for n in range(len(sizes)) if inputs.roster.opens(n, inputs.vectors))
+    return {n: unmasking.total(n, sum(sizes[:n]), sizes[n], np.uint64) for n in opened}
+
+
 def _check_opens(roster: Roster, arrived: Collection[str]) -> None:
     if not roster.opens(0, arrived):
         raise InvalidRequest(

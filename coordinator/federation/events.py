@@ -4,15 +4,14 @@ An event records its whole decision (cohort, ranks, input list), so a replay mak
 cannot rewrite a federation's history. Event names are permanent, and an unknown name is rejected at startup.
 """
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TypeAlias, assert_never
 
-from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.gains import GainReported
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.leaving import ClientLost, with_membership, withdrawn, without_identity
-from raflora.coordinator.federation.pooling import copies_in, pooled_in, sums_in, without_old_reports
+from raflora.coordinator.federation.pooling import EvaluationClosed, without_old_reports
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR
 from raflora.coordinator.federation.rounds import (
     Assignment,
@@ -21,8 +20,8 @@ from raflora.coordinator.federation.rounds import (
     Evaluation,
     Kind,
     OpenRound,
-    Pooled,
     RoundRecord,
+    SecureSum,
     Update,
 )
 from raflora.coordinator.federation.schedule import Change
@@ -200,22 +199,6 @@ class ExchangeFailed:
     reason: str
     ended_at: float
     trains_head: bool = False  # the head is trained with the adapter, and no further exchange opens
-
-
-@dataclass(frozen=True)
-class EvaluationClosed:
-    """A round's evaluation closed with the results received so far."""
-
-    evaluated_at: float
-    pooled: tuple[Pooled, ...] = ()
-    copies: tuple[str, ...] = ()  # the clients that evaluated on the same records as another
-    sums: Sums = field(default_factory=dict)
-
-    @classmethod
-    def of(cls, state: State, now: float) -> "EvaluationClosed":
-        """Close the open evaluation, pooling the class counts that it has received."""
-        copies = copies_in(state)
-        return cls(now, pooled_in(state, copies), copies, sums_in(state, copies))
 
 
 @dataclass(frozen=True)
@@ -538,17 +521,11 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
 
 
 def _evaluated(state: State, event: EvaluationClosed) -> State:
-    assignments = state.open.assignments if state.open is not None else ()
-    evaluations = tuple(
-        (a.client_id, a.rank, replace(a.evaluation, counts="", sums={}, is_copy=a.client_id in event.copies))
-        for a in assignments
-        if a.evaluation is not None
-    )
-    latest, rules = state.record_of(state.round), state.known_rules
+    latest, rules, secure = state.record_of(state.round), state.known_rules, event.secure or SecureSum()
     assert latest is not None, "an evaluation closed, but there is no adapter"  # noqa: S101
-    record = replace(
-        latest, evaluations=evaluations, evaluated_at=event.evaluated_at, pooled=event.pooled, sums=event.sums
-    )
+    record = replace(latest, evaluations=event.evaluations_in(state), evaluated_at=event.evaluated_at)
+    record = replace(record, pooled=event.pooled, sums=event.sums, withheld=secure.withheld)
+    state = replace(state, summed_data=secure.data or state.summed_data)
     if not record.number:  # an untrained adapter is only a reference, and never the best one
         record = replace(record, pooled=tuple(replace(one, report_json="") for one in record.pooled))
         best = best_after(None, record, rules.stopping) if rules.is_warm else None
@@ -566,7 +543,7 @@ def _changed(state: State, change: Change) -> State:
 def _rolled_back(state: State, event: RolledBack) -> State:
     required = state.required_blobs
     stored = {0, *event.kept, *(record.number for record in state.history if record.adapter_digest in required)}
-    if state.phase is Phase.EVALUATING:
+    if state.open is not None and state.open.kind is Kind.EVALUATE:
         state = _evaluated(state, EvaluationClosed(event.at))
     before, state = state.adapter_round, _changed(state, event.change)
     target, kept = state.record_of(state.adapter_round), state.lineage_of(state.adapter_round)

@@ -22,6 +22,8 @@ def explain(state: State, now: float) -> str:
         return _between_rounds(state, now)
     if state.exchange is not None:
         return _in_exchange(state, state.exchange, now)
+    if state.open.kind is Kind.EVALUATE and state.open.step is not MaskedStep.WORK:
+        return f"evaluating round {state.open.number}: summing the results securely{_waiting_for(state, state.open)}"
     if state.phase is Phase.AGGREGATING:
         return f"round {state.open.number} is closed with {len(state.open.contributions)} updates; aggregating"
     return _in_round(state, state.open, now) + ("; paused after this round" if state.is_paused else "")

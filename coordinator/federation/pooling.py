@@ -6,17 +6,50 @@ Clients with the same test records count once. The state keeps full reports only
 import json
 from base64 import b64decode
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, field, replace
+from math import fsum
 
-from raflora.common.reports.counts import MAX_COUNT_BYTES, add_counts, decode_counts
+from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
 from raflora.common.reports.report import class_coverage, report_of
 from raflora.common.reports.sums import Sums, add_sums, combined_metrics
 from raflora.common.telemetry.metric_names import POOLED
-from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, Pooled, RoundRecord
-from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.leaving import NO_NAME
+from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, Pooled, RoundRecord, SecureSum
+from raflora.coordinator.federation.state import Membership, State
 
 MAX_ROUND_BYTES = 2 << 20  # of all clients' counts, which bounds the journal and the time to close an evaluation
 _MIN_COUNT_BYTES = 2 << 10
+
+
+@dataclass(frozen=True)
+class EvaluationClosed:
+    """The journal event for an evaluation that closed with the results received so far."""
+
+    evaluated_at: float
+    pooled: tuple[Pooled, ...] = ()
+    copies: tuple[str, ...] = ()  # the clients that evaluated on the same records as another
+    sums: Sums = field(default_factory=dict)
+    secure: SecureSum | None = None
+
+    @classmethod
+    def of(
+        cls, state: State, now: float, secure: SecureSum | None = None, totals: Sequence[Evaluation] = ()
+    ) -> "EvaluationClosed":
+        """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
+        copies = copies_in(state)
+        sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
+        return cls(now, pooled_in(state, copies, totals), copies, sums, secure)
+
+    def evaluations_in(self, state: State) -> tuple[tuple[str, int, Evaluation], ...]:
+        """Return the open round's evaluations as its record keeps them."""
+        found, counted = [], set(self.secure.counted if self.secure else ())
+        for assignment, result in _evaluated(state):
+            name, status = assignment.client_id, result.counts_status
+            status = CountsStatus.NOT_SUMMED.value if status == CountsStatus.SUMMED and name not in counted else status
+            kept = replace(result, counts="", sums={}, counts_status=status, is_copy=name in self.copies)
+            has_withdrawn = state.clients[name].membership is Membership.WITHDRAWN  # during the secure sum
+            found.append((NO_NAME if has_withdrawn else name, assignment.rank, kept))
+        return tuple(found)
 
 
 def max_count_bytes(state: State) -> int:
@@ -38,13 +71,14 @@ def copies_in(state: State) -> tuple[str, ...]:
     return tuple(sorted(copies))
 
 
-def pooled_in(state: State, copies: Sequence[str]) -> tuple[Pooled, ...]:
+def pooled_in(state: State, copies: Sequence[str], totals: Sequence[Evaluation] = ()) -> tuple[Pooled, ...]:
     """Return the pooled metrics of the training clients and of the evaluators, as far as they sent counts or sums."""
-    results = [result for assignment, result in _evaluated(state) if assignment.client_id not in copies]
+    results = [*_readable(state, copies), *totals]
     pooled = []
     for is_central in (False, True):
         own = [result for result in results if result.is_central == is_central]
         summed = combined_metrics([(result.num_examples, result.metrics) for result in own])
+        means = _means(own, totals) if totals and not is_central else {}  # otherwise the record has every site's own
         if parts := [decode_counts(b64decode(result.counts)) for result in own if result.counts]:
             report = report_of(add_counts(parts))
             metrics = {name: estimate.value for name, estimate in report.metrics.items()}
@@ -56,15 +90,10 @@ def pooled_in(state: State, copies: Sequence[str]) -> tuple[Pooled, ...]:
                 metrics = {name: value for name, value in metrics.items() if name not in POOLED}
             num_examples = sum(result.num_examples for result in own if result.counts)
             text = json.dumps(asdict(report), separators=(",", ":"))
-            pooled.append(Pooled(is_central, num_examples, metrics | summed, text))
-        elif summed:
+            pooled.append(Pooled(is_central, num_examples, means | metrics | summed, text))
+        elif summed := means | summed:
             pooled.append(Pooled(is_central, sum(result.num_examples for result in own if result.metrics), summed))
     return tuple(pooled)
-
-
-def sums_in(state: State, copies: Sequence[str]) -> Sums:
-    """Return the totals of the further quantities that came with the open round's evaluations."""
-    return add_sums([result.sums for assignment, result in _evaluated(state) if assignment.client_id not in copies])
 
 
 def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tuple[RoundRecord, ...]:
@@ -81,3 +110,16 @@ def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tupl
 def _evaluated(state: State) -> list[tuple[Assignment, Evaluation]]:
     assignments = state.open.assignments if state.open is not None else ()
     return [(one, one.evaluation) for one in assignments if one.evaluation is not None]
+
+
+def _readable(state: State, copies: Sequence[str]) -> list[Evaluation]:
+    return [result for one, result in _evaluated(state) if one.client_id not in copies and not result.is_summed]
+
+
+def _means(results: Sequence[Evaluation], totals: Sequence[Evaluation]) -> dict[str, float]:
+    """Return the weighted mean over the results of each metric that the totals have."""
+    having = {name: [one for one in results if name in one.metrics] for total in totals for name in total.metrics}
+    return {
+        name: fsum(one.metrics[name] * one.num_examples for one in own) / sum(one.num_examples for one in own)
+        for name, own in having.items()
+    }

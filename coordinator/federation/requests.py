@@ -14,7 +14,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.gains import Gain
-from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
+from raflora.coordinator.federation.rounds import Evaluation, Kind, SecureSum, Update
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Profile, Rules
 
@@ -93,6 +93,7 @@ class AnswerStep:
     attempt: int
     step: MaskedStep
     digest: str
+    of_evaluation: bool = False
 
 
 @dataclass(frozen=True)
@@ -105,6 +106,7 @@ class SubmitEvaluation:
     attempt: int
     slice_digest: str
     evaluation: Evaluation
+    keys: str = ""  # the digest of its offer for a secure sum, which is already durable
 
 
 @dataclass(frozen=True)
@@ -264,6 +266,16 @@ class PublishHead:
 
 
 @dataclass(frozen=True)
+class PublishSums:
+    """A request to close an evaluation with the outcome of its secure sum."""
+
+    number: int
+    attempt: int
+    secure: SecureSum
+    totals: tuple[Evaluation, ...] = ()  # the summed sites' results, as if they were those of one site
+
+
+@dataclass(frozen=True)
 class Tick:
     """A notice that time has passed, which triggers any due events."""
 
@@ -293,6 +305,7 @@ Request: TypeAlias = (
     | NoteInvited
     | Publish
     | PublishHead
+    | PublishSums
     | Tick
 )
 

@@ -6,6 +6,8 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Any, TypeAlias
 
+from raflora.common.reports.counts import CountsStatus
+from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.schedule import Training
@@ -50,6 +52,16 @@ class Evaluation:
     counts_status: str = ""  # a CountsStatus; empty: the worker said nothing about counts
     is_copy: bool = False  # another client evaluated on the same records
     sums: Sums = field(default_factory=dict)  # the state drops them when the evaluation closes
+    is_summed: bool = False  # the client sent keys for a secure sum in place of its results
+
+
+@dataclass(frozen=True)
+class SecureSum:
+    """What became of the secure sum of an evaluation, apart from its totals."""
+
+    withheld: str = ""  # what is missing from it, and why
+    counted: tuple[str, ...] = ()  # the clients whose class counts are in it
+    data: DataSummary | None = None  # the total of the data summaries
 
 
 @dataclass(frozen=True)
@@ -100,18 +112,22 @@ class Assignment:
 
     def asked_for(self, step: MaskedStep) -> "Assignment":
         """Advance the assignment to `step`. If it did not complete the current step, fail it and drop that answer."""
-        if self.is_done and not self.is_failed:
+        if self.is_done and not self.is_failed and (self.evaluation is None or self.keys):
             return replace(self, step=step, failures=0)  # the lease stays valid
         answer: dict[str, Any] = {_ANSWERS[self.step]: ""} if self.step in _ANSWERS else {"update": None}
         return replace(self, step=step, lease_token=0, is_failed=True, **answer)
 
     def with_answer(self, step: MaskedStep, digest: str) -> "Assignment":
         """Return a copy with the answer to a secure aggregation step."""
+        if step is MaskedStep.MASK:  # of an evaluation
+            return replace(self, update=Update(digest, 0, 0))
         answer: dict[str, Any] = {_ANSWERS[step]: digest}
         return replace(self, **answer)
 
     def answer_to(self, step: MaskedStep) -> str:
         """Return the digest of the answer to a secure aggregation step, or an empty string if there is none."""
+        if step is MaskedStep.MASK:
+            return self.update.digest if self.update else ""
         digest: str = getattr(self, _ANSWERS[step])
         return digest
 
@@ -236,6 +252,14 @@ class RoundRecord:
     training: Training | None = None  # copied from the open round
     is_discarded: bool = False  # after a rollback, the global adapter does not build on this round
     sums: Sums = field(default_factory=dict)  # over the sites that evaluated this round
+    withheld: str = ""  # as in SecureSum
+
+    @property
+    def has_its_reports(self) -> bool:
+        """Whether no report was dropped. A secure sum without class counts never had one."""
+        summed = [result for _, _, result in self.evaluations if result.is_summed]
+        has_no_counts = bool(summed) and all(result.counts_status != CountsStatus.SUMMED for result in summed)
+        return has_no_counts or all(one.report_json for one in self.pooled)
 
     def pooled_of(self, *, is_central: bool) -> Pooled | None:
         """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""

@@ -89,6 +89,7 @@ def best_after(
     A tie goes to the adapter with the lower `tie_metric`, and otherwise to the earlier one. Winning a tie does not
     reset the early stopping patience. `history` holds the earlier rounds.
     """
+    best = _by_fallback(best, record, stopping, history)
     stopping = rules_in_force(stopping, best, record)
     value, evaluations_since = counted_value(record, stopping), 0
     if isnan(value):
@@ -142,6 +143,8 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     """Return why a round's evaluation does not count, or an empty string if it counts or no client evaluated."""
     if not stopping.metric or not record.evaluations or not isnan(counted_value(record, stopping)):
         return ""
+    if record.withheld and not stopping.is_central:
+        return record.withheld
     counting = _counting(record, stopping)
     if not counting and stopping.is_central:
         return "evaluation.source is central, but no evaluator took part"
@@ -150,6 +153,20 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     names = sorted(_most_reported_names(counting))
     reported = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
     return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
+
+
+def _by_fallback(
+    best: Best | None, record: RoundRecord, stopping: StoppingRules, history: Sequence[RoundRecord]
+) -> Best | None:
+    """Return the best adapter with its fallback metric, if two secure sums in a row have withheld the tracked one."""
+    if best is None or not record.withheld or not stopping.fallback_metric:
+        return best
+    earlier = [one for one in history if one.number < record.number and one.evaluations]
+    if not earlier or not all(one.withheld and isnan(counted_value(one, stopping)) for one in (earlier[-1], record)):
+        return best
+    rule = rules_in_force(stopping, None)
+    value = next((counted_value(one, rule) for one in earlier if one.number == best.round), nan)
+    return best if isnan(value) else replace(best, metric=rule.metric, value=value, is_larger_better=False)
 
 
 def _counting(record: RoundRecord, stopping: StoppingRules) -> list[Evaluation]:

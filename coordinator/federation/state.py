@@ -126,6 +126,7 @@ class Rules:
     recovery: Recovery | None = None
     training: Training | None = None  # the initial settings; set only if `recovery` or `continues_schedule` needs them
     caps_rare_ranks: bool = False  # no client trains a rank whose secure sum could not be unmasked
+    sums_reports: bool = False  # an evaluation also goes through the steps of `MaskedStep`
 
     def quorum_of(self, cohort: int) -> int:
         """Return the number of updates that a round with this cohort size needs.
@@ -248,6 +249,7 @@ class State:
     oldest_target: int | None = None  # automatic recovery returns to no earlier round, whose adapter may be deleted
     invited: Invited | None = None  # None once the first task has been assigned
     accepted_members: Cohort = ()  # those for which the federation has just paused; see repeated_sums.py
+    summed_data: DataSummary | None = None  # the latest secure sum of the data summaries
 
     @property
     def known_rules(self) -> Rules:
@@ -373,7 +375,7 @@ class State:
     def newest_evaluated(self) -> RoundRecord | None:
         """The latest kept round whose evaluation has finished, unless its reports were dropped before a rollback."""
         found = next((record for record in reversed(self.kept_history) if record.evaluated_at is not None), None)
-        return found if found is not None and all(one.report_json for one in found.pooled) else None
+        return found if found is not None and found.has_its_reports else None
 
     @property
     def earlier_digest(self) -> str:

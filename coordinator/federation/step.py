@@ -26,6 +26,7 @@ from raflora.coordinator.federation.events import (
     Event,
     FederationFounded,
     MembershipChanged,
+    StepAnswered,
     TaskClaimed,
     TaskFailed,
     UpdateAccepted,
@@ -54,6 +55,7 @@ from raflora.coordinator.federation.requests import (
     Pause,
     Publish,
     PublishHead,
+    PublishSums,
     ReportGain,
     Request,
     Resume,
@@ -71,6 +73,7 @@ from raflora.coordinator.federation.state import Membership, Phase, State, check
 from raflora.coordinator.federation.transitions import changes, operating
 from raflora.coordinator.federation.transitions.divergence import is_rate_high
 from raflora.coordinator.federation.transitions.due import due
+from raflora.coordinator.federation.transitions.evaluations import publish_sums
 from raflora.coordinator.federation.transitions.exchanges import publish_head
 from raflora.coordinator.federation.transitions.invitations import note_invited
 from raflora.coordinator.federation.transitions.masked_rounds import answer_step, is_masked
@@ -101,6 +104,13 @@ class SumStatistics(Aggregate):
 
     statistics_digest: str = ""  # the sum of the earlier exchanges; empty: there is none
     site_impurities: float = 0.0  # of the earlier exchanges, as in Head
+
+
+@dataclass(frozen=True)
+class SumReports(Aggregate):
+    """The command to unmask an evaluation's secure sum instead. The executor responds with `PublishSums`."""
+
+    statistics_digest: str = ""  # as in Head
 
 
 Command: TypeAlias = Aggregate
@@ -144,6 +154,8 @@ def pending(state: State) -> tuple[Command, ...]:
     opened = state.open
     masked = opened if is_masked(state.known_rules, opened) else None
     inputs = opened.number, opened.attempt, state.start_digest, opened.contributions, masked
+    if opened.kind is Kind.EVALUATE:
+        return (SumReports(*inputs, statistics_digest=state.head.statistics_digest if state.head else ""),)
     if opened.kind is Kind.STATISTICS and state.head is not None:
         return (
             SumStatistics(
@@ -234,8 +246,11 @@ def _submit_evaluation(state: State, request: SubmitEvaluation, _now: float) -> 
     client = state.clients[request.client_id]
     check_num_evaluated(client, request.evaluation.num_examples)
     is_central = client.profile.evaluates_only
-    evaluation = replace(request.evaluation, is_central=is_central)
-    return Outcome.ACCEPTED, (EvaluationAccepted(request.client_id, evaluation),)
+    evaluation = replace(request.evaluation, is_central=is_central, is_summed=bool(request.keys))
+    if request.keys and (is_central or not state.known_rules.sums_reports or evaluation.metrics or evaluation.counts):
+        raise InvalidRequest(f"client {request.client_id!r}: keys come only in place of results that are to be summed")
+    keys = (StepAnswered(request.client_id, MaskedStep.WORK, request.keys),) if request.keys else ()
+    return Outcome.ACCEPTED, (EvaluationAccepted(request.client_id, evaluation), *keys)
 
 
 def _fail(state: State, request: Fail, _now: float) -> Decision:
@@ -321,6 +336,7 @@ def _note_silence(state: State, request: NoteSilence, _now: float) -> Decision:
 def _publish(state: State, request: Publish, now: float) -> Decision:
     opened = state.open
     is_awaited = opened is not None and (opened.number, opened.attempt) == (request.number, request.attempt)
+    is_awaited = is_awaited and opened is not None and opened.kind is not Kind.EVALUATE
     if state.phase is not Phase.AGGREGATING or not is_awaited:
         return Outcome.STALE, ()  # the round was aborted meanwhile
     return Outcome.ACCEPTED, (AdapterPublished(request.adapter_digest, request.report_json, now),)
@@ -355,5 +371,6 @@ _DECISIONS: Mapping[type[Request], Callable[[State, Any, float], Decision]] = {
     NoteSilence: _note_silence,
     Publish: _publish,
     PublishHead: publish_head,
+    PublishSums: publish_sums,
     Tick: _tick,
 }

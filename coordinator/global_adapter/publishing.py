@@ -18,10 +18,11 @@ from raflora.common.reports.protection import Protection
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish
+from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishSums
+from raflora.coordinator.federation.rounds import SecureSum
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Membership, State
-from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending
+from raflora.coordinator.federation.step import Aggregate, SumReports, SumStatistics, pending
 from raflora.coordinator.global_adapter.head_exchange import compute_head
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.global_adapter.restored_head import restore_head
@@ -29,6 +30,7 @@ from raflora.coordinator.global_adapter.slices import published_form, read_globa
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
+from raflora.coordinator.secure_aggregation.report_sum import sum_reports
 
 _MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
 
@@ -100,6 +102,10 @@ class Publisher:
             if isinstance(command, SumStatistics):
                 what = "head statistics are collected but the head is not yet published"
                 await self._foundation.when_there_is_room(what, lambda: self._publish_head(command))
+            elif isinstance(command, SumReports):
+                await self._foundation.when_there_is_room(
+                    "an evaluation is not yet summed", lambda: self._publish_sums(command)
+                )
             else:
                 await self._publish_round(command)
         finally:
@@ -196,6 +202,18 @@ class Publisher:
                     await engine.submit(AbortRound(command.number, str(error) or type(error).__name__))
             return
         await engine.submit(head)
+
+    async def _publish_sums(self, command: SumReports) -> None:
+        """Close the evaluation with its secure sum, or with the reason why that is unusable."""
+        try:
+            request = await self._foundation.on_disk(sum_reports, command, self._foundation)
+        except (StorageFailed, TooBusy):
+            raise
+        except (RafloraError, OSError, MemoryError) as error:
+            if shortage := shortage_of(error):
+                raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
+            request = PublishSums(command.number, command.attempt, SecureSum(f"the secure sum is unusable: {error}"))
+        await self._foundation.engine.submit(request)
 
     async def _merge(self, command: Aggregate) -> MergedRound | None:
         foundation = self._foundation

@@ -10,6 +10,7 @@ from raflora.common.errors import UnknownClient
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Outcome, Withdraw
+from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.identity.security import Security
 
@@ -79,7 +80,7 @@ def _remains(state: State, client_id: str) -> RetainedContributions:
 
 def _sent(state: State) -> frozenset[str]:
     """Return the IDs of the clients that have an update in the open round."""
-    if state.open is None or state.exchange is not None:
+    if state.open is None or state.open.kind is not Kind.TRAIN:
         return frozenset()
     return frozenset(c.client_id for c in state.open.contributions)
 

@@ -14,11 +14,13 @@ from typing import Any
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.codec import digest_of
 from raflora.common.secure_aggregation.messages import Shares, read_offer, read_revealed_shares, read_shares
+from raflora.common.secure_aggregation.report_roster import ReportRoster, read_holdings
 from raflora.common.secure_aggregation.roster import MaskedStep, Roster, room_for_keys
 from raflora.common.secure_aggregation.signatures import signer_of
+from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome
-from raflora.coordinator.federation.rounds import OpenRound
+from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome, PublishSums, SubmitEvaluation
+from raflora.coordinator.federation.rounds import Kind, OpenRound, SecureSum
 from raflora.coordinator.federation.state import Client
 from raflora.coordinator.federation.transitions.masked_rounds import is_masked
 from raflora.coordinator.identity.caller import current_caller
@@ -72,6 +74,10 @@ class MaskedRounds:
             return task
         cache = self._cache_for(opened)
         letters = await asyncio.to_thread(cache.letters, client_id, opened)  # also loads the roster
+        if isinstance(cache.roster, ReportRoster) and not cache.roster.parts:
+            nothing = SecureSum(cache.roster.withheld(()))
+            await self._foundation.engine.submit(PublishSums(opened.number, opened.attempt, nothing))
+            return None
         if not cache.roster.opens(0, cache.roster.places):
             reason = (
                 f"its {len(letters)} sites belong to too few organizations for secure aggregation: let more join, "
@@ -89,12 +95,37 @@ class MaskedRounds:
         request = replace(request, digest=digest_of(content))
         with self._foundation.pinned(request.digest):
             # An unexpected answer is not stored. The engine determines its outcome.
-            if opened is not None and part is not None and part.step is request.step and part.lease_token:
+            is_asked = part is not None and part.step is request.step and part.lease_token
+            if opened is not None and is_asked and request.of_evaluation == (opened.kind is Kind.EVALUATE):
                 await self._foundation.on_disk(self._store_answer, request, content, opened, client)
                 reach("step.stored")
             outcome = (await self._foundation.engine.submit(request)).outcome
         reach("step.recorded")
         return outcome
+
+    async def with_keys(
+        self,
+        request: SubmitEvaluation,
+        enrol_key: str,
+        content: bytes,
+        submit: Callable[[SubmitEvaluation], Awaitable[Outcome]],
+    ) -> Outcome:
+        """Validate and store the keys that come with an evaluation, and then submit it."""
+        client, state = await self._known_member(request.client_id, enrol_key), self._foundation.engine.state
+        opened, digest = state.open, digest_of(content)
+        with self._foundation.pinned(digest):
+            if opened is None or (opened.kind, opened.number, opened.attempt) != (
+                Kind.EVALUATE,
+                request.number,
+                request.attempt,
+            ):
+                return Outcome.STALE
+            if opened.step is MaskedStep.WORK and state.takeable_by(client.client_id):
+                step = AnswerStep(
+                    client.client_id, request.lease_token, opened.number, opened.attempt, opened.step, digest
+                )
+                await self._foundation.on_disk(self._store_answer, step, content, opened, client)
+            return await submit(replace(request, keys=digest))
 
     def warnings(self, organisation_of: Callable[[str], str]) -> list[str]:
         """Return a warning for each rank partition that has too few organizations for its sum to be unmasked."""
@@ -123,6 +154,7 @@ class MaskedRounds:
                 raise InvalidRequest(f"{whose}: num_examples {offer.num_examples}, but it joined with {joined}")
             self._check_examples(client.client_id, offer.num_examples)
             others, ranks = len(opened.assignments), len({part.rank for part in opened.assignments})
+            ranks = len(read_holdings(offer.plan, whose)) if opened.kind is Kind.EVALUATE else ranks
             if len(content) > (room := room_for_keys(others, ranks)):
                 raise InvalidRequest(
                     f"{whose}: keys and certificate take {len(content)} bytes, but a round of {others} sites allows "
@@ -137,6 +169,9 @@ class MaskedRounds:
         roster = self._cache_for(opened).roster
         if request.step is MaskedStep.SHARE:
             read_shares(content, roster, roster.member(request.client_id))
+        elif request.step is MaskedStep.MASK and isinstance(roster, ReportRoster):
+            if len(content) != (size := WIDE_WORD_BYTES * sum(part.size for part in roster.parts)):
+                raise InvalidRequest(f"{whose}: a masked report of {len(content)} bytes; expected {size}")
         else:
             read_revealed_shares(content, roster, sharers_of(opened), arrived_of(opened), whose)
 

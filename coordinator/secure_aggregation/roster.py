@@ -1,6 +1,7 @@
 """The roster of a secure aggregation round, reconstructed from its members' stored messages."""
 
 from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer, read_shares
+from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, signer_of
 from raflora.common.secure_aggregation.training_roster import training_roster
@@ -14,11 +15,14 @@ from raflora.coordinator.stores.blobs import BlobStore
 def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Head | None = None) -> Roster:
     """Build the round's roster, once its members are fixed. Blocking."""
     attempt = attempt_of(manifest, opened)
-    members = []
+    members, plans = [], []
     for part in opened.assignments:
         if part.keys:
             offer = _offer(part, blobs)
             members.append(member_of(offer, part.client_id, part.rank, signer_of(offer, attempt, part.client_id)))
+            plans.append(offer.plan)
+    if opened.kind is Kind.EVALUATE:
+        return report_roster(attempt, members, plans, manifest.aggregation.min_organisations)
     if opened.kind is Kind.STATISTICS:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
     num_rounds, num_sites = opened.num_rounds, len(opened.assignments)
@@ -34,7 +38,7 @@ def attempt_of(manifest: Manifest, opened: OpenRound) -> Attempt:
     """Return the identifier of this attempt: the manifest digest, the round number and the attempt number."""
     if opened.kind is Kind.STATISTICS:
         return statistics_attempt(manifest.digest, opened.attempt)
-    return Attempt(manifest.digest, opened.number, opened.attempt)
+    return (report_attempt if opened.kind is Kind.EVALUATE else Attempt)(manifest.digest, opened.number, opened.attempt)
 
 
 def _offer(part: Assignment, blobs: BlobStore) -> Offer:

@@ -10,6 +10,7 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from dataclasses import asdict, fields, replace
+from functools import partial
 from typing import Any, TypeAlias
 
 import grpc.aio
@@ -38,6 +39,7 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
+from raflora.coordinator.manifest import sums_reports
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
@@ -76,6 +78,7 @@ _ANSWERED = {
     pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
     pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
 }
+_ANSWERED_IN_EVALUATION = {number: step for step, number in _STEPS.items() if step is not MaskedStep.WORK}
 
 
 class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
@@ -287,7 +290,11 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             slice_digest=request.slice_digest,
             evaluation=evaluation_of(request, self._service.config),
         )
-        outcome = await self._service.intake.submit_evaluation(submission, request.enrol_key)
+        submit = partial(self._service.intake.submit_evaluation, enrol_key=request.enrol_key)
+        if request.keys:
+            outcome = await self._service.masked.with_keys(submission, request.enrol_key, request.keys, submit)
+        else:
+            outcome = await submit(submission)
         reach("evaluation.answering")
         return pb.SubmitEvaluationResponse(outcome=_OUTCOMES[outcome])
 
@@ -354,6 +361,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lacks = (
                 "add core matrices to a secure sum, which this federation requires (adapter.core, aggregation.masked)"
             )
+        if sums_reports(config) and not request.sums_reports:
+            lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
         start, has_languages = self._service.foundation.warm_start, config.model.task == SEQ2SEQ and config.model.labels
         if (
             has_languages or (start and (start.chat_template or start.is_reference))
@@ -434,15 +443,17 @@ def message_of(task: MaskedTask) -> pb.MaskedTask:
 
 def answer_of(request: pb.AnswerStepRequest) -> AnswerStep:
     """Decode the answer to a step, without reading its content. Raises InvalidRequest if the step takes no answer."""
-    if request.step not in _ANSWERED:
+    steps = _ANSWERED_IN_EVALUATION if request.of_evaluation else _ANSWERED
+    if request.step not in steps:
         raise InvalidRequest(f"client {request.client_id[:80]!r}: step {request.step} does not take an answer")
     return AnswerStep(
         client_id=request.client_id,
         lease_token=request.lease_token,
         number=request.round,
         attempt=request.attempt,
-        step=_ANSWERED[request.step],
+        step=steps[request.step],
         digest="",
+        of_evaluation=request.of_evaluation,
     )
 
 

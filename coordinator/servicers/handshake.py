@@ -12,6 +12,7 @@ from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.manifest import sums_reports
 from raflora.v1 import federation_pb2 as pb
 
 
@@ -36,6 +37,7 @@ def handshake_response(
         wants_statistics=has_head and config.adapter.head == "closed-form",
         wants_reports=True,
         wants_sums=wanted_sums(config),
+        sums_reports=sums_reports(config),
         min_organisations=config.aggregation.min_organisations if config.aggregation.masked else 0,
         model=pb.ModelRequest(
             base_model=config.model.base_model,
@@ -61,7 +63,8 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     asked = handshake_response(config, "")
     names = asked_sums(config.model.task, statistics=asked.wants_statistics, reports=True, others=asked.wants_sums)
     sums = [QUANTITIES[name] for name in names]
-    sums = [one for one in sums if one is HEAD_STATISTICS or not (one.is_sensitive and asked.min_organisations)]
+    if asked.min_organisations and not asked.sums_reports:
+        sums = [one for one in sums if one is HEAD_STATISTICS or not one.is_sensitive]
     update = disclosure.describe_update(
         trains_core=asked.trains_core,
         core_beside=asked.trains_core_beside,
@@ -78,6 +81,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         f"in each round, {update}",
         *([disclosure.MASKING] if asked.min_organisations else []),
         *(f"{words} (if the site's policy allows)" for words, is_asked in optional if is_asked),
+        *(["metrics, counts and summaries only in secure sums, unless a site chooses otherwise"] * asked.sums_reports),
         disclosure.PROGRESS,
         disclosure.TECHNICAL,
     ]

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from functools import lru_cache
 
-from raflora.common.reports.counts import MAX_CLASSES, class_names, explain_status
+from raflora.common.reports.counts import MAX_CLASSES, CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import SiteData, findings_of, total_of
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.tasks import Target, task_spec
@@ -45,7 +45,9 @@ def data_report(state: State, config: CoordinatorConfig) -> pb.DataReport:
         for client_id, client in sorted(state.clients.items())
         if not client.is_shut_out
     ]
-    findings = findings_of(sites, names)
+    summed = [SiteData("the secure sum", state.summed_data)] if state.summed_data else []
+    readable = [*(site for site in sites if site.summary.status != CountsStatus.SUMMED), *summed]
+    findings = findings_of(readable, names)
     if len(findings) > MAX_FINDINGS:
         findings[MAX_FINDINGS:] = [f"{len(findings) - MAX_FINDINGS} more findings are not shown"]
     return pb.DataReport(
@@ -54,7 +56,7 @@ def data_report(state: State, config: CoordinatorConfig) -> pb.DataReport:
         length_edges=LENGTH_EDGES,
         num_sites=len(sites),
         num_examples=sum(state.clients[s.client_id].profile.num_examples for s in sites if not s.evaluates_only),
-        total=federation_pb2.DataSummary(**asdict(total_of(sites))),
+        total=federation_pb2.DataSummary(**asdict(total_of(readable))),
         findings=findings,
         sites=[
             pb.SiteData(
@@ -82,8 +84,8 @@ def _metrics_report(record: RoundRecord, names: Sequence[str], *, is_central: bo
     for client_id, _, result in record.evaluations:
         if result.is_central == is_central:
             report.sites += 1
-            report.reporting_sites += result.counts_status in ("sent", "reduced")
-            if reason := _omission(result):
+            report.reporting_sites += result.counts_status in ("sent", "reduced", "summed")
+            if reason := _omission(result, record):
                 reasons.setdefault(reason, []).append(client_id or "a withdrawn site")
     for reason, sites in reasons.items():
         shown = sites[:_SHOWN] + ([f"{len(sites) - _SHOWN} more"] if len(sites) > _SHOWN else [])
@@ -91,7 +93,11 @@ def _metrics_report(record: RoundRecord, names: Sequence[str], *, is_central: bo
     return report
 
 
-def _omission(result: Evaluation) -> str:
+def _omission(result: Evaluation, record: RoundRecord) -> str:
+    if result.counts_status == CountsStatus.NOT_SUMMED and record.withheld:
+        return record.withheld
+    if result.counts_status == CountsStatus.SUMMED:
+        return "the same test records as another site, which a secure sum counts again" if result.is_copy else ""
     if result.counts_status != "sent":
         return f"class counts: {explain_status(result.counts_status)}"
     return _COPY if result.is_copy else ""

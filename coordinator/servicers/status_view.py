@@ -255,7 +255,7 @@ def _activity(service: CoordinatorService, assignment: Assignment, progress: Pro
 
 
 def _assignment_state(assignment: Assignment) -> pb.AssignmentState:
-    if assignment.is_done:
+    if assignment.is_done or (assignment.evaluation is not None and not assignment.keys):
         return pb.ASSIGNMENT_STATE_DONE
     if assignment.is_failed:
         return pb.ASSIGNMENT_STATE_FAILED

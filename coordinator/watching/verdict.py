@@ -79,6 +79,10 @@ def _advice_without_scores(state: State) -> str:
     """Return how to get a score if rounds were trained and no evaluation has given or will give one. Otherwise ""."""
     if not state.history or any(each.metrics for record in reversed(state.history) for *_, each in record.evaluations):
         return ""
+    if any(record.pooled for record in state.history):
+        return ""
+    if withheld := next((record.withheld for record in reversed(state.history) if record.withheld), ""):
+        return withheld
     if not state.known_rules.evaluate_every:
         return "set rounds.evaluate_every = 1 and restart the coordinator"
     if all(record.evaluated_at is None for record in state.history):

@@ -125,6 +125,8 @@ def evaluation_warnings(state: State) -> tuple[HealthWarning, ...]:
         return ()
     sentence = baseline_warning(state, evaluated)
     quality = (HealthWarning(NO_BETTER, sentence),) if sentence else ()
+    if evaluated.withheld:
+        return (*quality, HealthWarning("results are withheld", f"round {evaluated.number}: {evaluated.withheld}"))
     if not (why := reason_not_counted(evaluated, rules_in_force(rules.stopping, state.best, evaluated))):
         return quality
     return (

@@ -57,6 +57,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
         max_new_tokens=min(one.max_new_tokens, other.max_new_tokens),
         may_send_metrics=one.may_send_metrics and other.may_send_metrics,
         may_send_gain=_if_both(one.may_send_gain, other.may_send_gain),
+        may_send_own_results=_if_both(one.may_send_own_results, other.may_send_own_results),
         may_send_preprocessing=_if_both(one.may_send_preprocessing, other.may_send_preprocessing),
         min_cell_size=max(one.min_cell_size, other.min_cell_size),
         min_class_records=max(one.min_class_records, other.min_class_records),

@@ -12,6 +12,7 @@ from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus
 from raflora.common.reports.data_summary import DataSummary, disclosed
 from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, Preprocessing
 from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Quantity
+from raflora.common.reports.vectors import MAX_SUMMED_CLASSES
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import SitePolicy, WorkerConfig
 from raflora.worker.guard import egress
@@ -45,6 +46,12 @@ class ReportOffer:
     def marks(self) -> str:
         """The words that record this offer in the egress log. Head statistics have theirs only with a layer."""
         return "".join(QUANTITIES[name].mark for name in self.sent if name != HEAD_STATISTICS.name)
+
+
+def is_summing(config: WorkerConfig, welcome: HandshakeResult) -> bool:
+    """Return whether this site's evaluations and data summary leave it only in secure sums."""
+    is_offered = welcome.sums_reports and welcome.min_organisations > 0
+    return is_offered and not config.evaluator and config.policy.may_send_own_results is not True
 
 
 def offer_by_settings(config: WorkerConfig, welcome: HandshakeResult) -> ReportOffer:
@@ -95,7 +102,7 @@ def preprocessing_to_send(
     is_measured = config.data.image_range is None
     # A measured range holds the exact extremes of the site's pixels, so it is a statistic of the data.
     may_describe = config.policy.may_send_metrics and offer_by_settings(config, welcome).summary is CountsStatus.SENT
-    return replace(used, image_range=()) if is_measured and not may_describe else used
+    return replace(used, image_range=()) if is_measured and (not may_describe or is_summing(config, welcome)) else used
 
 
 def limits_of(policy: SitePolicy) -> CountLimits:
@@ -110,6 +117,16 @@ def summary_to_send(offer: ReportOffer, policy: SitePolicy, summary: DataSummary
     if offer.summary is None or summary is None:
         return None
     return disclosed(summary, limits_of(policy), offer.counts or CountsStatus.SENT)
+
+
+def summary_to_sum(
+    offer: ReportOffer, policy: SitePolicy, summary: DataSummary | None, welcome: HandshakeResult
+) -> DataSummary | None:
+    """Return the part of the site's summary that goes into secure sums. Head statistics hold the records per class."""
+    if offer.summary is not CountsStatus.SENT or summary is None:
+        return None
+    found = disclosed(summary, CountLimits(min_cell_size=policy.min_cell_size), offer.counts or CountsStatus.SENT)
+    return replace(found, class_counts=() if welcome.wants_statistics else found.class_counts, test_class_counts=())
 
 
 def _extends_terms(config: WorkerConfig, mark: str, setting: str) -> bool:
@@ -131,9 +148,14 @@ def _offer(statuses: dict[str, CountsStatus]) -> ReportOffer:
 def _status_in(welcome: HandshakeResult, config: WorkerConfig, quantity: Quantity) -> CountsStatus:
     if (status := _status(config, quantity)) is not CountsStatus.SENT:
         return status
-    if welcome.min_organisations and quantity.is_sensitive and quantity is not HEAD_STATISTICS:
+    if quantity is HEAD_STATISTICS:
+        return status
+    if config.policy.may_send_own_results is False and not is_summing(config, welcome):
+        return CountsStatus.POLICY
+    if welcome.min_organisations and quantity.is_sensitive and not welcome.sums_reports:
         return CountsStatus.SECURE_AGGREGATION
-    is_large = quantity is CLASS_COUNTS and len(class_names(welcome.model.task, welcome.model.labels)) > MAX_CLASSES
+    most = MAX_SUMMED_CLASSES if is_summing(config, welcome) else MAX_CLASSES
+    is_large = quantity is CLASS_COUNTS and len(class_names(welcome.model.task, welcome.model.labels)) > most
     return CountsStatus.TOO_LARGE if is_large else status
 
 

@@ -16,6 +16,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import Offer, read_offer
 from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, usual_change
+from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
 from raflora.common.secure_aggregation.training_roster import steps_in, training_roster
@@ -48,13 +49,15 @@ class Participant:
     task: Task
     asked: MaskedTask
     has_cores: bool = False  # the federation trains core matrices with the slices
+    holdings: str = ""  # in an evaluation, the parts that this site offers in place of a plan
 
     @property
     def attempt(self) -> Attempt:
         """The identifier of the sum: manifest, round and attempt."""
         if self.task.kind is TaskKind.STATISTICS:
             return statistics_attempt(self.task.manifest_digest, self.task.attempt)
-        return Attempt(self.task.manifest_digest, self.task.round, self.task.attempt)
+        of = report_attempt if self.task.kind is TaskKind.EVALUATE else Attempt
+        return of(self.task.manifest_digest, self.task.round, self.task.attempt)
 
     @cached_property
     def plan(self) -> str:
@@ -68,7 +71,9 @@ class Participant:
         """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
-        offer = Offer(*keys, num_examples, float(self.task.scaling), self.plan, has_cores=trained_cores)
+        offer = Offer(
+            *keys, num_examples, float(self.task.scaling), self.holdings or self.plan, has_cores=trained_cores
+        )
         papers = self.papers
         if papers is not None and papers.certificate is not None and papers.key is not None:
             offer = sign_offer(offer, self.attempt, self.client_id, papers.certificate, papers.key)
@@ -120,7 +125,7 @@ class Participant:
     @cached_property
     def roster(self) -> Roster:
         """The validated members of the sum. Raises PolicyRefused for a disallowed member, or InvalidRequest."""
-        members, received = [], self.asked.members
+        members, plans, received = [], [], self.asked.members
         names = [member.client_id for member in received]
         is_list = names == sorted(set(names)) and 0 < len(names) <= MAX_MEMBERS
         if not is_list or any(member.lora_rank < 1 for member in received):
@@ -132,11 +137,14 @@ class Participant:
             signer = signer_of(offer, self.attempt, member.client_id, authority)
             if signer is None and is_signed:
                 raise PolicyRefused(f"secure aggregation: the keys of {member.client_id!r} are not signed")
-            if offer.plan != self.plan:
+            if offer.plan != self.plan and self.task.kind is not TaskKind.EVALUATE:
                 raise PolicyRefused(f"secure aggregation: {member.client_id!r} received a different training plan")
             found = member_of(offer, member.client_id, member.lora_rank, signer)
             policy.check_partner(self.policy, found.organisation, "" if signer is None else signer.key_digest)
             members.append(found)
+            plans.append(offer.plan)
+        if self.task.kind is TaskKind.EVALUATE:
+            return report_roster(self.attempt, members, plans, self.asked.min_organisations)
         if self.task.kind is TaskKind.STATISTICS:
             return statistics_roster(self.attempt, members, self.asked.min_organisations)
         fewest = self.asked.min_organisations

@@ -166,14 +166,20 @@ def has_trained_cores(update: Path | Adapter, layout: Layout) -> bool:
 
 def write_wide_vector(target: Path, values: Numbers, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> None:
     """Write the masked vector of head statistics. Raises OutOfBounds if the sum could overflow."""
+    content = masked_wide_words(values, kept, roster, sharers, 0)
+    target.unlink(missing_ok=True)
+    target.write_bytes(content)
+
+
+def masked_wide_words(values: Numbers, kept: Secrets, roster: Roster, sharers: frozenset[str], segment: int) -> bytes:
+    """Return one segment of a 64-bit sum, quantized and masked."""
     words = to_wide_words(values, len(roster.members))
-    added, subtracted = masks_of(kept, roster, sharers, 0)
+    added, subtracted = masks_of(kept, roster, sharers, segment)
     for pad in added:
         pad.add_to(words)
     for pad in subtracted:
         pad.subtract_from(words)
-    target.unlink(missing_ok=True)
-    words.astype("<u8", copy=False).tofile(target)
+    return words.astype("<u8", copy=False).tobytes()
 
 
 def _readable(source: Path | Adapter, layout: Layout) -> Adapter | StoredAdapter:

@@ -310,6 +310,7 @@ class CoordinatorClient:
             class_counts=evaluation.class_counts,
             counts_status=evaluation.counts_status,
             sums=[pb.SiteSum(name=name, values=values) for name, values in evaluation.sums.items()],
+            keys=evaluation.keys,
         )
         answer = await self._answer(self._connection.federation.SubmitEvaluation(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)

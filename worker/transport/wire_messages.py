@@ -59,6 +59,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         wants_reports=answer.wants_reports,
         initial_adapter_digest=answer.initial_adapter_digest,
         wants_sums=tuple(answer.wants_sums),
+        sums_reports=answer.sums_reports,
     )
 
 
@@ -78,6 +79,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         trains_cores_beside=True,
         follows_conventions=True,
         masks_cores=True,
+        sums_reports=True,
         reading=enrolment.reading,
         data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
         preprocessing=None if enrolment.preprocessing is None else pb.Preprocessing(**asdict(enrolment.preprocessing)),
@@ -226,6 +228,7 @@ def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepReq
         attempt=task.attempt,
         step=next(number for number, step in _STEPS.items() if step is asked.step),
         content=content,
+        of_evaluation=task.kind is TaskKind.EVALUATE,
     )
 
 

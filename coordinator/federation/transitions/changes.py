@@ -82,7 +82,7 @@ def _training_after(state: State, target: RoundRecord, initial: Training) -> Tra
 
 def paused_if_unmasking(state: State, event: RolledBack) -> RolledBack:
     """Make a rollback pause the federation if it ends a round whose unmasking has begun, as `abandon_attempt` does."""
-    if state.open is None or state.open.step is not MaskedStep.OPEN:
+    if state.open is None or state.open.step is not MaskedStep.OPEN or state.open.kind is Kind.EVALUATE:
         return event
     sentence = (
         f"{event.change.sentence}; unmasking of round {state.open.number} had begun, so resume only with the same sites"

@@ -164,9 +164,10 @@ def _has_diverged(assignment: Assignment) -> bool:
 
 
 def _test_losses(record: RoundRecord) -> Mapping[str, float]:
-    return {
-        name: each.metrics[LOSS] for name, _, each in record.evaluations if LOSS in each.metrics and name != NO_NAME
-    }
+    """Return each site's own loss. The pooled loss stands for that of every site in a secure sum."""
+    pooled = found.metrics if (found := record.pooled_of(is_central=False)) else {}
+    known = ((name, pooled if each.is_summed else each.metrics) for name, _, each in record.evaluations)
+    return {name: metrics[LOSS] for name, metrics in known if LOSS in metrics and name != NO_NAME}
 
 
 def _train_losses(record: RoundRecord) -> Mapping[str, float]:

@@ -22,6 +22,7 @@ from raflora.coordinator.federation.transitions.divergence import (
     rollback_after_round,
     rollback_in_round,
 )
+from raflora.coordinator.federation.transitions.evaluations import due_in_evaluation
 from raflora.coordinator.federation.transitions.exchanges import due_in_exchange, exchange_before_round
 from raflora.coordinator.federation.transitions.invitations import missing_invited, next_in_wait
 from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
@@ -137,11 +138,7 @@ def _due_in_round(state: State, opened: OpenRound, now: float, full_at: float) -
     # Clients retry after a full disk. That delay is the coordinator's fault, so the round gets another full deadline.
     had_no_room = full_at > opened.deadline_at - state.known_rules.round_deadline_seconds
     if opened.kind is Kind.EVALUATE:
-        if not _is_awaiting(state, opened):
-            return EvaluationClosed.of(state, now)
-        if now < opened.deadline_at:
-            return None
-        return _extended(state, now) if had_no_room else EvaluationClosed.of(state, now)
+        return due_in_evaluation(state, opened, now, is_awaiting=_is_awaiting(state, opened), had_no_room=had_no_room)
     if opened.kind is Kind.STATISTICS:
         is_awaiting = _is_awaiting(state, opened)
         return due_in_exchange(state, opened, now, is_awaiting=is_awaiting, had_no_room=had_no_room)

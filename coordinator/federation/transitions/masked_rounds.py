@@ -23,7 +23,7 @@ ANSWERS = {  # what each step collects, as shown in status messages
 
 def is_masked(rules: Rules, opened: OpenRound) -> bool:
     """Return whether the round uses secure aggregation."""
-    return rules.masks_updates and opened.kind is not Kind.EVALUATE
+    return rules.masks_updates and (rules.sums_reports or opened.kind is not Kind.EVALUATE)
 
 
 def needed(rules: Rules, opened: OpenRound) -> int:
@@ -56,7 +56,11 @@ def answer_step(state: State, request: AnswerStep, _now: float) -> Decision:
     if not state.known_rules.masks_updates:
         raise UnknownTask(f"{whose}: no such task, because this federation does not use secure aggregation")
     # Compare the kind too: a round's evaluation has the same number, and a retried answer can arrive that late.
-    asked = (kind_of_upload(request.number), request.number, request.attempt)
+    asked = (
+        Kind.EVALUATE if request.of_evaluation else kind_of_upload(request.number),
+        request.number,
+        request.attempt,
+    )
     if opened is None or (opened.kind, opened.number, opened.attempt) != asked:
         return Outcome.STALE, ()
     assignment = opened.assignment_of(request.client_id)

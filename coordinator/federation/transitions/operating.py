@@ -5,7 +5,6 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
     ClientRevoked,
     ClientWithdrawn,
-    EvaluationClosed,
     ExchangeFailed,
     MembershipChanged,
     PauseSet,
@@ -28,6 +27,7 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.federation.transitions.divergence import recovery
+from raflora.coordinator.federation.transitions.evaluations import after_answers, without_sum
 from raflora.coordinator.federation.transitions.exchanges import exchange_failed
 from raflora.coordinator.federation.transitions.invitations import end_of_wait, missing_invited
 from raflora.coordinator.federation.transitions.masked_rounds import abandon_attempt, after_step, is_masked, needed
@@ -51,7 +51,7 @@ def close_round(state: State, request: CloseRound, now: float) -> Decision:
     """Close the open round, or its current step, with the results received so far."""
     opened = _named_round(state, request.number)
     if opened.kind is Kind.EVALUATE:
-        return Outcome.ACCEPTED, (EvaluationClosed.of(state, now),)
+        return Outcome.ACCEPTED, (after_answers(state, opened, now),)
     have = opened.tally.done
     if not have:
         raise InvalidRequest(f"round {request.number} holds no update yet, so it cannot be closed; abort it instead")
@@ -67,7 +67,7 @@ def abort_round(state: State, request: AbortRound, now: float) -> Decision:
     """Abort the open round and discard its results."""
     opened = _named_round(state, request.number, may_aggregate=True)
     if opened.kind is Kind.EVALUATE:
-        return Outcome.ACCEPTED, (EvaluationClosed.of(state, now),)
+        return Outcome.ACCEPTED, (without_sum(state, request.reason, now),)
     if opened.kind is Kind.STATISTICS:
         return Outcome.ACCEPTED, (exchange_failed(state, request.reason, now),)
     recovering = state.known_rules.recovery

@@ -127,7 +127,7 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -145,6 +145,7 @@ class HandshakeResponse(_message.Message):
     WANTS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     INITIAL_ADAPTER_DIGEST_FIELD_NUMBER: _ClassVar[int]
     WANTS_SUMS_FIELD_NUMBER: _ClassVar[int]
+    SUMS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     software_version: str
     federation: str
@@ -162,7 +163,8 @@ class HandshakeResponse(_message.Message):
     wants_reports: bool
     initial_adapter_digest: str
     wants_sums: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ...) -> None: ...
+    sums_reports: bool
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
     __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics")
@@ -225,7 +227,7 @@ class MemoryMeasurement(_message.Message):
     def __init__(self, base_bytes: _Optional[int] = ..., bytes_per_rank: _Optional[int] = ..., micro_batch: _Optional[int] = ..., quantization: _Optional[str] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data", "preprocessing", "follows_conventions", "masks_cores")
+    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data", "preprocessing", "follows_conventions", "masks_cores", "sums_reports")
     class ReadingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -249,6 +251,7 @@ class JoinRequest(_message.Message):
     PREPROCESSING_FIELD_NUMBER: _ClassVar[int]
     FOLLOWS_CONVENTIONS_FIELD_NUMBER: _ClassVar[int]
     MASKS_CORES_FIELD_NUMBER: _ClassVar[int]
+    SUMS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     client_id: str
     enrol_key: str
@@ -265,7 +268,8 @@ class JoinRequest(_message.Message):
     preprocessing: Preprocessing
     follows_conventions: bool
     masks_cores: bool
-    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ..., follows_conventions: bool = ..., masks_cores: bool = ...) -> None: ...
+    sums_reports: bool
+    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ..., follows_conventions: bool = ..., masks_cores: bool = ..., sums_reports: bool = ...) -> None: ...
 
 class Preprocessing(_message.Message):
     __slots__ = ("max_length", "text_pair", "prompt_format", "prompt_template", "has_context", "chat_date", "strips_eos", "image_size", "image_crop", "image_mode", "image_range")
@@ -691,7 +695,7 @@ class SubmitUpdateResponse(_message.Message):
     def __init__(self, outcome: _Optional[_Union[SubmitOutcome, str]] = ...) -> None: ...
 
 class AnswerStepRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "step", "content")
+    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "step", "content", "of_evaluation")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ENROL_KEY_FIELD_NUMBER: _ClassVar[int]
     LEASE_TOKEN_FIELD_NUMBER: _ClassVar[int]
@@ -699,6 +703,7 @@ class AnswerStepRequest(_message.Message):
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     CONTENT_FIELD_NUMBER: _ClassVar[int]
+    OF_EVALUATION_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     lease_token: int
@@ -706,7 +711,8 @@ class AnswerStepRequest(_message.Message):
     attempt: int
     step: MaskedStep
     content: bytes
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., step: _Optional[_Union[MaskedStep, str]] = ..., content: _Optional[bytes] = ...) -> None: ...
+    of_evaluation: bool
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., step: _Optional[_Union[MaskedStep, str]] = ..., content: _Optional[bytes] = ..., of_evaluation: bool = ...) -> None: ...
 
 class AnswerStepResponse(_message.Message):
     __slots__ = ("outcome",)
@@ -715,7 +721,7 @@ class AnswerStepResponse(_message.Message):
     def __init__(self, outcome: _Optional[_Union[SubmitOutcome, str]] = ...) -> None: ...
 
 class SubmitEvaluationRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "slice_digest", "num_examples", "metrics", "class_counts", "counts_status", "sums")
+    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "slice_digest", "num_examples", "metrics", "class_counts", "counts_status", "sums", "keys")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -734,6 +740,7 @@ class SubmitEvaluationRequest(_message.Message):
     CLASS_COUNTS_FIELD_NUMBER: _ClassVar[int]
     COUNTS_STATUS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     lease_token: int
@@ -745,7 +752,8 @@ class SubmitEvaluationRequest(_message.Message):
     class_counts: bytes
     counts_status: str
     sums: _containers.RepeatedCompositeFieldContainer[SiteSum]
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., class_counts: _Optional[bytes] = ..., counts_status: _Optional[str] = ..., sums: _Optional[_Iterable[_Union[SiteSum, _Mapping]]] = ...) -> None: ...
+    keys: bytes
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., class_counts: _Optional[bytes] = ..., counts_status: _Optional[str] = ..., sums: _Optional[_Iterable[_Union[SiteSum, _Mapping]]] = ..., keys: _Optional[bytes] = ...) -> None: ...
 
 class SiteSum(_message.Message):
     __slots__ = ("name", "values")

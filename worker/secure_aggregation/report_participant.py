@@ -1,0 +1,73 @@
+"""A site's steps in the secure sum of an evaluation, and the two files that let it go on after a restart."""
+
+import json
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from raflora.common.reports.sums import Sums
+from raflora.common.reports.vectors import FIXED
+from raflora.common.secure_aggregation.messages import read_offer
+from raflora.common.secure_aggregation.report_roster import MAX_PARTS, PART_NAME, ReportRoster, tag_of
+from raflora.common.secure_aggregation.wide_sum import MAX_SUM
+from raflora.common.system.durable import write_durably
+from raflora.worker.guard.policy import PolicyRefused
+from raflora.worker.secure_aggregation.participant import Participant
+from raflora.worker.secure_aggregation.record import RecordDamaged
+from raflora.worker.secure_aggregation.secrets import agree_on_sharers
+from raflora.worker.secure_aggregation.vector import masked_wide_words
+
+GROUPS = "sum-groups.json"  # the tag of this site's group, by manifest and fixed part
+_VALUES = "report-sum.json"  # the offer and the values of the current sum
+_VECTOR = "masked-report"
+
+
+class ReportParticipant(Participant):
+    """This site's view of one step in the secure sum of an evaluation."""
+
+    def offer_report(self, values: Sums) -> bytes:
+        """Store the values and return the offer. Raises PolicyRefused if they were already summed for this adapter."""
+        tags = self._read(GROUPS).get(self.task.manifest_digest, {})
+        names = sorted(filter(PART_NAME.fullmatch, values))[:MAX_PARTS]
+        holdings = {name: (len(values[name]), tags.get(name, "") if name in FIXED else None) for name in names}
+        plan = json.dumps(holdings, separators=(",", ":"))
+        offer = replace(self, holdings=plan).offer(f"evaluation/{self.task.adapter.digest}", 1)
+        write_durably(self.state_dir / _VALUES, json.dumps({"plan": plan, "values": values}).encode(), mode=0o600)
+        return offer
+
+    def report_vector(self) -> bytes:
+        """Return the masked values. The groups that they are summed in are stored before they can be sent."""
+        roster, stored, groups = self.roster, self._read(_VALUES), self._read(GROUPS)
+        assert isinstance(roster, ReportRoster), "not the sum of an evaluation"  # noqa: S101
+        kept = agree_on_sharers(self._kept, roster, self._sealed)
+        if stored.get("plan") != self._relayed_plan:
+            raise PolicyRefused(
+                f"secure aggregation in round {self.task.round}: the roster has another offer of this site"
+            )
+        tags, most, pieces = groups.setdefault(self.task.manifest_digest, {}), MAX_SUM / len(roster.members), []
+        for segment, part in enumerate(roster.parts):
+            own = np.array(stored["values"][part.name]) if self.client_id in part.members else np.zeros(part.size)
+            if part.is_fixed and self.client_id in part.members:
+                tags[part.name] = tag_of(next(group for group in part.groups if self.client_id in group))
+            # Only the loss of a diverged adapter is clipped, and it stays far above any other.
+            pieces.append(masked_wide_words(own.clip(-most, most), kept, roster, frozenset(self._sealed), segment))
+        write_durably(self.state_dir / GROUPS, json.dumps(groups).encode())
+        (target := self.state_dir / _VECTOR).write_bytes(content := b"".join(pieces))
+        self._fixed(kept, target)
+        return content
+
+    @cached_property
+    def _relayed_plan(self) -> str:
+        return read_offer(next(m.keys for m in self.asked.members if m.client_id == self.client_id), "this site").plan
+
+    def _read(self, name: str) -> dict[str, Any]:
+        try:
+            return dict(json.loads((self.state_dir / name).read_bytes()))
+        except FileNotFoundError:
+            return {}
+        except (ValueError, TypeError) as error:
+            raise RecordDamaged(
+                f"{self.state_dir / name}: cannot be read ({error}); restore it from a backup"
+            ) from None
