@@ -1,8 +1,8 @@
 """What a site could do alone besides repeating the federation's rounds. No I/O.
 
 The federation's schedule suits the data of all sites together, and can leave one site's adapter far from converged. A
-site alone would also fit a linear classifier to the frozen model's features, and train for longer at a higher learning
-rate. The local-only baseline is the best of these attempts.
+site alone would also fit a linear classifier to the frozen model's features, and train for longer at several learning
+rates. The local-only baseline is the best of these attempts.
 """
 
 import math
@@ -23,6 +23,8 @@ EXTRA_EPOCHS = 10
 MAX_EXTRA_STEPS = 300
 RATE_FACTOR = 5.0  # a federation's rate is low, so that its sites stay close to each other
 MAX_RAISED_RATE = 5e-3  # the factor raises no learning rate above this
+SEARCHED_RATES = (1, 4, 16)  # multiples of the extra stage's rate; the search ends at the first multiple without a gain
+_MAX_SEARCHED_RATE = 5e-2
 _MARGIN = 5.0  # the mean lead of the true class's logit; a more confident head would leave training no gradient
 _RIDGE = 1e-6  # relative to the features' mean square, for records that do not vary within their classes
 
@@ -38,6 +40,13 @@ def extra_stage(rounds: Sequence[TrainingPlan], num_examples: int, *, has_own_he
         rate = max(rate, min(RATE_FACTOR * rate, MAX_RAISED_RATE))
     plan = replace(last, learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
     return local_only(Stage(plan, decays=True))
+
+
+def searched_stages(stage: Stage) -> dict[int, Stage]:
+    """Return the stages of the learning rate search, by their multiple of this stage's rate."""
+    rates = {factor: factor * stage.plan.learning_rate for factor in SEARCHED_RATES}
+    tried = {factor: rate for factor, rate in rates.items() if factor == 1 or rate <= _MAX_SEARCHED_RATE}
+    return {factor: replace(stage, plan=replace(stage.plan, learning_rate=rate)) for factor, rate in tried.items()}
 
 
 def own_head_layer(spec: AdapterSpec, num_classes: int, task: str = "sequence-classification") -> OutputLayer | None:

@@ -12,7 +12,12 @@ from raflora.common.errors import NotFinite
 from raflora.common.lora.codec import encode
 from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
 from raflora.common.system.durable import write_durably
-from raflora.worker.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
+from raflora.worker.personalization.local_only.baseline import (
+    extra_stage,
+    own_head_layer,
+    searched_stages,
+    with_own_head,
+)
 from raflora.worker.personalization.resumable_run import DTYPE, ResumableRun
 from raflora.worker.personalization.selection import share
 from raflora.worker.personalization.training import CandidateTraining
@@ -37,16 +42,20 @@ async def best_baseline(training: CandidateTraining, repeated: Path) -> Path:
         own = await _own_head(training)
         if own is not None and await evaluator.see_other_baseline(own):
             best = own
-        # Without a head, the attempt continues `repeated`, which depends on the number of rounds.
-        folder = training.ending / "extra" if own is None else own.parent / "extra"
-        run = ResumableRun(folder, context.alone(received.lora_rank, received.scaling), context.trainer)
-        stage = extra_stage(context.past.rounds, context.loaded.num_examples, has_own_head=own is not None)
-        if not run.has_begun:
-            await asyncio.to_thread(lambda: run.begin((own or repeated).read_bytes()))
-        training.course.begin(_PHASE, [stage.plan.local_steps], run.legs_done)
-        trained = await run.go([stage], training.course.at)
-        if await evaluator.see_other_baseline(trained):
-            best = trained
+        # Without a head, the attempts continue `repeated`, which depends on the number of rounds.
+        parent = training.ending if own is None else own.parent
+        extra = extra_stage(context.past.rounds, context.loaded.num_examples, has_own_head=own is not None)
+        for factor, stage in searched_stages(extra).items():
+            folder = parent / ("extra" if factor == 1 else f"extra-{factor}")
+            run = ResumableRun(folder, context.alone(received.lora_rank, received.scaling), context.trainer)
+            if not run.has_begun:
+                await asyncio.to_thread(run.begin, await asyncio.to_thread((own or repeated).read_bytes))
+            training.course.begin(_PHASE, [stage.plan.local_steps], run.legs_done)
+            trained = await run.go([stage], training.course.at)
+            is_better = await evaluator.see_other_baseline(trained)
+            best = trained if is_better else best
+            if share(evaluator.outcomes.alone) >= 1.0 or (factor > 1 and not is_better):
+                break
     except (TaskFailed, NotFinite) as error:
         if isinstance(error, TaskFailed) and error.word != "diverged":
             raise
