@@ -6,6 +6,7 @@ from datetime import date, datetime, time, timedelta
 import numpy as np
 import pytest
 from openpyxl import Workbook
+from structlog.testing import capture_logs
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
@@ -176,6 +177,10 @@ def styled(folder, rows, formats=(), merges=()):
         (1, '[=1]"male";[=2]"female"', "male"),
         (2.5, 'General" mg"', "2.5 mg"),
         (0.5, "#.##", ".5"),
+        (0.5, "# ?/?", "1/2"),
+        (-1.26, "#\\ ?/4", "-1 1/4"),
+        (2, "# ??/??", "2"),
+        (1234567, '0.0,,"M"', "1.2M"),
         (12345, "0.00E+00", "12345"),
         (date(2024, 3, 1), "mm-dd-yy", "2024-03-01"),
         (date(2024, 3, 1), "dd.mm.yyyy", "01.03.2024"),
@@ -192,7 +197,7 @@ def test_a_formatted_target_is_unrounded_and_in_the_unit_of_the_range(tmp_path):
     table = [TABLE[0], ["a", 0.605], ["b", "45 %"], ["c", 5]]
     rows = list(read_rows(styled(tmp_path, table, {"B2": "0%", "B4": '0" mg"'})))
     assert [NumberReader(["ef=0..100"], DataConfig()).number(row) for row in rows] == [60.5, 45, 5]
-    assert [NumberReader(["ef=0..1"], DataConfig()).number(row) for row in rows[:2]] == [0.605, 0.45]
+    assert [NumberReader(["ef=0..1.5"], DataConfig()).number(row) for row in rows[:2]] == [0.605, 0.45]
     assert Labels(["10", "5"]).named_by(rows[2]["label"]) == Labels(["x", "5 mg"]).named_by(rows[2]["label"]) == 1
 
 
@@ -224,6 +229,36 @@ def test_several_header_rows_name_the_columns_together(tmp_path, asked, header, 
     records = [[f"p{n}", f"{40 + n} y", f"note {n}", ("lung", "skin")[n % 2]] for n in range(4)]
     found = values(styled(tmp_path, [*header, *records], merges=merges), asked)
     assert found == [dict(zip(names.split(","), record, strict=True)) for record in records]
+
+
+@pytest.mark.parametrize(
+    ("first", "is_record"),
+    [
+        ([None, "years", "%"], False),
+        (["(free text)", None, "[0-100]"], False),
+        (["What happened?", "How old are you?", "Your score"], False),
+        (["a note", "NA", "pending"], True),
+        (["a note", "unknown", "unknown"], True),
+        (["a note", "40", "<5"], True),
+        (["a note", 40, 50, "check this"], True),
+    ],
+)
+def test_a_row_of_units_below_the_header_is_no_record(tmp_path, first, is_record):
+    table = [["Note", "Age", "EF"], first, *([f"note {n}", 41 + n, 60] for n in range(4))]
+    assert [record["Note"][:4] for record in values(styled(tmp_path, table))] == ["a no"] * is_record + ["note"] * 4
+
+
+def test_a_comment_beside_the_first_record_does_not_make_it_the_header(tmp_path):
+    table = [["Source", "Summary"], ["one", "uno", "check this"], ["two", "dos"]]
+    assert [record["Source"] for record in values(styled(tmp_path, table))] == ["one", "two"]
+
+
+def test_hidden_rows_are_read_and_counted(tmp_path):
+    path = saved(tmp_path, one=TABLE)
+    rewritten(path, lambda xml: xml.replace(b'<row r="2"', b'<row r="2" hidden="1"'))
+    with capture_logs() as logs:
+        assert values(path) == RECORDS
+    assert [log["rows"] for log in logs] == [1]
 
 
 @pytest.mark.parametrize(("task", "labels"), [("regression", ["y=0..9"]), ("sequence-classification", ["no", "yes"])])

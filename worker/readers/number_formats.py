@@ -7,11 +7,14 @@ import operator
 import re
 from datetime import date, datetime, time, timedelta
 from decimal import ROUND_HALF_UP, Context, Decimal
+from fractions import Fraction
+from itertools import takewhile
 
 from raflora.worker.readers.rows import NumberText
 
 _TOKEN = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].|general|am/pm|e[-+]|y+|m+|d+|h+|s+|.', re.IGNORECASE)
 _CONDITION = re.compile(r"\[(<=|>=|<>|<|>|=)(-?[0-9]+\.?[0-9]*)\]")
+_FRACTION = re.compile(r"([0#]\\? )?[#?]+/([#?]+|[1-9][0-9]*)")
 _COMPARISONS = {"<": "lt", "<=": "le", ">": "gt", ">=": "ge", "=": "eq", "<>": "ne"}
 _DIGITS = ("0", "#", "?")
 _ROUNDING = Context(prec=1000, rounding=ROUND_HALF_UP)
@@ -25,9 +28,12 @@ def shown_number(value: float, number_format: str) -> NumberText:
     tokens, sign = _section(value, number_format)
     number = Decimal(f"{value:.15g}") * 100 ** min(1, tokens.count("%"))  # Excel's precision: 0.1 + 0.2 is 0.3
     places = [place for place, token in enumerate(tokens) if token in _DIGITS]
-    is_fraction = "/" in tokens and "?" in tokens
-    if is_fraction or not number.is_finite() or any(token.lower() in ("e+", "e-", "@") for token in tokens):
+    if not number.is_finite() or any(token.lower() in ("e+", "e-", "@") for token in tokens):
         return NumberText(f"{float(number):.15g}")
+    if fraction := _FRACTION.search("".join(tokens)):
+        return _with_value(sign + _fraction(abs(value), *fraction.groups()), value)
+    unrounded = float(number)
+    number /= 1000 ** len([*takewhile(",".__eq__, tokens[places[-1] + 1 :] if places else ())])  # as in 0.0,,"M"
     point = tokens.index(".") if "." in tokens else len(tokens)
     before, after = [place for place in places if place < point], [place for place in places if place > point]
     whole, _, decimals = f"{abs(number).quantize(Decimal(10) ** -len(after), context=_ROUNDING):f}".partition(".")
@@ -41,9 +47,7 @@ def shown_number(value: float, number_format: str) -> NumberText:
         texts[place] = decimals[index : index + 1] or tokens[place].strip("#?")
     if after:
         texts[point] = whole + "." * any(texts[place] for place in after)
-    found = NumberText(f"{sign}{''.join(texts).strip()}" or f"{value:.15g}")
-    found.unrounded = float(number)
-    return found
+    return _with_value(f"{sign}{''.join(texts).strip()}" or f"{value:.15g}", unrounded)
 
 
 def shown_time(value: date | time | timedelta, number_format: str) -> str:
@@ -69,6 +73,20 @@ def shown_time(value: date | time | timedelta, number_format: str) -> str:
         else:
             texts.append(_literal(tokens[place]) if number is None else str(number).zfill(len(code)))
     return "".join(texts).strip()
+
+
+def _with_value(text: str, unrounded: float) -> NumberText:
+    found = NumberText(text)
+    found.unrounded = unrounded
+    return found
+
+
+def _fraction(value: float, has_whole: str | None, denominator: str) -> str:
+    """Return a text such as "1 1/2". The format's denominator is a number, or a placeholder for each of its digits."""
+    is_fixed = denominator.isdigit()
+    below = int(denominator) if is_fixed else Fraction(value).limit_denominator(10 ** len(denominator) - 1).denominator
+    whole, above = divmod(round(value * below), below) if has_whole else (0, round(value * below))
+    return " ".join([*[f"{whole}"] * bool(whole or not above), *[f"{above}/{below}"] * bool(above)])
 
 
 def _section(value: float, number_format: str) -> tuple[list[str], str]:

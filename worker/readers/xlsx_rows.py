@@ -17,14 +17,18 @@ import structlog
 from raflora.worker.readers.csv_rows import HEADER_SEARCH_RECORDS, header_in, repeats_header
 from raflora.worker.readers.names import Columns, normalize_name, split_sheet
 from raflora.worker.readers.number_formats import shown_number, shown_time
-from raflora.worker.readers.rows import UNSAVED_FORMULA, DataError, NoValue, NumberText, Row
+from raflora.worker.readers.rows import UNSAVED_FORMULA, DataError, NoValue, NumberText, Row, is_null
 
 MAX_UNPACKED_BYTES = 1 << 30  # a workbook's texts are all held in memory
 _MAX_ROWS = 1 << 20  # Excel's own limit
 _TOTALS = ("total", "totals", "grand total", "sum")  # how a last row of sums is labeled
+_FEWEST_RECORDS = 3  # that must follow a row of units, to tell it from them
+_BRACKETED = re.compile(r"[(\[].{1,30}[)\]]")
+_WORDS = re.compile(r".*([^\W\d]|%)")
 _OLD_OR_ENCRYPTED = b"\xd0\xcf\x11\xe0"
 # openpyxl's streaming reader reports neither merged ranges nor which of the saved values belong to formulas.
 _MERGED = re.compile(rb"""[<:]mergeCell\s+ref=["']([A-Z]+[0-9]+:[A-Z]+[0-9]+)""")
+_HIDDEN_ROW = re.compile(rb"""[<:]row\s[^<>]*hidden=["'](?:1|true)[^<>]*(?<!/)>""")
 _FORMULA = re.compile(rb"<(?:\w+:)?c\s([^<>]*)>\s*<(?:\w+:)?f\b[^<]*(?:</[^<]*)?(?:<(?:\w+:)?v>([^<]*))?")
 _REFERENCE = re.compile(rb"""\br=["']([A-Z]+[0-9]+)""")
 
@@ -58,6 +62,9 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
         header = _fitted(beginning[bottom].cells, width)
         titles = _titles(beginning[top : bottom + 1], width)
         names, upper = columns.named(titles), [line.cells for line in beginning[top:bottom]]
+        if _describes_columns(beginning[bottom + 1 :], width):
+            bottom += 1
+            log.warning("skipped a row of units or descriptions", file=str(source), row=beginning[bottom].number)
         for line, following in pairwise(chain(beginning[bottom + 1 :], rows, [_Line(0, [])])):
             if not following.number and _is_total(line.cells):
                 log.warning("skipped a last row of totals", file=str(source), row=line.number)
@@ -94,7 +101,27 @@ def _is_upper_header(lines: Sequence[_Line], columns: Columns) -> bool:
     if upper.spans:
         return any(sum(map(bool, lower.cells[span.start : span.stop])) > 1 for span in upper.spans)
     is_named = all(cell and not isinstance(cell, NumberText) for cell in lower.cells)
-    return is_named and len(filled) < len(lower.cells) - filled[0] and not columns.among(upper.cells)
+    has_gaps = len(filled) < min(len(upper.cells), len(lower.cells) - filled[0])
+    return is_named and has_gaps and not columns.among(upper.cells)
+
+
+def _describes_columns(lines: Sequence[_Line], width: int) -> bool:
+    """Return whether the first row below the header is no record, but gives the columns' units or explains them."""
+    if len(lines) <= _FEWEST_RECORDS:
+        return False
+    first, *records = (_fitted(line.cells, width) for line in lines)
+    filled = {n: cell for n, cell in enumerate(first) if not is_null(cell, may_lack=True)}
+    below = [[each[n] for each in records if each[n]] for n in filled]
+    if not filled or any(isinstance(cell, NumberText) or cell in below[n] for n, cell in enumerate(filled.values())):
+        return False
+    if all(map(_BRACKETED.fullmatch, filled.values())) and not any(map(_BRACKETED.fullmatch, chain(*below))):
+        return True
+    numeric = [bool(cells) and all(isinstance(cell, NumberText) for cell in cells) for cells in below]
+    num_words = sum(
+        is_numeric and bool(_WORDS.match(cell)) for is_numeric, cell in zip(numeric, filled.values(), strict=True)
+    )
+    # One word in a column of numbers may be a record's mistake, unless the row has nothing else.
+    return num_words == len(filled) or (num_words > 1 and len(set(filled.values())) > 2)
 
 
 def _titles(header: Sequence[_Line], width: int) -> tuple[str, ...]:
@@ -187,6 +214,8 @@ def _merged_and_unsaved(book: Any, sheet: Any) -> tuple[dict[int, list[tuple[ran
 
     with sheet._get_source() as source:
         content = source.read()
+    if num_hidden := len(_HIDDEN_ROW.findall(content)):
+        log.warning("hidden or filtered rows are read too", sheet=sheet.title, rows=num_hidden)
     merged: dict[int, list[tuple[range, int]]] = {}
     for reference in _MERGED.findall(content):
         left, top, right, bottom = range_boundaries(reference.decode())

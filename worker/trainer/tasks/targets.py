@@ -20,6 +20,7 @@ from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_missing_classes
 
 _DELIMITERS = (r"[;|\n]", r"[;|\n,]", r"[;|,\s]")  # tried in this order, because a name may contain a comma or a space
+_MAX_FRACTION = 2  # a target whose range ends here or below is a fraction or a ratio, so 60% is 0.6
 _SPACED_GROUP = re.compile(r"(?<=[0-9])[ '\u2019\u00a0\u202f\u2009](?=[0-9]{3}(?![0-9]))")
 _ASK_SEPARATOR = (
     """say which character starts the decimals: --set 'data.decimal_separator=","' or """
@@ -223,6 +224,9 @@ class NumberReader(TargetReader):
     def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
         """See TargetReader."""
         scale = self._range
+        if percents := [row for row in rows if _is_percent(unwrapped(row.values.get(self._column)))]:
+            why = f"{percents[0][self._column]} is read as {self.shown(percents[0])}, to suit the federation's range"
+            log.warning("targets in percent", records=len(percents), of=len(rows), why=why)
         outside = sum(not scale.low <= self.number(row) <= scale.high for row in rows)
         if outside and is_training:
             why = f"they are trained on as they are; the range is {scale.low:g} to {scale.high:g}"
@@ -233,7 +237,7 @@ class NumberReader(TargetReader):
         """Return the record's target in its own units. Raises DataError."""
         cell = unwrapped(row[self._column])
         found, where = readings_of(cell), f"{row.where}: column {self._column!r} holds {cell!r:.60}"
-        if isinstance(cell, str) and "%" in cell and self._range.high <= 1:  # the federation's target is a fraction
+        if _is_percent(cell) and self._range.high <= _MAX_FRACTION:
             found = {separator: number / 100 for separator, number in found.items()}
         if not found:
             raise DataError(f"{where}; a finite number without a unit is expected")
@@ -242,6 +246,10 @@ class NumberReader(TargetReader):
         if self._separator is None and len(set(found.values())) > 1 and "," in cell:
             raise DataError(f"{where}, which may mean {found[',']:g} or {found['.']:g}; {_ASK_SEPARATOR}")
         return found[self._separator or next(iter(found))]
+
+
+def _is_percent(cell: Any) -> bool:
+    return isinstance(cell, str) and "%" in cell
 
 
 def number_texts(rows: Sequence[Row], column: str) -> set[str]:
@@ -273,11 +281,8 @@ def readings_of(cell: Any) -> Mapping[str, float]:
     if isinstance(cell, int | float | Decimal | NumberText) and not isinstance(cell, bool):
         with suppress(OverflowError, ValueError):
             return dict.fromkeys(".,", float(cell)) if math.isfinite(float(cell)) else {}
-    text = (
-        _SPACED_GROUP.sub("", cell.strip().removesuffix("%").strip()).replace("\u2212", "-")
-        if isinstance(cell, str)
-        else ""
-    )
+    text = cell.strip().removesuffix("%").strip() if isinstance(cell, str) else ""
+    text = _SPACED_GROUP.sub("", text).replace("\u2212", "-")
     found = {}
     for point, group in (".,", ",."):
         whole = f"[0-9]*|[1-9][0-9]{{0,2}}(?:[{group}][0-9]{{3}})+"
