@@ -150,7 +150,8 @@ class DataConfig(Section):
     multi-label classification, a list of names, or names separated by `;`, `|` or `,`. For regression, a number."""
     label_map: tuple[Annotated[str, Field(pattern="=")], ...] = ()
     """Label values to replace before they are read, each as "OLD=NEW", such as ["-1=1", "=0", "Normal="]. An empty side
-    is an empty cell. In multi-label classification, NA is an unknown label, which is masked."""
+    is an empty cell, and "COLUMN:OLD=NEW" applies to one column. In multi-label classification, NA is an unknown label,
+    which is masked."""
     decimal_separator: Literal[".", ","] | None = None
     """Decimal separator of regression targets; the other character then groups thousands. Unset: inferred from the
     column, and an ambiguous value such as 1,234 is an error."""

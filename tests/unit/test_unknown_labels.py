@@ -48,7 +48,13 @@ def read(folder: Path, table: str, **settings):
     ("table", "label_map", "labels", "said"),
     [
         ("lung,skin/1,NA/0,1/NA,NA", (), [[1, -1], [0, 1]], "skin is masked in 1, all are unknown in 1"),
-        ("lung,skin/1.0,/0.0,1.0", (), [[1, -1], [0, 1]], "skin is masked in 1"),  # pandas
+        ("lung,skin/1.0,/0.0,1.0/0,0", (), [[1, -1], [0, 1], [0, 0]], "skin is masked in 1"),  # pandas
+        ("lung,skin/1,/0,", (), [[1, -1], [0, -1]], "skin is masked in 2"),
+        ("lung,skin/1,/0,x/,x", (), [[1, 0], [0, 1], [-1, 1]], "empty cells are read as 0 (1 in skin)"),
+        ("lung,skin/0,1" + "/1,/,1" * 10, (), [[0, 1], *[[1, 0], [0, 1]] * 10], "read as 0 (10 in skin, 10 in lung)"),
+        ("lung,skin/pos,/neg,neg", ("pos=1", "neg=0"), [[1, -1], [0, 0]], "skin is masked in 1"),
+        ("lung,skin/-1,-1/1,0", ("lung:-1=1", "skin:-1=0"), [[1, 0], [1, 0]], ""),
+        ("labels/lung/[]/", (), [[1, 0], [0, 0]], "all are unknown in 1"),
         ("lung,skin/1.0,/0.0,1.0", ("=0",), [[1, 0], [0, 1]], ""),
         ("lung,skin/x,/,x", (), [[1, 0], [0, 1]], ""),
         (

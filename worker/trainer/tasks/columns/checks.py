@@ -24,7 +24,13 @@ from raflora.worker.trainer.tasks.columns.contents import (
     strings_in,
 )
 from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
-from raflora.worker.trainer.tasks.columns.one_hot import class_columns, indicator_columns, is_unmarked
+from raflora.worker.trainer.tasks.columns.one_hot import (
+    class_columns,
+    indicator_columns,
+    is_unknown,
+    is_unmarked,
+    mark_in,
+)
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer.tasks.language.conversations import (
     MESSAGES,
@@ -162,6 +168,19 @@ def mapped_table(table: Table) -> Table:
     return replace(table, rows=[with_mapped_labels(row, table.labels, config) for row in table.rows])
 
 
+def _empty_as_absent(table: Table) -> str:
+    """Return a message that counts the empty cells that mean "absent" although the table writes 0 too, or else ""."""
+    if table.spec.target is not Target.LABEL_SET or not table.config.one_hot:
+        return ""
+    names = class_columns(table.names, tuple(table.labels))
+    cells = [(name, row.values.get(name)) for row in table.rows for name in names]
+    empty = Counter(name for name, cell in cells if is_null(cell) and not is_unknown(cell))
+    if not (empty and any(mark_in(cell) is False and not is_null(cell, may_lack=True) for _, cell in cells)):
+        return ""
+    listed = ", ".join(f"{count} in {name}" for name, count in empty.items())
+    return f'empty cells are read as 0 ({listed}); confirm it with data.label_map = ["=0"], or mask them with ["=NA"]'
+
+
 def known_records(table: Table) -> tuple[list[Row], str]:
     """Return the records that have a known label, and a message that counts the unknown labels, or else "".
 
@@ -178,11 +197,8 @@ def known_records(table: Table) -> tuple[list[Row], str]:
     found = [f"{name} is masked in {count}" for name, count in counts.items()]
     found += [f"all are unknown in {left_out}, which are left out"] if (left_out := len(unknown) - len(kept)) else []
     advice = "data.label_map can give such a value, or an empty cell, another meaning"
-    return (
-        kept,
-        written
-        and f"missing values ({written}) among the labels of {len(unknown)} records: {', '.join(found)}; {advice}",
-    )
+    masked = f"missing values ({written}) among the labels of {len(unknown)} records: {', '.join(found)}; {advice}"
+    return kept, "; ".join(filter(None, (written and masked, _empty_as_absent(table))))
 
 
 def filled_records(table: Table) -> list[Row]:
