@@ -27,13 +27,28 @@ def test_a_usual_id_column_is_found(name):
     assert found_in(study_id=lambda n: n // 2, **{name: lambda n: f"x{n // 4}"}) == (name, 10)
 
 
+@pytest.mark.parametrize("name", ["Patient.ID", "Pat. Nr", "meta.speaker", "customer_email"])
+def test_an_id_column_is_found_whatever_separates_its_words(name):
+    assert found_in(**{name: lambda n: f"x{n // 4}"}) == (name, 10)
+
+
 def test_categories_classes_and_unique_ids_are_no_groups():
     assert found_in(subject=lambda n: "abcdefghij"[n // 4], group=lambda n: n % 3, patient_id=lambda n: n) is None
     assert found_in(label=lambda n: n // 4, speaker=lambda n: f"s{n // 4}") is None
     assert found_in(image=lambda n: f"train/class{n // 4}/{n}.png") is None
+    assert found_in(image=lambda n: f"images_00{n // 4}/201{n // 4}/{n}.png") is None
 
 
-@pytest.mark.parametrize("path", ["set/train/patient{:05}/study1/{}.jpg", "person{}_virus_{}.jpeg", "sub-{}\\{}.png"])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "set/train/patient{:05}/study1/{}.jpg",
+        "person{}_virus_{}.jpeg",
+        "sub-{}\\{}.png",
+        "P{:03}_{}.png",
+        "ct/LIDC-{:04}/{}",
+    ],
+)
 def test_a_path_in_a_table_names_its_patient(path):
     assert found_in(image=lambda n: path.format(n // 4, n)) == ("path", 10)
 

@@ -16,19 +16,24 @@ from raflora.worker.readers.rows import ClassName, Row, is_null
 from raflora.worker.trainer.tasks.images.dicom_signature import patient_in
 
 # Names of columns, with word separators removed.
-_ID = "(uu?id|id|ids|identifier|no|nr|num|number|nummer|key|code|name)"
-_PEOPLE = "patient(en)?|participant|proband(en)?|speaker|donor|person|customer|client|caller|reviewer|user|author"
+_ID = "(uu?id|id|ids|identifier|no|nr|num|number|nummer|key|code|name|hash|ref|email|pseudonym)"
+_PEOPLE = (
+    "patient(en)?|pa[cz]iente|participant|proband(en)?|speaker|sprecher|talker|donor|person|customer|cliente?|caller|"
+    "reviewer|respondent|user|author"
+)
 _PERSON = re.compile(
-    f"(anon|pseudo)?({_PEOPLE})s?{_ID}?|id({_PEOPLE})|p?mrn|pid|medicalrecord{_ID}|nhs{_ID}|"
-    f"(pat|pt|u?subj|subject|spk|cust|kunden|member|student|employee|account|family|household|animal){_ID}"
+    f"(anon|pseudo)?({_PEOPLE})s?{_ID}?|id({_PEOPLE})|p?mrn|pid|pseudonym|(medicalrecord|nhs|chart){_ID}|"
+    f"(pat|pt|u?subj|subject|spk|cust|kunden|member|student|employee|account|family|household|animal|child){_ID}"
 )
 _OTHER = re.compile(
     "(subject|group)s?|(group|case|study|studyinstance|series|scan|slide|lesion|video|document|doc|conversation|dialogue"
     "|session|call|encounter|visit|hadm|fall)(u?id|no|nr|num|number|nummer|key)"
 )
 _IN_PATH = re.compile(
-    r"(?<![a-z])(patient|pat|person|subject|subj|sub|case|speaker|spk|customer)[-_ ]?(id)?[-_ ]?[0-9]+"
+    r"(?<![a-z])(patient|pat|person|subject|subj|sub|case|speaker|spk|customer|pt|pid|mrn|p(?=[-_]?[0-9]{2}(?!/p)))"
+    r"[-_ ]?(id)?[-_ ]?[0-9]+"
 )
+_ID_FOLDER = re.compile(r"(?<![^/])(?!(19|20)[0-9]{2}[^0-9]|images?|batch|part)[^/]*[0-9]{3}[^/]*(?=/)")  # not a year
 _LONGEST_PATH = 1024  # a longer cell holds the file itself
 _FEWEST_PEOPLE = 3
 _FEWEST_OTHERS = 5  # a value that covers over a fifth of the records is more likely a category than a subject
@@ -45,13 +50,9 @@ class Grouping:
     @property
     def name(self) -> str:
         """What the records of a group share, for messages."""
-        return (
-            self.value
-            if self.key == "group_column"
-            else "PatientID"
-            if self.value == "dicom"
-            else "patient folder or file name"
-        )
+        if self.key == "group_column":
+            return self.value
+        return "PatientID" if self.value == "dicom" else "patient folder or file name"
 
 
 def groups_of(rows: Sequence[Row], config: DataConfig) -> list[str | None]:
@@ -84,7 +85,7 @@ def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, 
     """Yield each setting that may group the records and whether it surely names people, the most reliable first."""
     read = {value for key, value in config if key.endswith("_column")}
     names = dict.fromkeys(name for row in rows for name in row.values if name not in read)
-    plain = {name: re.sub(r"\W|_", "", name.rpartition(".")[2] or name).lower() for name in names}
+    plain = {name: _plain(name) for name in names}
     people = [name for name in names if _PERSON.fullmatch(plain[name])]
     for name in sorted(people, key=lambda name: not re.match("pat|pt|u?subj|p?mrn|sp", plain[name])):
         yield "group_column", name, True
@@ -95,18 +96,25 @@ def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, 
     yield from (("group_column", name, False) for name in sorted(others, key=lambda name: "subj" not in plain[name]))
 
 
+def _plain(name: str) -> str:
+    """Return a name without separators. A point separates the words in R's Patient.ID, but the keys in meta.speaker."""
+    whole, last = (re.sub(r"\W|_", "", each).lower() for each in (name, name.rpartition(".")[2]))
+    return whole if _PERSON.fullmatch(whole) or _OTHER.fullmatch(whole) else last
+
+
 def _file_name(row: Row, config: DataConfig) -> str:
     cell = row.values.get(config.image_column, row.values.get(config.audio_column))
     return cell.strip() if isinstance(cell, str) and len(cell) < _LONGEST_PATH else ""
 
 
 def _in_path(row: Row, config: DataConfig) -> str | None:
-    """Return the part of the path that names a patient, or else the first folder inside a class folder."""
+    """Return the part of the path that names a patient, or else the first folder in a class folder or with an ID."""
     label, inner = row.values.get("label"), tuple[str, ...]()
     if isinstance(label, ClassName) and label in row.folder.parts:
         inner = row.folder.parts[len(row.folder.parts) - row.folder.parts[::-1].index(label) :]
     path = PureWindowsPath(*inner, _file_name(row, config))
-    found = _IN_PATH.search(path.as_posix().lower())
+    text = path.as_posix().lower()
+    found = _IN_PATH.search(text) or (None if inner else _ID_FOLDER.search(text))
     return found[0] if found else inner[0] if inner else None
 
 
