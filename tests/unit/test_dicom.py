@@ -15,6 +15,7 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.prediction.classes import ClassRecords
 from raflora.worker.trainer.prediction.records import rows_in
 from raflora.worker.trainer.tasks.data import read_source
+from raflora.worker.trainer.tasks.images.class_folders import is_image
 from raflora.worker.trainer.tasks.images.levels import Range
 from raflora.worker.trainer.tasks.images.reading import check_image, levels_in, read_image
 from raflora.worker.trainer.tasks.images.sets import SharedIntensityRange
@@ -118,12 +119,24 @@ def test_class_folders_hold_dicom_files_under_any_usual_name(tmp_path):
     [
         ({"pixels": np.stack([CT, CT])}, "with several frames"),
         ({"Rows": 60_000, "Columns": 60_000}, "of more than 67,108,864 pixels"),
-        ({"syntax": uid.DeflatedExplicitVRLittleEndian}, "deflated"),
     ],
 )
 def test_an_unusable_file_is_refused_by_name_from_its_header(tmp_path, given, message):
     with pytest.raises(DataError, match=f"{message}.*the file is .*a.dcm"):
         check_image(saved(tmp_path / "a.dcm", **given), "row 1", Path)
+
+
+def test_a_deflated_file_is_read_unless_it_inflates_beyond_the_limit(tmp_path, monkeypatch):
+    deflated = saved(tmp_path / "a.dcm", syntax=uid.DeflatedExplicitVRLittleEndian, ImageComments="x" * 5000)
+    assert read_image(deflated, "", Path, mode="L") == read_image(saved(tmp_path / "b.dcm"), "", Path, mode="L")
+    monkeypatch.setattr("raflora.worker.trainer.tasks.images.dicom.MAX_BYTES", 4000)
+    with pytest.raises(DataError, match="inflates to more than"):
+        check_image(deflated, "row 1", Path)
+
+
+def test_a_report_beside_the_images_of_a_study_is_no_image(tmp_path):
+    assert is_image(Path(saved(tmp_path / "a.dcm")))
+    assert not is_image(Path(saved(tmp_path / "b.dcm", SOPClassUID=uid.XRayRadiationDoseSRStorage)))
 
 
 def test_no_header_value_reaches_an_error_a_warning_or_the_log(tmp_path, caplog, recwarn):

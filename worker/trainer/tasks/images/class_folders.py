@@ -3,6 +3,7 @@
 The layout is `photos/apple/1.jpg`, or with splits `photos/train/apple/1.jpg` and `photos/test/apple/1.jpg`.
 """
 
+import re
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +16,9 @@ _IMAGE_SUFFIXES = (
     *(".webp", ".heic", ".heif", ".avif", ".bmp", ".gif"),
 )
 _SYSTEM_FILES = frozenset({"thumbs.db", "desktop.ini"})
+# The SOP classes of reports, presentation states, documents and radiotherapy plans, which a PACS exports with a study.
+_NO_IMAGE = re.compile(rb"1\.2\.840\.10008\.5\.1\.4\.1\.1\.((9|11|88|104)\.|481\.[35](?![0-9]))")
+_META_BYTES = 256  # a file's own SOP class is among the first elements of its header
 _SPLITS = frozenset({"train", "training", "test", "testing", "validation", "valid", "val", "dev"})
 
 
@@ -22,13 +26,12 @@ def is_image(path: Path) -> bool:
     """Return whether a file is an image. Scanners give DICOM files any extension, such as .IMA, or none."""
     if path.name.startswith("."):  # operating systems leave hidden files such as ._1.jpg, which are not images
         return False
-    if path.suffix.lower() in _IMAGE_SUFFIXES:
-        return True
     with suppress(OSError):
         if path.is_file() and path.name != "DICOMDIR":  # an index of other files
             with path.open("rb") as file:
-                return is_dicom(file)
-    return False
+                if is_dicom(file):
+                    return not _NO_IMAGE.search(file.read(_META_BYTES))
+    return path.suffix.lower() in _IMAGE_SUFFIXES
 
 
 def holds_classes(folder: Path, *, tables: Collection[str]) -> bool:

@@ -7,6 +7,7 @@ values in its errors, warnings and log, none of those is passed on.
 import io
 import logging
 import warnings
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, BinaryIO
@@ -114,8 +115,11 @@ def _checked_syntax(file: BinaryIO, where: str) -> Any:
 
     file.seek(HEADER_START)
     syntax = read_dataset(file, False, True, stop_when=lambda tag, *_: tag.group != _FILE_GROUP).TransferSyntaxUID
-    if syntax.is_deflated:  # pydicom would inflate all of it, to any size
-        raise DataError(f"{where} is a deflated DICOM file; export it uncompressed, or as JPEG 2000")
+    # pydicom would inflate all of it, to any size.
+    if syntax.is_deflated and len(zlib.decompressobj(-zlib.MAX_WBITS).decompress(file.read(), MAX_BYTES)) == MAX_BYTES:
+        raise DataError(
+            f"{where} is a DICOM file that inflates to more than {MAX_BYTES >> 20} MiB; export a smaller one"
+        )
     if not get_decoder(syntax).is_available:
         raise _no_decoder(where)
     return syntax
