@@ -6,7 +6,7 @@ affected.
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
@@ -59,6 +59,35 @@ class PromptedAnswer:
     answer: Tokens  # at least one token
 
 
+@dataclass
+class CutTexts:
+    """The counts of generated texts that reached the token limit, and of the references that exceed it."""
+
+    is_deferred: bool = False  # the owner warns once, after several calls that generate
+    limit: int = 0
+    were_cut: list[bool] = field(default_factory=list)
+    references: list[int] = field(default_factory=list)  # their lengths
+
+    def add(self, were_cut: Sequence[bool], references: Sequence[int], limit: int) -> None:
+        """Count more texts."""
+        self.limit = limit
+        self.were_cut += were_cut
+        self.references += references
+        if not self.is_deferred:
+            self.warn()
+
+    def warn(self) -> None:
+        """Log the counts if anything was cut, and start again."""
+        cut, lengths, limit = self.were_cut, self.references, self.limit
+        self.were_cut, self.references = [], []
+        if (num_longer := sum(length > limit for length in lengths)) or any(cut):
+            longer = {"references_longer": num_longer, "longest_reference": max(lengths)} if lengths else {}
+            why = "they count as errors; raise evaluation.max_new_tokens, or --max-new-tokens of raflora predict"
+            log.warning(
+                "texts cut at max_new_tokens", max_new_tokens=limit, cut=sum(cut), of=len(cut), **longer, why=why
+            )
+
+
 def generate(
     model: LanguageModel,
     prompts: Sequence[Tokens],
@@ -67,6 +96,7 @@ def generate(
     batch: int,
     report: Report,
     references: Sequence[str] = (),
+    cuts: CutTexts | None = None,
 ) -> list[str]:
     """Generate a text for each prompt by greedy decoding, up to a stop token or `max_new_tokens`.
 
@@ -86,7 +116,7 @@ def generate(
     )
     room = longest_input(model.base) - max_new_tokens
     _warn_cut_prompts([len(prompt) for prompt in prompts], room)
-    outputs, num_cut = [""] * len(prompts), 0
+    outputs, were_cut = [""] * len(prompts), list[bool]()
     batches = _batches([len(prompt) for prompt in prompts], batch)
     with evaluation_mode(model.live), _default_generation_config(model.base):
         for done, numbers in enumerate(batches):
@@ -101,15 +131,22 @@ def generate(
             )
             for number, tokens in zip(numbers, out[:, ids.shape[1] :].tolist(), strict=True):
                 outputs[number] = tokenizer.decode(_until(tokens, ends), skip_special_tokens=True)
-                num_cut += len(_until(tokens, ends)) == max_new_tokens
+                were_cut.append(len(_until(tokens, ends)) == max_new_tokens)
             report(done + 1, len(batches), 0.0)
     lengths = [len(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]) for text in references]
-    _warn_cut_texts(num_cut=num_cut, num_texts=len(prompts), references=lengths, limit=max_new_tokens)
+    (cuts or CutTexts()).add(were_cut, lengths, max_new_tokens)
     return outputs
 
 
 def write_texts(
-    model: LanguageModel, examples: Sequence[Any], collator: Any, max_new_tokens: int, *, batch: int, report: Report
+    model: LanguageModel,
+    examples: Sequence[Any],
+    collator: Any,
+    max_new_tokens: int,
+    *,
+    batch: int,
+    report: Report,
+    cuts: CutTexts | None = None,
 ) -> list[str]:
     """Generate an encoder-decoder model's text for each example by greedy decoding. `collator` is a Seq2SeqCollator."""
     longest = getattr(model.base.config, "max_target_positions", None) or longest_input(model.base)
@@ -117,7 +154,7 @@ def write_texts(
     # A forced language token counts as new, but is no part of the text. A forced end would hide that a text was cut.
     num_forced = int(collator.generating.get("forced_bos_token_id") is not None)
     options = {"max_new_tokens": limit + num_forced, "forced_eos_token_id": None, "use_cache": True}
-    texts, starts, num_cut, lengths = list[str](), range(0, len(examples), batch), 0, list[int]()
+    texts, starts, were_cut, lengths = list[str](), range(0, len(examples), batch), list[bool](), list[int]()
     with evaluation_mode(model.live):
         for done, start in enumerate(starts):
             some = [examples[number] for number in range(start, min(start + batch, len(examples)))]
@@ -133,9 +170,9 @@ def write_texts(
             tokens = tokens[:, 2 * num_forced :]  # M2M-100's tokenizer would decode its language token
             texts += [text.strip() for text in tokenizer.batch_decode(tokens, skip_special_tokens=True)]
             # Not from `tokens`, because Whisper removes the end token.
-            num_cut += sum(tokenizer.eos_token_id not in written for written in callback.written.tolist())
+            were_cut += [tokenizer.eos_token_id not in written for written in callback.written.tolist()]
             lengths += [collator.length_of(one["reference"]) for one in some if "reference" in one]
-    _warn_cut_texts(num_cut=num_cut, num_texts=len(texts), references=lengths, limit=limit)
+    (cuts or CutTexts()).add(were_cut, lengths, limit)
     return texts
 
 
@@ -164,14 +201,6 @@ def log_likelihoods(
 def _warn_cut_prompts(lengths: Sequence[int], room: int) -> None:
     if num_cut := sum(length > room for length in lengths):
         log.warning("prompts too long for the model", start_cut_off=num_cut, of=len(lengths), max_tokens=room)
-
-
-def _warn_cut_texts(*, num_cut: int, num_texts: int, references: Sequence[int], limit: int) -> None:
-    """Warn about generated texts that reached the limit, and about the references (by length) that exceed it."""
-    if (num_longer := sum(length > limit for length in references)) or num_cut:
-        longer = {"references_longer": num_longer, "longest_reference": max(references)} if references else {}
-        why = "they count as errors; raise evaluation.max_new_tokens, or --max-new-tokens of raflora predict"
-        log.warning("texts cut at max_new_tokens", max_new_tokens=limit, cut=num_cut, of=num_texts, **longer, why=why)
 
 
 class _TokenCallback(StoppingCriteria):

@@ -6,7 +6,7 @@ from dataclasses import replace
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null, parse_literal
-from raflora.worker.trainer.measuring.generation import DecodingOptions, generate
+from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import AnswerTally
@@ -89,13 +89,20 @@ class AnswerWriter:
             raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
         self._model, self._records = model, records
         self._options = DecodingOptions(records.tokens.tokenizer, most, records.tokens.ends)
+        self.cuts = CutTexts(is_deferred=True)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: AnswerTally | None = None) -> list[Prediction]:
         """See TaskModel."""
         prompts = [self._records.prompt(row) for row in rows]
         known = [text for row in rows if tally is not None and (text := self._records.reference(row))]
         texts = generate(
-            self._model, prompts, writer=self._options, batch=batch_size, report=lambda *_: None, references=known
+            self._model,
+            prompts,
+            writer=self._options,
+            batch=batch_size,
+            report=lambda *_: None,
+            references=known,
+            cuts=self.cuts,
         )
         for row, text in zip(rows, texts, strict=True):
             if tally is not None and (wanted := self._records.reference(row)) is not None:

@@ -17,6 +17,7 @@ from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.measuring.generation import CutTexts
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.prediction.classes import Classifier, ClassRecords
 from raflora.worker.trainer.prediction.model import ExportedModel, labels_of, load_for_inference, verified_folder
@@ -131,6 +132,8 @@ class Inference:
             yield from ((row, None if skip else next(found)) for row, skip in zip(window, skips, strict=True))
         if isinstance(model, Classifier):
             model.warn_truncated()
+        elif isinstance(cuts := getattr(model, "cuts", None), CutTexts):
+            cuts.warn()
 
 
 class Predictor:

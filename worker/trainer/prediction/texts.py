@@ -6,7 +6,7 @@ from typing import Any
 from raflora.common.tasks import WHISPER_TOKENS, Input, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null
-from raflora.worker.trainer.measuring.generation import write_texts
+from raflora.worker.trainer.measuring.generation import CutTexts, write_texts
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import TermTally
@@ -55,6 +55,7 @@ class TextWriter:
         self._model, self._records = model, records
         self._most = most or (WHISPER_TOKENS if self._is_speech else _DEFAULT_NEW_TOKENS)
         self._preparation = records.task.prepare(model.folder, model.base, labels, records.config)
+        self.cuts = CutTexts(is_deferred=True)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: TermTally | None = None) -> list[Prediction]:
         """See TaskModel."""
@@ -63,7 +64,9 @@ class TextWriter:
             self._preparation.warn_truncated(rows)
         references = [None if tally is None else self._records.reference(row) for row in rows]
         examples = [one | ({REFERENCE: text} if text else {}) for one, text in zip(examples, references, strict=True)]
-        texts = write_texts(self._model, examples, collator, self._most, batch=batch_size, report=lambda *_: None)
+        texts = write_texts(
+            self._model, examples, collator, self._most, batch=batch_size, report=lambda *_: None, cuts=self.cuts
+        )
         if tally is not None:
             pairs = zip(references, texts, strict=True)
             if known := [pair for pair in pairs if pair[0] is not None]:
