@@ -48,7 +48,10 @@ class AdapterFolder:
 
 def read_initial_adapter(folder: Path) -> GivenAdapter:
     """Read the adapter to start from. Raises ConfigError unless the folder holds an ordinary LoRA adapter."""
-    return read_folder(folder).given
+    found = read_folder(folder)
+    if found.given.base_model and Path(found.given.base_model).is_dir():  # a coordinator sends no request to the Hub
+        check_vocabulary(folder, found.shapes, found.given.base_model)
+    return found.given
 
 
 def read_folder(folder: Path) -> AdapterFolder:

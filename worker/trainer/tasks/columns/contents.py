@@ -29,7 +29,10 @@ _METADATA_WORDS = frozenset(
     | {"license", "meta", "metadata"}
 )
 _MEDIA_WORDS = frozenset({"image", "images", "img", "picture", "pictures", "video", "videos", "audio", "audios"})
-_MEDIA_FILE = re.compile(r"\.(png|jpe?g|tiff?|bmp|gif|webp|dcm|wav|mp3|flac|mp4|avi)\s*$|^data:image/", re.IGNORECASE)
+_MEDIA_FILE = re.compile(
+    r"\.(png|jpe?g|tiff?|bmp|gif|webp|dcm|dicom|ima|wav|mp3|flac|og[ga]|opus|aiff?|sph|m4a|mp4|avi)\s*$|^data:image/",
+    re.IGNORECASE,
+)
 _WORD = re.compile(r"(?<!\S)\W?[^\W\d_]{2,}|[\u0e00-\u0e7f\u3040-\u9fff]{2}")  # two characters in unspaced scripts
 _MIN_WORDS = 3  # the mean per cell from which a column is free text
 _SAMPLE = 200  # filled cells per column
