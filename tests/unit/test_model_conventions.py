@@ -27,7 +27,7 @@ from raflora.coordinator.defaults import evaluation_section
 from raflora.coordinator.manifest import WarmStart
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.measuring.generation import DecodingOptions, generate, write_texts
+from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate, write_texts
 from raflora.worker.trainer.model.adapter import add_reference, load_model, write_adapter
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.model.precision import _needs_float32_range, overflows
@@ -312,3 +312,13 @@ def test_a_warm_start_does_not_weaken_protection_in_silence(
         fewest or 3,
     )
     assert words in capsys.readouterr().out
+
+
+def test_deferred_counts_of_cut_texts_give_one_total():
+    cuts = CutTexts(is_deferred=True)
+    with capture_logs() as logs:
+        cuts.add([True, False], [9], 4)
+        cuts.add([True], [2], 4)
+        cuts.warn()
+        cuts.warn()
+    assert [(one["cut"], one["of"], one["references_longer"]) for one in logs] == [(2, 3, 1)]
