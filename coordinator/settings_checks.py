@@ -26,7 +26,7 @@ def check_core(download: str, method: MethodOptions, *, masked: bool = False) ->
             "adapter.core: a core matrix mixes all directions of the global adapter, but clients get only a slice; "
             'set adapter.download to "whole"'
         )
-    if make_method(method).merge_taught is None and not (masked and method.name == "raflora-factors"):
+    if make_method(method).merge_with_core is None and not (masked and method.name == "raflora-factors"):
         raise ConfigError(
             f"adapter.core: {method.name} cannot aggregate core matrices; remove the setting, or use the method raflora"
         )

@@ -27,10 +27,14 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "cli.setup.init": {"init": {"masked": _update_options}},
     "cli.setup.init_model": {"model_settings": {"asks": "ask"}},
     "common.lora.tensor_file": {"check_header": {"layout": "expected"}},
+    "coordinator.aggregation.method": {"Method": {"merge_taught": "merge_with_core"}},
+    "coordinator.aggregation.stacking": {name: {"taught": "core_change"} for name in ("combine", "truncated_stack")},
     "coordinator.federation.transitions.operating": {name: {"_now": "now"} for name in ("evict", "revoke", "withdraw")},
     "coordinator.federation.rounds": {"Tally": {"updates": "done"}},
     "coordinator.membership.loading": {"PendingJoins.beside": {"tells_reasons": lambda tells: {"to_sites": not tells}}},
     "coordinator.service": {"Counters": {"refusals": None}},
+    "simulation.engine.federation": {name: {"standing": "checkpoint"} for name in ("CheckpointUpdate", "publish_next")},
+    "simulation.engine.personalization": {"FinishedFederation": {"standing": "checkpoint"}},
     "worker.messages": {"HandshakeResult": {"hands_out_remainder": "gives_whole_adapter"}},
 }
 

@@ -4,6 +4,7 @@
 """
 
 import json
+import math
 import platform
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
@@ -78,14 +79,18 @@ def _federation(story: RunRecord) -> dict[str, Any]:
     }
 
 
+def _known(value: float) -> float | None:
+    return None if math.isnan(value) else value
+
+
 def _round(summary: status_pb2.RoundSummary) -> dict[str, Any]:
     return {
         "round": summary.round,
         "updates": len(summary.contributions),
-        "accuracy": summary.accuracy,
+        "accuracy": _known(summary.accuracy),
         "accuracies": {e.client_id: e.metrics["accuracy"] for e in summary.evaluations},
-        "eval_loss": summary.eval_loss,
-        "train_loss": summary.train_loss,
+        "eval_loss": _known(summary.eval_loss),
+        "train_loss": _known(summary.train_loss),
         "learning_rate": summary.learning_rate,
         "partitions": [
             {"low": p.low, "high": p.high, "energy_share": p.energy_share, "contributors": p.contributors}

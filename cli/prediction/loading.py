@@ -212,6 +212,7 @@ def _recorded_settings(origin: Origin) -> dict[str, Any]:
             "context_column": used.has_context and _PLACEHOLDERS["context_column"],
             "image_size": used.image_size,
             "image_range": used.image_range,
+            "keep_windows": bool(used.image_range) and not used.replaces_windows,
         }
     return {key: value for key, value in found.items() if value}
 

@@ -97,11 +97,12 @@ def _title(origin: Origin, edition: ExportDetails) -> str:
 
 
 def _summary(origin: Origin, edition: ExportDetails) -> str:
+    unchecked = "" if origin.is_evaluated else "**This model was never evaluated.** "
     clients = f" by {counted(sum(group.clients for group in origin.groups), 'client')}" if origin.groups else ""
     truncated = "" if edition.rank == origin.global_rank else f", truncated to rank {edition.rank}"
     padded = "" if edition.written_rank == edition.rank else f" and zero-padded to rank {edition.written_rank}"
     return (
-        f"This model was fine-tuned{clients} with federated LoRA ({escaped(origin.method)}) at global rank "
+        f"{unchecked}This model was fine-tuned{clients} with federated LoRA ({escaped(origin.method)}) at global rank "
         f"{origin.global_rank}{truncated}{padded}. The training data stayed with the clients. Trained with `raflora` "
         "([paper](https://arxiv.org/abs/2602.13486))."
     )

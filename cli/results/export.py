@@ -358,6 +358,7 @@ def _usage(folder: Path, origin: Origin, edition: ExportDetails, form: ExportOpt
     load = tuple(loading_lines(origin, here))
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
     unknown += tuple(preprocessing_warnings(origin))
+    unknown += () if origin.is_evaluated else ("warning: never evaluated: nothing shows that this adapter works",)
     if form.for_ != "vllm":
         return Usage(load, warnings=unknown)
     if form.merged:

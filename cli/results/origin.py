@@ -118,6 +118,11 @@ class Origin:
     protection: Protection | None = None  # None if it is not recorded
     chat_template: str = ""  # which replaces the base model's; the folder also holds it as chat_template.jinja
 
+    @property
+    def is_evaluated(self) -> bool:
+        """Whether the record holds any score of the federation's adapters."""
+        return bool(self.best or (self.measured and (self.measured.federated or self.measured.central)))
+
     def __post_init__(self) -> None:
         used = self.preprocessing
         if self.asked is None and used is not None and used.prompt_format:

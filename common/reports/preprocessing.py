@@ -38,6 +38,7 @@ class Preprocessing:
     image_crop: bool = False  # with `image_size`: the shorter side is resized to it, and the center is cropped
     image_mode: str = ""  # Pillow's "RGB" or "L"
     image_range: tuple[float, ...] = ()  # black and white in images of more than 8 bits; empty if there were none
+    replaces_windows: bool = False  # `image_range` also applies to DICOM files that have a window
 
 
 # The settings in which sites should agree. None means that a site has no value, which differs from no other.

@@ -22,7 +22,7 @@ TECHNICAL = (
 PREPROCESSING = (
     "the preprocessing settings, which exports publish: maximum length, prompt format, the full prompt template, "
     "image size, and the intensity range of images of more than 8 bits, which is measured from the images unless "
-    "data.image_range is set"
+    "data.image_range is set, and whether it replaces DICOM windows"
 )
 MASKING = "for secure aggregation, public keys and encrypted shares of each round's secrets"
 

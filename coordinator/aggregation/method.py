@@ -55,7 +55,7 @@ class Method:
     freezes_lora_A: bool = False  # clients train only lora_B
     trains_core: bool = False  # clients train a core matrix instead of LoRA factors, and `merge` is never called
     averages_changes: bool = False  # averages changes per rank index, so an index that clients freeze is preserved
-    merge_taught: MergeWithCore | None = None  # for clients that train a slice and a core matrix; None: unsupported
+    merge_with_core: MergeWithCore | None = None  # for clients that train a slice and a core matrix; None: unsupported
     service_refusal: str = ""  # the message that explains why a coordinator cannot run the method; empty if it can
 
 

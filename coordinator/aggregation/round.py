@@ -383,10 +383,10 @@ def _apply_method(options: MethodOptions, module: _Module, updates: Sequence[Fac
     try:
         if module.core is None:
             return method.merge(module.previous, updates, cohort.num_examples)
-        if method.merge_taught is None:
+        if method.merge_with_core is None:
             raise AdapterMismatch(f"{module.name}: {options.name} cannot aggregate the core matrices in the updates")
-        taught = core_delta(module.name, module.previous, module.core)
-        return method.merge_taught(module.previous, updates, cohort.num_examples, taught)
+        core_change = core_delta(module.name, module.previous, module.core)
+        return method.merge_with_core(module.previous, updates, cohort.num_examples, core_change)
     except NotFinite as error:
         sizes = [_size_of(updates, index) for index in range(len(updates))]
         largest = cohort.client_ids[int(np.argmax(sizes))]

@@ -54,18 +54,18 @@ def combine(
     previous: Factors,
     updates: Sequence[Factors],
     num_examples: Sequence[int],
-    taught: Array | None = None,
+    core_change: Array | None = None,
 ) -> MergedModule:
     """Combine one module's factors into the next global factors of the same rank.
 
-    `taught` [out_features, rank] is what the clients' mean core matrix adds to the previous lora_B (see
+    `core_change` [out_features, rank] is what the clients' mean core matrix adds to the previous lora_B (see
     raflora.common.lora.core_matrix). The rows of the previous lora_A must be orthonormal, as they are in every global
     adapter of these methods.
 
     Raises InvalidRequest, WrongRank or AdapterMismatch if the factors are incompatible, or NotFinite if the result
     overflows float32.
     """
-    return canonical(truncated_stack(rule, previous, updates, num_examples, taught))
+    return canonical(truncated_stack(rule, previous, updates, num_examples, core_change))
 
 
 def truncated_stack(
@@ -73,7 +73,7 @@ def truncated_stack(
     previous: Factors,
     updates: Sequence[Factors],
     num_examples: Sequence[int],
-    taught: Array | None = None,
+    core_change: Array | None = None,
 ) -> LowRank:
     """Return the truncated SVD of the weighted average in float64. Raises the same errors as `combine`.
 
@@ -86,25 +86,25 @@ def truncated_stack(
     reserve, check = previous.lora_A.astype(np.float64), partial(check_finite, updates)
     iterates = is_large(sum(part.rank for part in parts), parts[0].shape, previous.rank)
     keeps_previous = bool(weights.previous.any())
-    if taught is not None or (iterates and keeps_previous):
-        entries.insert(0, _kept(previous, weights.previous, taught))
+    if core_change is not None or (iterates and keeps_previous):
+        entries.insert(0, _kept(previous, weights.previous, core_change))
     if iterates:
         kept_bytes = KEPT_BYTES if isinstance(updates, Updates) else _HELD_TWICE_BYTES
         return truncate_stack(entries, reserve, kept_bytes=kept_bytes, check=check)
-    as_changes = keeps_previous and taught is None
+    as_changes = keeps_previous and core_change is None
     product = changes_of(entries, previous, weights.previous) if as_changes else factors_of(entries)
     if not (np.isfinite(np.vdot(product.left, product.left)) and np.isfinite(np.vdot(product.right, product.right))):
         check()
-    if taught is not None and (found := truncate_by_squares(product.left, product.right, reserve)):
+    if core_change is not None and (found := truncate_by_squares(product.left, product.right, reserve)):
         return found
     return truncate_product(product.left, product.right, reserve, product.middle)
 
 
-def _kept(previous: Factors, weights: Matrix, taught: Array | None) -> WeightedPart:
-    """Return the previous global adapter's stack entry. Folding `taught` into it avoids extra stacked directions."""
-    if taught is None:
+def _kept(previous: Factors, weights: Matrix, core_change: Array | None) -> WeightedPart:
+    """Return the previous global adapter's stack entry. Adding `core_change` to it saves stacked directions."""
+    if core_change is None:
         return WeightedPart(InMemoryPart(previous), weights)
-    moved = Factors(previous.lora_A, to_single(previous.lora_B * weights + taught))
+    moved = Factors(previous.lora_A, to_single(previous.lora_B * weights + core_change))
     return WeightedPart(InMemoryPart(moved), np.ones(previous.rank))
 
 

@@ -36,6 +36,7 @@ _OMITTED_DEFAULTS = (
     ',"data":null',
     ',"preprocessing":null',
     ',"changed_preprocessing":false',
+    ',"replaces_windows":false',
     ',"fallback_metric":""',
     ',"metric_name":""',  # of a gain
     ',"first_round_seconds":0.0,"continues_schedule":false',

@@ -134,7 +134,7 @@ class Checkpoint:
 class CheckpointUpdate:
     """A federation's new checkpoint and the events that led to it."""
 
-    standing: Checkpoint
+    checkpoint: Checkpoint
     events: tuple[tuple[float, Event], ...]  # federation time, event
 
 
@@ -183,10 +183,10 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     return driver.advance()
 
 
-def publish_next(setup: Setup, standing: Checkpoint, watching: RoundCallbacks = RoundCallbacks()) -> CheckpointUpdate:
+def publish_next(setup: Setup, checkpoint: Checkpoint, watching: RoundCallbacks = RoundCallbacks()) -> CheckpointUpdate:
     """Run until one more round is published, or until the federation pauses itself because it cannot publish."""
-    driver = _FederationDriver(setup, standing)
-    while not driver.standing.is_over and driver.standing.state.round == standing.state.round:
+    driver = _FederationDriver(setup, checkpoint)
+    while not driver.checkpoint.is_over and driver.checkpoint.state.round == checkpoint.state.round:
         driver.attempt(watching)
     return driver.advance()
 
@@ -199,8 +199,8 @@ def has_diverged(reason: str) -> bool:
 class _FederationDriver:
     """A driver that sends requests to the state machine and collects the resulting state and events."""
 
-    def __init__(self, setup: Setup, standing: Checkpoint) -> None:
-        self.standing = standing
+    def __init__(self, setup: Setup, checkpoint: Checkpoint) -> None:
+        self.checkpoint = checkpoint
         self._setup = setup
         self._events: list[tuple[float, Event]] = []
         self._download_bytes = 0  # since the last published round
@@ -209,30 +209,30 @@ class _FederationDriver:
         self._started, self._cpu_started = time.perf_counter(), time.process_time()
 
     def advance(self) -> CheckpointUpdate:
-        return CheckpointUpdate(self.standing, tuple(self._events))
+        return CheckpointUpdate(self.checkpoint, tuple(self._events))
 
     def ask(self, request: Request) -> Outcome:
         """Apply one request. Raises the corresponding error if the request is rejected."""
-        now = self.standing.now
-        before = self.standing
+        now = self.checkpoint.now
+        before = self.checkpoint
         transition = step(before.state, request, now)
         downloads = before.downloads
         for event in transition.events:
             downloads = downloads.after(event, before.state.round)
-        self.standing = replace(before, state=transition.state, downloads=downloads)
+        self.checkpoint = replace(before, state=transition.state, downloads=downloads)
         self._events += [(now, event) for event in transition.events]
         return transition.outcome
 
     def attempt(self, callbacks: RoundCallbacks) -> None:
         """Run one attempt of the open round, until it is published or aborted."""
-        opened = self.standing.state.open
+        opened = self.checkpoint.state.open
         assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
         if opened.kind is Kind.STATISTICS:
             self._exchange_statistics(opened, callbacks)
             return
         updates, shrunk = self._train(opened, callbacks)
         self._wait_for_the_end(opened)
-        for command in pending(self.standing.state):
+        for command in pending(self.checkpoint.state):
             self._aggregate(command, updates, shrunk, callbacks)
 
     # ------------------------------------------------------------ the closed-form head
@@ -243,14 +243,14 @@ class _FederationDriver:
         assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
         try:
             total, impurities = summed(self._statistics(opened, layer, callbacks))
-            (command,) = pending(self.standing.state)
+            (command,) = pending(self.checkpoint.state)
             assert isinstance(command, SumStatistics), "all clients have sent their statistics"  # noqa: S101
-            adapter = solve_head(command, self.standing.adapter, (total, impurities), manifest)
+            adapter = solve_head(command, self.checkpoint.adapter, (total, impurities), manifest)
         except (NoHead, *DIVERGENCES) as error:
             self.ask(AbortRound(opened.number, _failure_reason(error)))
             return
         stored = digest_of(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
-        self.standing = replace(self.standing, adapter=adapter)
+        self.checkpoint = replace(self.checkpoint, adapter=adapter)
         self.ask(publication(command, total, impurities, (digest_of(encode(adapter)), stored), manifest.recipe))
 
     def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[HeadStatistics]:
@@ -258,8 +258,8 @@ class _FederationDriver:
         manifest, work, layout = self._setup.manifest, self._setup.work, StatisticsLayout(layer)
         assert isinstance(work, StatisticsWork), "the clients offered statistics"  # noqa: S101
         clients = {client.client_id: client for client in self._setup.population}
-        for_rank = cache(AdapterDistributor(manifest, self.standing.adapter).for_rank)
-        work.put_base(self.standing.base)
+        for_rank = cache(AdapterDistributor(manifest, self.checkpoint.adapter).for_rank)
+        work.put_base(self.checkpoint.base)
         for assignment in opened.assignments:
             client, got = clients[assignment.client_id], for_rank(assignment.rank)
             token, name = self._claim(opened, assignment, got.digest), client.client_id
@@ -279,10 +279,10 @@ class _FederationDriver:
 
     def _train(self, opened: OpenRound, callbacks: RoundCallbacks) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
         """Train the round's clients. Return their updates, and the new ranks of the clients that pruned."""
-        setup, standing = self._setup, self.standing
+        setup, checkpoint = self._setup, self.checkpoint
         updates: dict[str, EffectiveUpdate] = {}
         shrunk: dict[str, int] = {}
-        setup.work.put_base(standing.base)
+        setup.work.put_base(checkpoint.base)
         # Sort by rank, so that the model changes rank as rarely as possible. The order does not affect the result.
         order = sorted(opened.assignments, key=lambda each: (each.rank, each.client_id))
         tasks = self._tasks(opened, order)
@@ -313,7 +313,7 @@ class _FederationDriver:
         """Return the task and slice digest of each client that does not drop out."""
         setup = self._setup
         manifest, clients = setup.manifest, {client.client_id: client for client in setup.population}
-        handout, handed_out = AdapterDistributor(manifest, self.standing.adapter), dict[int, ReceivedAdapter]()
+        handout, handed_out = AdapterDistributor(manifest, self.checkpoint.adapter), dict[int, ReceivedAdapter]()
         tasks = {}
         for assignment in order:
             client_id, rank = assignment.client_id, assignment.rank
@@ -322,7 +322,7 @@ class _FederationDriver:
             if rank not in handed_out:
                 handed_out[rank] = handout.for_rank(rank)
             got, client = handed_out[rank], clients[client_id]
-            plan = manifest.plan(opened.number, client_id, head=self.standing.state.head, num_sites=len(order))
+            plan = manifest.plan(opened.number, client_id, head=self.checkpoint.state.head, num_sites=len(order))
             task = LocalTask(
                 client=client,
                 adapter=got.adapter,
@@ -332,7 +332,7 @@ class _FederationDriver:
                 remainder=got.remainder,
                 core_beside=manifest.core_beside,
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, manifest.rounds.num_rounds),
-                drift=self.standing.drifts.get(client_id, {}),
+                drift=self.checkpoint.drifts.get(client_id, {}),
             )
             tasks[client_id] = task, got.digest
         return tasks
@@ -340,9 +340,9 @@ class _FederationDriver:
     def _claim(self, opened: OpenRound, assignment: Assignment, digest: str) -> int:
         client_id = assignment.client_id
         self._download_bytes += download_bytes(self._setup.manifest, assignment.rank)
-        self._download_bytes += self.standing.downloads.missed_bytes(client_id, self.standing.base)
+        self._download_bytes += self.checkpoint.downloads.missed_bytes(client_id, self.checkpoint.base)
         self.ask(Claim(client_id, opened.kind, opened.number, opened.attempt, digest))
-        return self.standing.state.last_lease_token
+        return self.checkpoint.state.last_lease_token
 
     def _train_client(self, task: LocalTask) -> tuple[LocalUpdate, int]:
         """Train one client. Return its update and its rank after pruning."""
@@ -375,16 +375,16 @@ class _FederationDriver:
         return EffectiveUpdate(client_id, effective(received, scaling=scaling), examples, steps, scaling, core_steps)
 
     def _is_open(self, opened: OpenRound) -> bool:
-        now_open = self.standing.state.open
+        now_open = self.checkpoint.state.open
         return now_open is not None and (now_open.number, now_open.attempt) == (opened.number, opened.attempt)
 
     def _wait_for_the_end(self, opened: OpenRound) -> None:
         """Advance time to the round's deadlines until the round is closed or aborted."""
         for _ in range(MAX_WAITS):
-            deadline = next_deadline(self.standing.state)
+            deadline = next_deadline(self.checkpoint.state)
             if deadline is None or not self._is_open(opened):
                 return
-            self.standing = replace(self.standing, now=max(self.standing.now, deadline))
+            self.checkpoint = replace(self.checkpoint, now=max(self.checkpoint.now, deadline))
             self.ask(Tick())
         raise AssertionError(f"round {opened.number} is neither closed nor aborted after {MAX_WAITS} deadlines")
 
@@ -398,13 +398,13 @@ class _FederationDriver:
         callbacks: RoundCallbacks,
     ) -> None:
         """Aggregate and publish the round, or abort it with the reason."""
-        setup, state = self._setup, self.standing.state
+        setup, state = self._setup, self.checkpoint.state
         started = time.perf_counter()
         inputs = [updates[contribution.client_id] for contribution in command.inputs]
         try:
             options, rule = setup.manifest.aggregation.options, change_rule(setup.manifest, state)
             run = setup.work.run if isinstance(setup.work, ParallelWork) else map
-            previous, earlier = self.standing.adapter, self.standing.earlier
+            previous, earlier = self.checkpoint.adapter, self.checkpoint.earlier
             momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
             if setup.manifest.aggregation.masked:
                 trained = {each.client_id: self._trained[each.client_id] for each in inputs}
@@ -418,7 +418,7 @@ class _FederationDriver:
                 head = {tensor.name: previous.tensors[tensor.name] for tensor in setup.manifest.spec.tensors}
                 merged = replace(merged, adapter=Adapter(merged.adapter.modules, {**merged.adapter.tensors, **head}))
             digest = digest_of(encode(merged.adapter))
-            base = accumulated(self.standing.base, merged.base_changes)
+            base = accumulated(self.checkpoint.base, merged.base_changes)
             report = merged.report
             if base:
                 learned = report_on_model(base, merged.adapter, inputs, state.rank_levels)
@@ -428,7 +428,7 @@ class _FederationDriver:
             return
         seconds = time.perf_counter() - started
         cpu_seconds = None if isinstance(setup.work, ParallelWork) else time.process_time() - self._cpu_started
-        first = Evaluations() if state.round else callbacks.measure(Candidate(0, previous, self.standing.base))
+        first = Evaluations() if state.round else callbacks.measure(Candidate(0, previous, self.checkpoint.base))
         evaluations = callbacks.measure(Candidate(command.number, merged.adapter, base))
         evaluations = replace(evaluations, accuracy=first.accuracy + evaluations.accuracy)
         corrects_drift = setup.manifest.corrects_drift and not setup.is_private
@@ -443,7 +443,7 @@ class _FederationDriver:
         for client_id, rank in sorted(shrunk.items()):
             self.ask(SetRank(client_id, rank))
         earlier = previous if state.known_rules.has_momentum and state.round else None
-        self.standing = replace(self.standing, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
+        self.checkpoint = replace(self.checkpoint, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record)))
 
     def _simulation_record(self, newest_change_bytes: int, base: BaseChange, drifts: Drifts) -> "SimulatedRecord":

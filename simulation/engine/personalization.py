@@ -38,7 +38,7 @@ class FinishedFederation:
     """A finished federation."""
 
     setup: Setup
-    standing: Checkpoint
+    checkpoint: Checkpoint
     train_labels: Sequence[int] = ()  # of all clients' examples; without them no class prior is tried
 
 
@@ -56,7 +56,7 @@ def gains_of(
     key: RunKey, over: FinishedFederation, told: Callable[[int], None] = lambda _: None
 ) -> tuple[GainRow, ...]:
     """Return one row per client; `told` gets the number done. Raises NotFinite if the adapter cannot be encoded."""
-    setup, standing = over.setup, over.standing
+    setup, checkpoint = over.setup, over.checkpoint
     # Sort by rank, so that the model changes rank as rarely as possible.
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
     setup.work.put_base({})
@@ -66,14 +66,14 @@ def gains_of(
         alone = _train_local_only(over, client, first.for_rank(client.rank))
         baselines.append((alone, _best_baseline(over, client, first.for_rank(client.rank), alone)))
         told(done)
-    setup.work.put_base(standing.base)
-    last = AdapterDistributor(setup.manifest, standing.adapter)
+    setup.work.put_base(checkpoint.base)
+    last = AdapterDistributor(setup.manifest, checkpoint.adapter)
     rows = []
     for client, (alone, judged) in zip(clients, baselines, strict=True):
         received = last.for_rank(client.rank)
         shifted = _with_class_prior(over, client, received)
         # A closed-form head cannot be combined with the baseline's (worker/personalization/training.py).
-        start, other = (shifted or received, None) if standing.freezes_head else (received, alone)
+        start, other = (shifted or received, None) if checkpoint.freezes_head else (received, alone)
         scores = _CandidateScores(
             alone=judged,
             together=_score_examples(over, client, received),
@@ -139,7 +139,7 @@ def _with_class_prior(
     if task_spec(manifest.model.task).target is not Target.CLASS or not len(finished.train_labels):
         return None
     labels = np.array([finished.train_labels[index] for index in client.train], np.int64)
-    counts, is_closed_form = np.bincount(labels, minlength=len(manifest.model.labels)), finished.standing.freezes_head
+    counts, is_closed_form = np.bincount(labels, minlength=len(manifest.model.labels)), finished.checkpoint.freezes_head
     shifted = with_class_prior(received.adapter, manifest.spec, counts.tolist(), has_closed_form_head=is_closed_form)
     return None if shifted is None else replace(received, adapter=shifted)
 
@@ -160,11 +160,11 @@ def _rounds(finished: FinishedFederation, client: SimulatedClient) -> list[Train
     """Return the client's training plan, with its steps and learning rate, for each round it contributed to."""
     numbers = [
         record.number
-        for record in finished.standing.state.history
+        for record in finished.checkpoint.state.history
         if any(each.client_id == client.client_id for each in record.contributions)
     ]
     plans = [finished.setup.manifest.plan(number, client.client_id) for number in numbers]
-    frozen = finished.standing.freezes_head
+    frozen = finished.checkpoint.freezes_head
     return [replace(plan, local_steps=_steps(plan, client), local_epochs=0.0, freezes_head=frozen) for plan in plans]
 
 

@@ -214,10 +214,10 @@ def _check(run: RunPlan) -> None:
 
 
 def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore, labels: Sequence[int]) -> Results:
-    setup, standing = observer.setup, _run_rounds(observer, store)
-    results = results_of(run, setup.manifest, setup.population, standing.state)
+    setup, checkpoint = observer.setup, _run_rounds(observer, store)
+    results = results_of(run, setup.manifest, setup.population, checkpoint.state)
     if run.experiment.home.test and run.key.stage != TUNING and results.runs[0].status == FINISHED:
-        finished = FinishedFederation(setup, standing, labels)
+        finished = FinishedFederation(setup, checkpoint, labels)
         return replace(results, gains=gains_of(run.key, finished, observer.personalized))
     return results
 
@@ -225,21 +225,21 @@ def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore, 
 def _run_rounds(observer: "_RunObserver", store: RunStore) -> Checkpoint:
     """Run the remaining rounds and return the last checkpoint. Each round is durable before the next one starts."""
     setup = observer.setup
-    standing = store.standing(setup.manifest)
-    if standing is None:
+    checkpoint = store.checkpoint(setup.manifest)
+    if checkpoint is None:
         try:
-            standing = _committed(store, initialize_federation(setup))
+            checkpoint = _committed(store, initialize_federation(setup))
         except WrongRank as error:
             raise ConfigError(f"clients.ranks: {error}") from None
-    while not standing.is_over:
-        standing = _committed(store, publish_next(setup, standing, observer.watching))
-        observer.published(standing)
-    return standing
+    while not checkpoint.is_over:
+        checkpoint = _committed(store, publish_next(setup, checkpoint, observer.watching))
+        observer.published(checkpoint)
+    return checkpoint
 
 
 def _committed(store: RunStore, advance: CheckpointUpdate) -> Checkpoint:
     store.commit(advance)
-    return advance.standing
+    return advance.checkpoint
 
 
 class _RunObserver:
@@ -252,10 +252,10 @@ class _RunObserver:
         self._on_progress = on_progress
         self._accuracy = math.nan
 
-    def published(self, standing: Checkpoint) -> None:
-        opened = standing.state.open
+    def published(self, checkpoint: Checkpoint) -> None:
+        opened = checkpoint.state.open
         invited = len(opened.assignments) if opened is not None else 0
-        self._report(standing.state.round, 0, invited)
+        self._report(checkpoint.state.round, 0, invited)
 
     def personalized(self, clients: int) -> None:
         """Report how many clients have finished local-only training or personalization, as a heartbeat."""

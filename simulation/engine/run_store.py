@@ -72,6 +72,10 @@ class RunStore:
         self._opened.close()
 
     def standing(self, manifest: Manifest) -> Checkpoint | None:
+        """Return `checkpoint(manifest)`, under the name that 0.4.0 released."""
+        return self.checkpoint(manifest)
+
+    def checkpoint(self, manifest: Manifest) -> Checkpoint | None:
         """Return the checkpoint after the last committed round, or None if the run has not started.
 
         Raises ConfigError if the run started with another base model or other layers, and CorruptStore for damage.
@@ -112,12 +116,12 @@ class RunStore:
 
     def commit(self, advance: CheckpointUpdate) -> None:
         """Make a round durable: write the blobs first, then all its events in one transaction."""
-        standing = advance.standing
-        keep = {self._blobs.put(encode(standing.adapter)), standing.state.earlier_digest}
-        if standing.base:
-            keep.add(self._blobs.put(base_content(standing.base)))
-        if standing.drifts:
-            keep.add(self._blobs.put(drifts_content(standing.drifts)))
+        checkpoint = advance.checkpoint
+        keep = {self._blobs.put(encode(checkpoint.adapter)), checkpoint.state.earlier_digest}
+        if checkpoint.base:
+            keep.add(self._blobs.put(base_content(checkpoint.base)))
+        if checkpoint.drifts:
+            keep.add(self._blobs.put(drifts_content(checkpoint.drifts)))
         entries = [
             entry_of(event, self._sequence + position, at)
             for position, (at, event) in enumerate(advance.events, start=1)

@@ -140,8 +140,10 @@ async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own
         await personalize_adapter(context, Evaluate(str(received), RANK, 1.0, "float32"))
     finally:
         await trainer.stop()
-    # Fine-tuning runs once. The baseline then repeats the three rounds and trains two more stages.
-    assert [(plan.freezes_head, plan.muon_step) for plan in trainer.plans] == [(True, 0.05)] + [(False, 0.0)] * 5
+    # Fine-tuning runs once. The baseline then repeats the three rounds, fine-tunes and searches the learning rate.
+    first, *baseline = [(plan.freezes_head, plan.muon_step) for plan in trainer.plans]
+    assert (first, set(baseline)) == ((True, 0.05), {(False, 0.0)})
+    assert len(baseline) >= 5
 
 
 # ---------------------------------------------------------------- between rounds

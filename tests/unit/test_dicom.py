@@ -1,6 +1,7 @@
 """DICOM images: the pixels that a viewer shows, and no header field in any message."""
 
 import logging
+from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -8,11 +9,12 @@ import numpy as np
 import pytest
 from pydicom import Dataset, dcmread, uid
 from pydicom.data import get_testdata_file
-from structlog.testing import capture_logs
 
+from raflora.cli.prediction.loading import read_export
+from raflora.cli.results.origin import Origin, write_origin
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.prediction.classes import ClassRecords
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.prediction.records import rows_in
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.images.class_folders import is_image
@@ -195,11 +197,10 @@ def test_a_linked_patient_folder_is_read(tmp_path):
     assert len(read_source(str(tmp_path / "scans"), None, "train", offline=True)) == 1
 
 
-def test_predictions_say_when_the_range_of_an_export_replaces_windows(tmp_path):
-    row = Row("row 1", tmp_path, {"image": saved(tmp_path / "a.dcm", **WINDOW)})
-    for settings, warnings in (({}, 1), ({"keep_windows": False}, 0)):
-        records = ClassRecords("image-classification", ["ill", "well"], DataConfig(image_range=(0, 9), **settings))
-        with capture_logs() as logs:
-            records.check(row)
-            records.check(row)
-        assert len(logs) == warnings
+@pytest.mark.parametrize("replaces", [False, True])
+def test_predictions_treat_windows_as_the_sites_did(tmp_path, replaces):
+    used = Preprocessing(image_range=(0, 9), replaces_windows=replaces)
+    origin = Origin("f", "m", "", "image-classification", ("a", "b"), (), (), "", "", "", 1, 1, 4, 4, "")
+    write_origin(tmp_path, replace(origin, preprocessing=used))
+    assert read_export(tmp_path, {}).config.keep_windows is not replaces
+    assert not read_export(tmp_path, {"image_range": [0, 5]}).config.keep_windows

@@ -111,8 +111,8 @@ def test_simulated_clients_try_the_class_prior_and_keep_a_closed_form_head_froze
     clients = make_population(work.train_labels, None, run.experiment.clients, validation=0.3, test=0.3, seed=0)
     config = coordinator_config(run, material_on(work), clients)
     setup = Setup(Manifest.of(config, work.spec, work.base_model_digest), clients, work)
-    standing = publish_next(setup, initialize_federation(setup).standing).standing
-    computed = replace(standing, state=replace(standing.state, head=Head(statistics_digest="sum")))
+    checkpoint = publish_next(setup, initialize_federation(setup).checkpoint).checkpoint
+    computed = replace(checkpoint, state=replace(checkpoint.state, head=Head(statistics_digest="sum")))
     work.tasks.clear()
 
     rows = gains_of(run.key, FinishedFederation(setup, computed, work.train_labels))

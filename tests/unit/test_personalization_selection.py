@@ -2,7 +2,10 @@
 
 import pytest
 
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.personalization.local_only.baseline import searched_stages
 from raflora.worker.personalization.messages import gain_sentence, lacking_classes_note
+from raflora.worker.personalization.recipe import Stage
 from raflora.worker.personalization.selection import (
     FEW_RECORDS,
     Adapter,
@@ -109,3 +112,9 @@ def test_insufficient_test_data_gives_a_reason_and_no_score(found: Outcomes, sen
 def test_without_a_local_only_baseline_there_is_no_comparison() -> None:
     told = gain_sentence(Outcomes((), right(70), right(90)))
     assert told.startswith("On your 100 test records: federated 90.0 %; no local-only baseline was trained")
+
+
+@pytest.mark.parametrize(("rate", "tried"), [(1e-3, [1e-3, 4e-3, 16e-3]), (1e-2, [1e-2, 4e-2]), (0.1, [0.1])])
+def test_the_baseline_searches_higher_learning_rates_up_to_a_limit(rate, tried):
+    plan = TrainingPlan(rate, 10, 0.0, 4, 0.0, 1.0, 0, 7)
+    assert [stage.plan.learning_rate for stage in searched_stages(Stage(plan, decays=True)).values()] == tried

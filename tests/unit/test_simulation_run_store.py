@@ -101,9 +101,9 @@ def test_a_commit_before_the_first_read_is_found_again(tmp_path: Path) -> None:
     with RunStore(tmp_path, manifest.federation, {}) as store:
         store.commit(founded)
     with RunStore(tmp_path, manifest.federation, {}) as store:
-        standing = store.standing(manifest)
-    assert standing is not None
-    assert standing.state == founded.standing.state
+        checkpoint = store.checkpoint(manifest)
+    assert checkpoint is not None
+    assert checkpoint.state == founded.checkpoint.state
 
 
 # ------------------------------------------------------------ input digests

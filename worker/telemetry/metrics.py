@@ -58,6 +58,6 @@ class WorkerMetrics:
             counter("raflora_worker_training_seconds", "Seconds spent training since startup.", self._seconds),
             *(
                 [gauge("raflora_worker_train_loss", "Training loss of the last reported step.", made.train_loss)]
-                * self._reports_loss
+                * (self._reports_loss and made.train_loss != 0)  # 0: no step has been reported
             ),
         ]

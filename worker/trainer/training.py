@@ -122,7 +122,6 @@ def train(
     set_dropout(model, plan.lora_dropout)
     per_process = per_process_batch(plan.batch_size, group.size)
     part = largest_divisor(per_process, at_most=memory_batch or per_process)
-    duration = {"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}
     settings = {
         "per_device_train_batch_size": part * group.size,  # the micro-batch of the whole process group
         "gradient_accumulation_steps": per_process // part,
@@ -133,7 +132,7 @@ def train(
         "logging_strategy": "steps",
         "logging_steps": 1,
         "logging_nan_inf_filter": False,  # a non-finite loss must be reported, not replaced by an average
-        **duration,
+        **({"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}),
     }
     trainer = last.take(settings) if last else None
     seed, rate = plan.seed % MAX_SEED, plan.learning_rate

@@ -81,7 +81,7 @@ def weight_rule(options: MethodOptions) -> WeightRule:
 
 def _make(options: MethodOptions) -> Method:
     merge = partial(combine, weight_rule(options))
-    return Method(options.name, merge, averages_changes=True, merge_taught=merge)
+    return Method(options.name, merge, averages_changes=True, merge_with_core=merge)
 
 
 RAFLORA = MethodFactory("raflora", _make, ("shrinkage", "weight_floor", "kappa"))

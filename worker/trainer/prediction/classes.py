@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-import structlog
 
 from raflora.common.reports.counting import count_label_sets, count_predictions
 from raflora.common.tasks import Input, task_spec
@@ -16,12 +15,10 @@ from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import ClassTally, TermTally
 from raflora.worker.trainer.tasks.columns.label_map import with_mapped_labels
-from raflora.worker.trainer.tasks.images.reading import check_image, has_own_window
+from raflora.worker.trainer.tasks.images.reading import check_image
 from raflora.worker.trainer.tasks.kinds import HeadTask, task_named
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
 from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader, target_reader
-
-log = structlog.get_logger()
 
 
 class ClassRecords:
@@ -30,8 +27,6 @@ class ClassRecords:
     def __init__(self, task: str, labels: Sequence[str], config: DataConfig) -> None:
         self.task, self.labels, self.config = task, labels, config
         self._input, self.target = task_spec(task).input, target_reader(task, labels, config)
-        # An export does not record whether its range replaced the windows in training.
-        self._checks_windows = config.image_range is not None and "keep_windows" not in config.model_fields_set
 
     def inputs(self, row: Row) -> Sequence[str]:  # noqa: ARG002
         """See TaskRecords."""
@@ -48,10 +43,6 @@ class ClassRecords:
                     f"{where}: the image has more than 8 bits, but the export records no intensity range; name the one "
                     "used in training, for example with --set 'data.image_range=[0, 4095]'"
                 )
-            if self._input is Input.IMAGE and self._checks_windows and has_own_window(cell, where, row.file):
-                self._checks_windows = False
-                why = "if the sites trained with the windows, set data.keep_windows to true"
-                log.warning("the export's image range replaces the DICOM windows", first=row.where, why=why)
 
     def reference(self, row: Row) -> Any:
         """See TaskRecords."""

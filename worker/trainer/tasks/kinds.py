@@ -35,9 +35,20 @@ from raflora.worker.trainer.measuring.record_scores import RecordScores
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
-from raflora.worker.trainer.tasks.images.reading import check_image, image_fingerprint, image_size_bytes, read_image
+from raflora.worker.trainer.tasks.images.reading import (
+    check_image,
+    has_own_window,
+    image_fingerprint,
+    image_size_bytes,
+    read_image,
+)
 from raflora.worker.trainer.tasks.images.scaling import scale_to
-from raflora.worker.trainer.tasks.images.sets import ImageCell, SharedIntensityRange, warn_low_contrast
+from raflora.worker.trainer.tasks.images.sets import (
+    ImageCell,
+    SharedIntensityRange,
+    warn_low_contrast,
+    warn_replaced_windows,
+)
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths
@@ -297,6 +308,7 @@ class _Images(_HeadPreparation):
         self._column = config.image_column
         self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
         self._scans = SharedIntensityRange(config.image_range, keep_windows=config.keep_windows)
+        self._warns_of_windows = config.image_range is not None and "keep_windows" not in config.model_fields_set
         self._size, self._has_range = config.image_size or 0, config.image_range is not None
         self.collator: Collator = default_data_collator
 
@@ -331,12 +343,16 @@ class _Images(_HeadPreparation):
             image_crop=bool(self._size and getattr(self._processor, "do_center_crop", None)),
             image_mode=self._mode,
             image_range=(black, white) if self._has_range and black < white else (),
+            replaces_windows=self._scans.range.replaces_windows,
         )
 
     def _check(self, row: Row) -> None:
         self._target.value(row)
         if check_image(*self._image_cell(row)):
             self._deep.append(self._image_cell(row))
+        elif self._warns_of_windows and has_own_window(*self._image_cell(row)):
+            self._warns_of_windows = False
+            warn_replaced_windows(row.where)
 
     def inputs(self, row: Row) -> Example:
         image = read_image(*self._image_cell(row), mode=self._mode, scale=self._scans.range)

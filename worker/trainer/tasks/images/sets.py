@@ -47,6 +47,12 @@ class SharedIntensityRange:
         )
 
 
+def warn_replaced_windows(first: str) -> None:
+    """Warn that `data.image_range` replaces the windows of DICOM files, of which `first` is one."""
+    why = "set data.keep_windows to true to keep them, or to false to confirm this"
+    log.warning("data.image_range replaces the DICOM windows", first=first, why=why)
+
+
 def warn_low_contrast(pictures: Sequence[ImageCell], scale: Range) -> None:
     """Warn if the images have so little contrast that almost nothing is visible."""
     darkest, brightest = [], []
