@@ -1,7 +1,8 @@
 """The benchmark on real sources: every arm's test score, test loss and cost, beside a fair pooled reference. Pure.
 
-A federation is scored after its last round. A pooled arm is scored at its best epoch on the validation splits, and the
-reference is the best of all pooled arms' epochs. Scores and losses each make their own choice, for each seed.
+A federation is scored after its last round. A pooled arm is scored at its best epoch on the validation splits, which
+the score and the loss each choose for themselves. The reference is the pooled arm with the better mean test figure: a
+choice on the small validation splits often takes the weaker arm, which would flatter the federation.
 """
 
 import math
@@ -34,6 +35,8 @@ def benchmark_rows(experiment: ExperimentConfig, results: Results) -> list[dict[
     """Return one row for the reference, for the default's head alone, and for each arm. NaN: not measured."""
     found, has_head = _candidates(experiment, results), task_spec(experiment.model.task).has_head
     figures = {name: {seed: _figures(each, has_head) for seed, each in seeds.items()} for name, seeds in found.items()}
+    pooled = [figures[arm.name] for arm in experiment.arms if arm.pooled and arm.name in figures]
+    figures = {POOLED: _reference(pooled), **figures} if pooled else figures
     rows = []
     for name, seeds in figures.items():
         row: dict[str, Any] = {"experiment": experiment.name, "arm": name, "seeds": len(seeds)}
@@ -72,11 +75,21 @@ def curves_plot(comparisons: Sequence[tuple[ExperimentConfig, Results]]) -> Plot
     return Plot("real-sources", "Test results on real sources", "", figure)
 
 
+def _reference(arms: Sequence[Mapping[int, Mapping[str, float]]]) -> dict[int, Mapping[str, float]]:
+    """Return, by seed, the scores of the arm with the highest score and all else of the arm with the lowest loss."""
+    by_loss = min(arms, key=lambda seeds: fmean(each["loss"] for each in seeds.values()))
+    by_score = max(arms, key=lambda seeds: fmean(each["score"] for each in seeds.values()))
+    return {
+        seed: {**by_loss[seed], **{key: by_score[seed][key] for key in ("score", "validation_score")}}
+        for seed in sorted(by_loss.keys() & by_score.keys())
+    }
+
+
 def _candidates(experiment: ExperimentConfig, results: Results) -> dict[str, dict[int, list[_Evaluated]]]:
     """Return the adapters among which each row of the table may choose, by row and seed."""
     results = results.of_stage(BEST if experiment.tuning.learning_rates else SAME)
     rows = {(row.key, row.round, row.split): row for row in results.accuracy}
-    found: dict[str, dict[int, list[_Evaluated]]] = {POOLED: {}, HEAD: {}}
+    found: dict[str, dict[int, list[_Evaluated]]] = {HEAD: {}}
     for arm in experiment.arms:
         for run in (run for run in results.runs if run.key.arm == arm.name and run.status == FINISHED):
             rounds = {
@@ -84,8 +97,8 @@ def _candidates(experiment: ExperimentConfig, results: Results) -> dict[str, dic
             }
             evaluated = {n: _Evaluated(run, one, other) for n, (one, other) in rounds.items() if one and other}
             epochs = [each for n, each in evaluated.items() if n == run.rounds or (arm.pooled and n)]
-            for name in (arm.name, *[POOLED] * arm.pooled) if epochs else ():
-                found.setdefault(name, {}).setdefault(run.key.seed, []).extend(epochs)
+            if epochs:
+                found.setdefault(arm.name, {})[run.key.seed] = epochs
             if arm.name == DEFAULT and 0 in evaluated and task_spec(experiment.model.task).has_head:
                 found[HEAD][run.key.seed] = [evaluated[0]]
     return {name: seeds for name, seeds in found.items() if seeds}
@@ -94,7 +107,7 @@ def _candidates(experiment: ExperimentConfig, results: Results) -> dict[str, dic
 def _figures(candidates: Sequence[_Evaluated], has_score: bool) -> Mapping[str, float]:
     by_loss = min(candidates, key=lambda each: each.validation.exported_loss)
     by_score = max(candidates, key=lambda each: (each.validation.accuracy, -each.validation.exported_loss))
-    run, has_cost = by_loss.run, by_loss.test.round > 0 and len({each.run.key for each in candidates}) == 1
+    run, has_cost = by_loss.run, by_loss.test.round > 0
     costs = {
         "learning_rate": run.key.learning_rate,
         "cpu_seconds": run.cpu_seconds,
