@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import output_layer_of
 
-TEMPERATURES = tuple(2.0 ** (step / 4) for step in range(-12, 13))  # a finer grid would gain under 1 % of the loss
+TEMPERATURES = tuple(float(2 ** (step / 4)) for step in range(-12, 13))  # a finer grid gains under 1 % of the loss
 MIN_LABELS = 30  # with fewer held-out labels, chance would decide the temperature
 _FLAT = 1e-3  # summed losses that differ by less are equal; a secure sum rounds each site's to 1e-6
 

@@ -90,10 +90,12 @@ def counts_from(values: Sequence[float], num_classes: int, task: str) -> tuple[i
         found = (tuple[Bin, ...]((at, at, n) for at, n in zip(centers, row, strict=True) if n) for row in rows)
         return {index: own for index, own in enumerate(found) if own}
 
+    positives, negatives = map(histograms, bins.reshape(2, num_classes, -1).tolist())
     return int(records), ClassCounts(
         num_classes,
         {divmod(place, size): count for place, count in enumerate(cells.tolist()) if count},
-        *map(histograms, bins.reshape(2, num_classes, -1).tolist()),
+        positives,
+        negatives,
         calibration=tuple(round(gap * CONFIDENCE_UNITS) for gap in values[:CALIBRATION_BINS]),
         num_scored=int(scored),
         of_entities=task_spec(task).counts_matches,

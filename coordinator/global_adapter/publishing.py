@@ -267,7 +267,8 @@ class Publisher:
     def _newest(self) -> tuple[int, int, float | None]:
         """The latest round, the global adapter's round, and its temperature, which its evaluation brings later."""
         state, manifest = self._foundation.engine.state, self._foundation.manifest
-        return state.round, state.adapter_round, manifest and temperature_of(manifest, state, state.adapter_round)
+        temperature = temperature_of(manifest, state, state.adapter_round) if manifest else None
+        return state.round, state.adapter_round, temperature
 
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
         async with self._exporting:

@@ -5,7 +5,6 @@ from math import inf
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
-    EvaluationClosed,
     Event,
     FederationReopened,
     FederationStopped,
@@ -13,6 +12,7 @@ from raflora.coordinator.federation.events import (
     RoundExtended,
     RoundOpened,
 )
+from raflora.coordinator.federation.pooling import EvaluationClosed
 from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
