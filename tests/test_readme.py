@@ -1,4 +1,4 @@
-"""The figures of the pooled-training benchmark in the README and the manual equal those in its CSV file."""
+"""The benchmark tables of the README and the manual equal their CSV files."""
 
 import csv
 import re
@@ -7,18 +7,20 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-ARMS = ("pooled", "default", "default of 0.3.0", "FlexLoRA", "local-only")
+RESULTS = "docs/explanation/results.md"
+ARMS = ("pooled", "default", "FlexLoRA", "local-only")
+SOURCES = ("real-reviews", "real-genes", "real-pacs", "real-medquad")
 
 
-def measured_rows():
-    lines = (ROOT / "docs/results/pooled.csv").read_text(encoding="utf-8").splitlines()
-    settings = {}
-    for row in csv.DictReader(line for line in lines if not line.startswith("#")):
-        settings.setdefault((row["experiment"], row["setting"]), {})[row["arm"]] = row
-    return [
-        [setting, *(score_of(arms.get(arm)) for arm in ARMS), f"{float(arms['default']['over_pooled']):.2f}"]
-        for (_, setting), arms in settings.items()
-    ]
+def measured(name):
+    lines = (ROOT / "docs/results" / name).read_text(encoding="utf-8").splitlines()
+    return list(csv.DictReader(line for line in lines if not line.startswith("#")))
+
+
+def table_rows(page, first_heading):
+    table = re.search(rf"(?m)^\| {first_heading} .*\n(\|.*\n)+", (ROOT / page).read_text(encoding="utf-8"))[0]
+    _, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
+    return rows
 
 
 def score_of(row):
@@ -27,8 +29,26 @@ def score_of(row):
     return f"{float(row['score']):.3f}" if row["metric"] == "loss" else f"{100 * float(row['score']):.1f}"
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/explanation/results.md"])
-def test_the_table_has_every_setting_of_the_csv_file_with_its_figures(page):
-    table = re.search(r"(?m)^\| Model, data and metric .*\n(\|.*\n)+", (ROOT / page).read_text(encoding="utf-8"))[0]
-    _, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
-    assert [row[1:] for row in rows] == measured_rows()
+def real_row(source):
+    arms = {row["arm"]: row for row in measured("real.csv") if row["experiment"] == source}
+    figures = [
+        f"{100 * float(arms[arm]['score']):.1f}" if arms[arm]["score"] else f"{float(arms[arm]['loss']):.2f}"
+        for arm in ("pooled", "default", "secure", "flexlora")
+    ]
+    ratios = [arms["default"][f"{key}_over_pooled"] for key in ("score", "loss")]
+    return [*figures, *(f"{float(ratio):.2f}" if ratio else "no score" for ratio in ratios)]
+
+
+def test_the_dirichlet_table_has_every_setting_of_its_csv_file():
+    settings = {}
+    for row in measured("pooled.csv"):
+        settings.setdefault((row["experiment"], row["setting"]), {})[row["arm"]] = row
+    assert [row[1:] for row in table_rows(RESULTS, "Model, data and metric")] == [
+        [setting, *(score_of(arms.get(arm)) for arm in ARMS), f"{float(arms['default']['over_pooled']):.2f}"]
+        for (_, setting), arms in settings.items()
+    ]
+
+
+@pytest.mark.parametrize("page", ["README.md", RESULTS])
+def test_the_table_of_real_sources_has_every_source_of_its_csv_file(page):
+    assert [row[1:] for row in table_rows(page, "Model, sites and metric")] == [real_row(each) for each in SOURCES]
