@@ -41,6 +41,8 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.worker.messages import Outcome
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 
 

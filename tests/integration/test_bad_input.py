@@ -55,6 +55,8 @@ from raflora.v1 import admin_pb2, status_pb2
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.messages import Outcome, Task
 
+pytestmark = pytest.mark.search
+
 BOB_RANK = 2
 OTHER = digest_of(b"another base model")
 

@@ -28,6 +28,8 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2 as pb
 from raflora.worker.messages import Evaluation, JoinDetails, Outcome, RankProfile, Task, TaskKind
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 4}
 ACCURACIES = {1: 0.5, 2: 0.875, 3: 0.5, 4: 0.625}  # by round
 STOPPED = "no improvement of accuracy for 2 evaluations; best 0.875 in round 2"

@@ -7,6 +7,7 @@ from itertools import accumulate
 from pathlib import Path
 
 import numpy as np
+import pytest
 from coordinators import NumpyClient as Client
 from coordinators import Observer, config_of, observing, serving
 from numpy_site import DIGEST, SPEC, NumpyWork
@@ -20,6 +21,8 @@ from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
 from raflora.simulation.data.population import SimulatedClient
 from raflora.v1 import status_pb2
 from raflora.worker.messages import JoinDetails, RankProfile, Task
+
+pytestmark = pytest.mark.search
 
 RANK, ROUNDS = 8, 6
 SITES = {"ada": (8, 32), "bob": (4, 32), "eve": (8, 4)}  # rank, records

@@ -28,7 +28,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write
 from raflora.worker.trainer.model.merge import MergeRequest, merge
 from raflora.worker.trainer.tasks.task import tokenizer_in
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(600)]
 
 SCALING = 0.5
 ROWS = [{"question": f"Ada has {n} apples.", "answer": f" {n + 1} books", "choices": ["a", "b"]} for n in range(6)]

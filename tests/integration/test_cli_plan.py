@@ -16,6 +16,8 @@ from raflora.cli.planning.cost import PlannedSite
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, WireDtype
 
+pytestmark = pytest.mark.search
+
 GIB = 1 << 30
 RANKS = (8, 16, 32, 48, 64)
 SPEC = AdapterSpec(

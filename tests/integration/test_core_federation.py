@@ -37,6 +37,8 @@ from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.messages import Outcome, Task
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 RANK = 8
 CORES = core_spec(SPEC, RANK)
 

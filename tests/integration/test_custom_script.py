@@ -37,7 +37,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
 from raflora.worker.trainer.tasks.task import ModelError
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 SCRIPT = own_script.__file__
 

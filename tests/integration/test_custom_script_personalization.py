@@ -24,7 +24,7 @@ from raflora.worker.personalization.selection import Adapter
 from raflora.worker.run import work
 from raflora.worker.trainer_protocol import Evaluated
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 AFTERWARDS = 'home = "afterwards"'
 

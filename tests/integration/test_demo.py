@@ -24,7 +24,7 @@ from raflora.cli.support.errors import Failed
 from raflora.v1 import status_pb2
 
 # Everything here writes scikit-learn's digits or starts a trainer.
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(600)]
 
 SECONDS = 120
 

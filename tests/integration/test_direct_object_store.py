@@ -28,6 +28,8 @@ from raflora.worker.transport.presigned_urls import Piece, put_piece
 from raflora.worker.transport.retry import Retrier
 from raflora.worker.transport.uploads import Upload, send
 
+pytestmark = pytest.mark.search
+
 FELL_BACK = "adapters and updates go through the coordinator, not through its object store"
 PAST = "adapters and updates go through the object store"
 PIECE = 300

@@ -29,6 +29,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.servicers.interceptor import refusals
 from raflora.worker.config import SitePolicy
 
+pytestmark = pytest.mark.search
+
 SECONDS = 1.0  # the timeout for servers that are meant to stay silent
 LONG_SECONDS = 30.0  # the timeout for servers that respond; a bound, not an expectation
 

@@ -23,7 +23,7 @@ from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Load
 
 bitsandbytes = pytest.importorskip("bitsandbytes")
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 ADVICE = 'model.quantization = "4bit"'
 

@@ -20,6 +20,8 @@ from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.privacy.ledger import trainings_in
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 POLICY = SitePolicy(privacy=PrivacyPolicy(epsilon=1.0, delta=1e-4))
 
 

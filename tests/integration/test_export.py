@@ -32,7 +32,12 @@ from raflora.worker.trainer.model import merge
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.tasks.task import ModelError
 
-pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]  # twenty models are made and loaded
+pytestmark = [
+    pytest.mark.search,
+    pytest.mark.torch,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+]  # twenty models are made and loaded
 LOAD_ELSEWHERE = Path(__file__).resolve().parents[1] / "load_elsewhere.py"
 CUT = 2
 FLAGS: dict[str, tuple[str, ...]] = {

@@ -13,6 +13,8 @@ import pytest
 from canned_coordinator import Canned, serving
 from canned_hub import CannedHub, serving_hub
 
+pytestmark = pytest.mark.search
+
 pytest.importorskip("huggingface_hub")
 TOKEN = "hf_a_token_of_nobody"  # noqa: S105
 

@@ -17,6 +17,8 @@ from raflora.v1 import admin_pb2, admin_pb2_grpc, federation_pb2, status_pb2
 from raflora.v1 import federation_pb2_grpc as rpc
 from raflora.worker.messages import Blob, JoinDetails, Outcome, Progress, RankProfile
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 SEED = 20_261_123
 UNARY = ["Join", "PollTask", "BeginUpload", "SubmitUpdate", "SubmitEvaluation", "Heartbeat"]

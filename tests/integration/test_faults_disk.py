@@ -41,6 +41,8 @@ from raflora.coordinator.stores import journal as journal_module
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Outcome, Task
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4}
 WRITES = frozenset(
     {"part.writing", "file.writing", "file.renaming", "bytes.syncing", "shard.making", "blob.linking"}

@@ -20,6 +20,8 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import federation_pb2
 from raflora.worker.messages import Blob, Outcome
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 Start = Callable[..., CoordinatorProcess]
 

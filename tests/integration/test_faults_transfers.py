@@ -23,6 +23,8 @@ from raflora.common.transport.transfer import CHUNK_BYTES, SYNC_BYTES
 from raflora.v1 import federation_pb2, federation_pb2_grpc
 from raflora.worker.messages import Outcome, Task
 
+pytestmark = pytest.mark.search
+
 SEED = 20_261_123
 BOUNDARIES = [
     byte

@@ -17,7 +17,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.v1 import status_pb2
 from raflora.worker.trainer.custom.federate import metric_name
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 
 def plain_loop(settings: Path, model: Any) -> None:

@@ -20,6 +20,8 @@ from raflora.worker.gpu_sharing.queue import Claim, Ticket
 from raflora.worker.gpu_sharing.scheduler import readings_of
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 FEDERATIONS = ("lungs", "eyes", "skin")
 WAITING = "waiting for the CPU"
 AGENT = """

@@ -40,6 +40,8 @@ from raflora.worker.messages import JoinDetails, Outcome, RankProfile, Task, Tas
 from raflora.worker.privacy.report import report_on
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 WIDE = OutputLayer("classifier", 3, 16, has_bias=True)  # the output layer of coordinators.SPEC
 
 

@@ -24,6 +24,8 @@ from raflora.worker.config import SitePolicy
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.messages import MAX_TEXT_CHARACTERS
 
+pytestmark = pytest.mark.search
+
 HEADER_BYTES = len(Layout(tiny_trainer.SPEC, RANK).header)
 LAYERS = SitePolicy(allowed_target_modules=("q_proj", "v_proj"), allowed_modules_to_save=("classifier",))
 
@@ -169,6 +171,9 @@ async def test_a_join_sends_the_documented_profile_and_nothing_else(site: Watche
         "masks_updates",
         "trains_cores",
         "trains_cores_beside",
+        "follows_conventions",
+        "masks_cores",
+        "sums_reports",
     }
     profile = {field.name: value for field, value in join.profile.ListFields()}
     told_of_data = {"num_examples": 40, "num_eval_examples": 40}

@@ -23,6 +23,8 @@ from raflora.worker.config import SitePolicy
 from raflora.worker.guard.validation import MAX_WARMUP_STEPS
 from raflora.worker.transport.downloads import KEPT_SLICES
 
+pytestmark = pytest.mark.search
+
 HEADER_BYTES = len(Layout(tiny_trainer.SPEC, RANK).header)
 
 

@@ -17,7 +17,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raflora.v1 import status_pb2
 
-pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]  # two workers import torch
+pytestmark = [
+    pytest.mark.search,
+    pytest.mark.torch,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+]  # two workers import torch
 SECONDS = 300.0  # a bound, not an expectation
 
 

@@ -31,6 +31,8 @@ from raflora.v1 import status_pb2
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4}
 SEED = 5
 REFUSED = [

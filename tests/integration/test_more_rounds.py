@@ -19,6 +19,8 @@ from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 from raflora.coordinator.server import run_coordinator
 from raflora.v1 import status_pb2 as pb
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 
 

@@ -39,6 +39,8 @@ from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Outcome
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4}
 URL = f"s3://{BUCKET}/digits"
 T = TypeVar("T")

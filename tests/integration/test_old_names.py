@@ -9,6 +9,8 @@ import pytest
 
 from raflora.common.version import software_version
 
+pytestmark = pytest.mark.search
+
 ROOT = Path(__file__).resolve().parents[2]
 
 

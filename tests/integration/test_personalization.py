@@ -23,6 +23,8 @@ from raflora.worker.personalization.class_prior import MAX_SHIFT
 from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 
 async def worked(config: WorkerConfig) -> list[str]:
     """Run a worker to the end, and return its log events."""

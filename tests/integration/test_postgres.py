@@ -23,7 +23,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.worker.messages import Outcome
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
-pytestmark = needs_postgres
+pytestmark = [pytest.mark.search, needs_postgres]
 
 
 class TestPostgresJournal(JournalPromises):

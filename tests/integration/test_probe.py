@@ -37,7 +37,7 @@ from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.transport.retry import Clock
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 MIB = 1 << 20
 WELCOME = HandshakeResult(
@@ -325,6 +325,7 @@ async def test_after_a_probe_on_a_larger_device_the_federation_continues_at_the_
         working.cancel()
         await asyncio.gather(working, return_exceptions=True)
         key = (site.state_dir / "enrol-key").read_text()
+        (tmp_path / "mishaps").write_text("")  # the worker may have been stopped before its trainer took the line
 
         write_probe(site.state_dir, probe_of(4, **asked))
         await asyncio.wait_for(work(site, TRAINER, Clock()), 60)

@@ -24,7 +24,7 @@ from transformers import PrinterCallback
 import raflora
 from raflora.common.reports.preprocessing import Preprocessing
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 RANK = 4
 

@@ -31,6 +31,8 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import status_pb2
 from raflora.worker.messages import Blob, Outcome, Progress
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 Start = Callable[[], CoordinatorProcess]
 

@@ -40,6 +40,8 @@ from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import Outcome, Progress, TaskKind
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 BOTH = {"ada": 2, "bob": 4}
 

@@ -17,7 +17,7 @@ from tiny_models import save_bert
 from raflora.cli.main import main
 from raflora.v1 import status_pb2
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 FEDERATIONS = ("eyes", "lungs", "skin")
 
 

@@ -31,7 +31,7 @@ from raflora.worker.run import work
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.data import load_data
 
-pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
 NUM_EXAMPLES = 60
 WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}

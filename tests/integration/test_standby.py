@@ -47,7 +47,7 @@ from raflora.worker.transport.retry import Clock, Retrier
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 Start = Callable[..., CoordinatorProcess]
 Printed = pytest.CaptureFixture[str]
-pytestmark = needs_postgres
+pytestmark = [pytest.mark.search, needs_postgres]
 
 
 @pytest.fixture

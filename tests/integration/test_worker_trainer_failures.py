@@ -15,6 +15,8 @@ from raflora.worker.config import SitePolicy
 from raflora.worker.supervision import supervisor
 from raflora.worker.supervision.process import TaskFailed
 
+pytestmark = pytest.mark.search
+
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:

@@ -67,7 +67,7 @@ def test_a_value_that_was_not_measured_stays_nan(tmp_path: Path) -> None:
 def test_a_header_begins_with_the_run() -> None:
     assert header_of(AccuracyRow) == (
         *("stage", "arm", "learning_rate", "decay", "seed"),
-        *("round", "split", "rank", "accuracy", "loss", "num_examples"),
+        *("round", "split", "rank", "accuracy", "loss", "num_examples", "calibrated_loss"),
     )
 
 
