@@ -14,6 +14,7 @@ Prior work: in Fed-SB (arXiv 2502.15436), clients train an r x r matrix between 
 import hashlib
 from collections.abc import Iterable, Mapping
 from math import ceil
+from typing import Any
 
 import numpy as np
 from threadpoolctl import threadpool_limits
@@ -163,7 +164,7 @@ def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozense
     return frozenset(tensors) & {name_of_core(module) for module in modules}
 
 
-def core_delta(module: str, previous: Factors, core: Array) -> Array:
+def core_delta(module: str, previous: Factors, core: np.ndarray[Any, Any]) -> Array:
     """Return what a core matrix between the global factors' directions adds to their lora_B, [out_features, rank]."""
     return directions_of(module, previous).lora_B @ core
 

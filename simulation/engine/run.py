@@ -287,7 +287,8 @@ class _RunObserver:
         for rank in ranks:
             try:
                 got = handout.for_rank(rank)
-                extra = {"remainder": got.remainder} if got.remainder else {}  # not every LocalWork accepts it
+                # Not every LocalWork accepts a remainder.
+                extra: dict[str, Any] = {"remainder": got.remainder} if got.remainder else {}
                 evaluate = partial(work.evaluate, got.adapter, scaling=manifest.scaling(rank), **extra)
                 rows += evaluation_rows(evaluate, sets, number=number, rank=rank)
             except (WorkDiverged, NotFinite):

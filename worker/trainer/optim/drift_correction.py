@@ -18,7 +18,7 @@ class DriftCorrection(TrainerCallback):
         self._drifts = [(core, core.new_tensor(drift) / Recipe.core_step) for core, drift in pairs]
         self._added = 0.0
 
-    def on_optimizer_step(self, _: Any, state: TrainerState, *__: Any, **___: Any) -> None:
+    def on_optimizer_step(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:  # noqa: ARG002
         """Add one step's part."""
         self._add(1.0 / state.max_steps)
 

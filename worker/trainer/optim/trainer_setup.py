@@ -38,7 +38,7 @@ def muon_for_cores(
         stack.callback(correction.undo)
         stack.callback(setattr, trainer.args, "max_grad_norm", trainer.args.max_grad_norm)
         trainer.args.max_grad_norm = 0.0  # clipping would hide the slope, so it follows Muon's step
-        if isinstance(trainer, RecordsLosses):
+        if issubclass(type(trainer), RecordsLosses):
             _, options = trainer.get_optimizer_cls_and_kwargs(trainer.args)
             rate = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift)
             trainer.optimizer_cls_and_kwargs = _SliceAdamW, {**options, "muon": muon, "rate": rate}
