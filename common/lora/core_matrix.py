@@ -166,7 +166,8 @@ def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozense
 
 def core_delta(module: str, previous: Factors, core: np.ndarray[Any, Any]) -> Array:
     """Return what a core matrix between the global factors' directions adds to their lora_B, [out_features, rank]."""
-    return directions_of(module, previous).lora_B @ core
+    delta: Array = directions_of(module, previous).lora_B @ core
+    return delta
 
 
 def _zeros(rank: int, modules: Iterable[str]) -> dict[str, Array]:
