@@ -45,12 +45,14 @@ def test_a_federation_is_named_after_its_folder_by_default(tmp_path: Path, calle
     assert load_settings(CoordinatorConfig, folder / "federation.toml", environ={}).name == name
 
 
-def test_init_prints_only_its_three_lines_without_a_terminal(tmp_path: Path) -> None:
+def test_init_prints_only_its_privacy_note_and_three_steps_without_a_terminal(tmp_path: Path) -> None:
     (tmp_path / "vit").mkdir()
     (tmp_path / "vit/config.json").write_text('{"model_type": "vit"}')
     command = [sys.executable, "-m", "raflora.cli.main", "init", "fed", "--model", "vit", "--labels", "no,yes"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True)
-    assert [line[:2] for line in done.stdout.splitlines()] == ["1.", "2.", "3."]
+    note, *steps = done.stdout.splitlines()
+    assert "--secure-aggregation" in note
+    assert [line[:2] for line in steps] == ["1.", "2.", "3."]
     assert done.stderr == ""
 
 
@@ -92,7 +94,7 @@ def test_init_writes_a_federation_without_ranks(
 def test_init_says_what_to_do_next_in_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, out, _ = run(capsys, "init", tmp_path / "fed")
     assert status == 0
-    assert [line.split(":  ")[-1].split("then: ")[-1].split()[1] for line in out.splitlines()] == [
+    assert [line.split(":  ")[-1].split("then: ")[-1].split()[1] for line in out.splitlines()[1:]] == [
         "coordinator",
         "site",
         "status",
