@@ -340,7 +340,7 @@ class AggregationConfig(MethodConfig):
     rank that fewer organizations share. Without it, such ranks stay unchanged."""
     secure_reports: bool = False
     """With secure aggregation, also sum the sites' metrics, class counts, calibration sums and data summaries securely.
-    Without it, the coordinator reads each site's metrics and gets no class counts. `raflora init --secure-aggregation`
+    Without it, the coordinator reads each site's metrics and gets no class counts. `init --secure-aggregation`
     sets it."""
 
     processes: int = Field(default=0, ge=0, le=256)
