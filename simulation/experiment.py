@@ -270,7 +270,7 @@ class Arm(MethodConfig):
     one client."""
     preset: Preset | None = None
     """`init`: use the method and the `[training]` settings that `raflora init` writes. `init-secure`: those of
-    `raflora init --secure-aggregation`, with its quantization and its rule for rare ranks, but without masks.
+    `init --secure-aggregation`, with its quantization and its rule for rare ranks, but without masks.
     `init-0.3.0`: those that version 0.3.0 wrote. Such an arm is never tuned."""
     learning_rates: tuple[Annotated[float, Field(gt=0, le=10)], ...] | None = None
     """The arm's own tuning grid, in place of `tuning.learning_rates`. Empty: the arm is not tuned. Unset: the shared

@@ -16,7 +16,7 @@ PAGE = (Path(__file__).parents[2] / "docs/how-to/python.md").read_text().partiti
 
 
 def test_the_example_s_median_ignores_an_outlier(tmp_path, monkeypatch):
-    code, settings = (re.search(f"```{kind}\n(.*?)```", PAGE, re.S)[1] for kind in ("python", "toml"))
+    code, settings = (re.search(f"```{kind}\n(.*?)```", PAGE, re.S)[1] for kind in ("python", "ini"))
     ((group, entries),) = tomllib.loads(settings)["project"]["entry-points"].items()
     (tmp_path / "my_method.py").write_text(code)
     (about := tmp_path / "my_method-1.dist-info").mkdir()
