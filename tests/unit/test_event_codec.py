@@ -16,9 +16,10 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "exchanges_statistics": True,
         "min_organisations": True,
         **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
-        **dict.fromkeys(("recovery", "training"), True),
+        **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports"), True),
         "stopping": {"fallback_metric"},
     },
+    "summed_data": True,
     "history": {"__all__": {"pooled", "training", "is_discarded"}},
     "clients": {
         "__all__": {
