@@ -20,7 +20,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "stopping": {"fallback_metric"},
     },
     "summed_data": True,
-    "history": {"__all__": {"pooled", "training", "is_discarded"}},
+    "history": {"__all__": {"pooled", "training", "is_discarded", "sums", "withheld"}},
     "clients": {
         "__all__": {
             "profile": {"sends_statistics", "organisation", "data", "preprocessing"},
