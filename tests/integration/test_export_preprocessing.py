@@ -138,7 +138,8 @@ async def test_an_export_reproduces_the_reported_loss(
 ) -> None:
     case, base = CASES[name], ("--model", tmp_path / "model")
     async with serving(prepared(tmp_path, case, 1)) as address, observing(address) as observer:
-        await work(site(tmp_path, "ada", address, case.data))
+        uncalibrated = {"may_send_calibration": False}  # the reported loss is that without a temperature
+        await work(site(tmp_path, "ada", address, case.data, policy=uncalibrated))
         status = (await observer.status.GetStatus(pb.GetStatusRequest())).status
         adapter = await asyncio.to_thread(exported, capsys, tmp_path / "adapter", "--coordinator", address, *base)
     merged = await asyncio.to_thread(
