@@ -22,6 +22,7 @@ from raflora.common.lora.core_matrix import (
 )
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.remainder import RemainderLayout
+from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import core_weight_divisor, muon_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, recipe_named
@@ -262,6 +263,12 @@ class Manifest:
         """The output layer that is computed from head statistics, or None if the federation exchanges none."""
         is_wanted = self.adapter.head == "closed-form"
         return output_layer_for(self.spec, self.model.task, len(self.model.labels)) if is_wanted else None
+
+    @property
+    def statistics_layout(self) -> StatisticsLayout:
+        """The layout of a site's head statistics. Every worker that can mask core matrices also sums its impurity."""
+        assert self.closed_form_layer is not None, "the federation has no closed-form head"  # noqa: S101
+        return StatisticsLayout(self.closed_form_layer, sums_impurity=self.adapter.core)
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice at this rank."""

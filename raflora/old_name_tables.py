@@ -540,6 +540,7 @@ RENAMED = {
     "coordinator.aggregation.closed_form_head": {
         "MAX_MARGIN": "raflora.old_constants.MAX_MARGIN",
         "MAX_TOKEN_MARGIN": "raflora.old_constants.MAX_TOKEN_MARGIN",
+        "site_impurity": "raflora.common.lora.head_statistics.site_impurity",
         "SHRINKAGE": "raflora.old_constants.SHRINKAGE",
     },
     "coordinator.aggregation.factor_means": {"as_they_are": "without_decomposition", "moved": "apply_changes"},

@@ -1,11 +1,13 @@
 """tests/tiny_trainer.py with a head of three classes. Its features depend on the name of the model folder.
 
+A file `counts` there replaces its numbers of records by class.
 Like an older worker, it trains the head even if the plan freezes it. Start it as `python tests/statistics_trainer.py`.
 """
 
 import json
 import sys
 from base64 import b64encode
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,6 +16,7 @@ import tiny_trainer
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape
 from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.lora.core_matrix import with_zero_cores
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.reports.calibration import tempered_losses
@@ -42,9 +45,11 @@ NUM_EXAMPLES = 40
 COMMAND = (sys.executable, __file__)
 
 
-def statistics_of(site: str, layer: OutputLayer = LAYER, min_records: int = 1) -> HeadStatistics:
-    """Return a site's statistics. It has 19 records of each of the first two classes, and two of the third."""
-    labels = np.repeat(range(3), (19, 19, 2))
+def statistics_of(
+    site: str, layer: OutputLayer = LAYER, min_records: int = 1, counts: Sequence[int] = (19, 19, 2)
+) -> HeadStatistics:
+    """Return the statistics of a site that has these numbers of records of the three classes."""
+    labels = np.repeat(range(3), counts)
     features = np.random.default_rng(list(site.encode())).normal(labels[:, None], 1.0, (NUM_EXAMPLES, layer.width))
     is_sent = np.bincount(labels)[labels] >= min_records
     features, members = features[is_sent], np.eye(layer.num_classes)[labels[is_sent]]
@@ -72,23 +77,28 @@ def _evaluated(site: str, request: Evaluate) -> Evaluated | Failed:
 
 
 def main() -> None:
-    site = ""
+    site, counts = "", [19, 19, 2]
     for line in sys.stdin.buffer:
         match request := request_from_line(line):
             case Load():
-                site = Path(json.loads(request.config_json)["model"]["path"]).name
+                folder = Path(json.loads(request.config_json)["model"]["path"])
+                site = folder.name
+                counts = json.loads((folder / "counts").read_text()) if (folder / "counts").exists() else counts
                 modules = tuple((m.name, m.out_features, m.in_features) for m in SPEC.modules)
                 tensors = tuple((t.name, t.shape) for t in SPEC.tensors)
                 loaded = Loaded(tiny_trainer.BASE_MODEL_DIGEST, modules, tensors, NUM_EXAMPLES, "cpu", 1 << 30)
                 summary = DataSummary(NUM_EXAMPLES, (19, 19, 2), num_duplicates=len(site))
                 answer = to_line(replace(loaded, num_test_examples=NUM_EXAMPLES, summary=summary))
             case Collect():
-                statistics = statistics_of(site, min_records=request.min_records)
+                statistics = statistics_of(site, min_records=request.min_records, counts=counts)
                 Path(request.statistics_path).write_bytes(encode_statistics(statistics, StatisticsLayout(LAYER)))
                 answer = to_line(Collected())
             case Train():
                 given = decode(Path(request.slice_path).read_bytes(), Layout(SPEC, request.lora_rank), "slice")
                 head = {name: tensor + 0.5 for name, tensor in given.tensors.items()}
+                if request.core_beside:
+                    cores = with_zero_cores(Adapter(given.modules, {}), request.core_beside).tensors
+                    head |= {name: core + 1 for name, core in cores.items()}
                 Path(request.update_path).write_bytes(encode(Adapter(tiny_trainer.trained(given).modules, head)))
                 answer = to_line(Trained(NUM_EXAMPLES, 1.5, {"train_loss": 0.25}, request.privacy is not None))
             case Evaluate():

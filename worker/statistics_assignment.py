@@ -7,7 +7,7 @@ from typing import Any
 
 import structlog
 
-from raflora.common.lora.statistics_file import StatisticsLayout, read_values
+from raflora.common.lora.statistics_file import StatisticsLayout, secure_values
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.worker.assignment import Assignment
 from raflora.worker.context import record_egress
@@ -37,12 +37,12 @@ class StatisticsAssignment(Assignment):
         """The layout of this site's statistics. Raises PolicyRefused if the site did not offer any when it joined."""
         if self._terms.statistics_layer is None:
             raise PolicyRefused("site policy: head statistics are requested, but this site does not send any")
-        return StatisticsLayout(self._terms.statistics_layer)
+        return StatisticsLayout(self._terms.statistics_layer, sums_impurity=bool(self._terms.core_beside))
 
     @property
     def _upload_bytes(self) -> int:
         layout = self._statistics
-        return layout.size_bytes if self._task.masked is None else WIDE_WORD_BYTES * layout.num_values
+        return layout.size_bytes if self._task.masked is None else WIDE_WORD_BYTES * layout.num_words
 
     def _check_policy(self) -> None:
         policy, task, terms = self._context.config.policy, self._task, self._terms
@@ -71,7 +71,7 @@ class StatisticsAssignment(Assignment):
             content = await asyncio.to_thread(self._update_path.read_bytes)
         except FileNotFoundError:
             raise TaskFailed("update_lost", "the statistics for secure aggregation are no longer on disk") from None
-        values = await asyncio.to_thread(read_values, content, self._statistics, "own head statistics")
+        values = await asyncio.to_thread(secure_values, content, self._statistics, "own head statistics")
         vector = await asyncio.to_thread(self._participant(request).wide_vector, values)
         return await self._send_statistics(vector, await asyncio.to_thread(blob_of, vector), egress.MASKED)
 

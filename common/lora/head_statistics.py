@@ -77,6 +77,17 @@ def _layer_with(spec: AdapterSpec, num_classes: int) -> OutputLayer | None:
     return OutputLayer(found[0], num_classes, shapes[f"{found[0]}.weight"][1], f"{found[0]}.bias" in shapes)
 
 
+def label_impurity(counts: Numbers) -> float:
+    """Return the number of records times the chance that two of them differ in class (Gini impurity)."""
+    total = float(counts.sum())
+    return total - float(counts @ counts) / total if total else 0.0
+
+
+def site_impurity(counts: Numbers) -> float:
+    """Return a site's `label_impurity`. A site that has every class sees every contrast, so it counts as balanced."""
+    return label_impurity(np.full(len(counts), counts.mean()) if counts.all() else counts)
+
+
 def implied_shares(weight: Numbers) -> Numbers:
     """Return the shares p that minimize |p W| for the weight W [classes, width] of a closed-form head."""
     count, gram = len(weight), weight @ weight.T

@@ -13,7 +13,7 @@ from functools import cached_property
 import numpy as np
 
 from raflora.common.errors import NotFinite, OutOfBounds
-from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, label_impurity, site_impurity
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 from raflora.common.tasks import Target, task_spec
 
@@ -31,6 +31,7 @@ class StatisticsLayout(TensorFile):
 
     layer: OutputLayer
     is_sum: bool = False
+    sums_impurity: bool = False  # in a secure sum, the site's label impurity follows the file's values
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
@@ -57,6 +58,11 @@ class StatisticsLayout(TensorFile):
     def num_values(self) -> int:
         """The number of values in all tensors."""
         return sum(math.prod(shape) for shape in self.shapes.values())
+
+    @property
+    def num_words(self) -> int:
+        """The length of a site's vector in a secure sum."""
+        return self.num_values + self.sums_impurity
 
 
 def max_count_of(task: str, num_examples: int) -> int:
@@ -94,6 +100,20 @@ def statistics_of(values: Numbers, layer: OutputLayer) -> HeadStatistics:
     moment, is_upper = np.empty((width, width)), _upper_triangle(width)
     moment[is_upper] = moment.T[is_upper] = triangle
     return HeadStatistics(counts.copy(), sums.reshape(classes, width).copy(), moment)
+
+
+def secure_values(content: bytes, layout: StatisticsLayout, whose: str) -> Numbers:
+    """Return what a site adds to a secure sum. Raises the errors of `read_values`."""
+    values = read_values(content, layout, whose)
+    # An impurity is a fraction over the site's public number of records. Unrounded, a sum of them could be taken apart.
+    impurity = round(site_impurity(values[: layout.layer.num_classes]))
+    return np.append(values, impurity) if layout.sums_impurity else values
+
+
+def from_secure_sum(values: Numbers, layout: StatisticsLayout) -> tuple[HeadStatistics, float]:
+    """Return the statistics and the sites' impurities in a sum of `secure_values`. Without those, no skew is seen."""
+    total = statistics_of(values[: layout.num_values], layout.layer)
+    return total, float(values[-1]) if layout.sums_impurity else label_impurity(total.counts)
 
 
 def check_statistics(statistics: HeadStatistics, max_count: int, whose: str, *, error: float = 0.0) -> None:

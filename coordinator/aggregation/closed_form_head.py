@@ -15,7 +15,7 @@ already fits the sites' records and would leave the adapter no gradient to learn
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, label_impurity
 from raflora.common.recipe.rules import head_margin, rate_under_skew
 from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.coordinator.aggregation.round import blas
@@ -72,17 +72,6 @@ def with_closed_form_head(
         else:
             head = {f"{layer.name}.weight": weight + np.outer(bias, _constant_direction(statistics))}
     return Adapter(adapter.modules, {**adapter.tensors, **{name: v.astype(np.float32) for name, v in head.items()}})
-
-
-def label_impurity(counts: Numbers) -> float:
-    """Return the number of records times the chance that two of them differ in class (Gini impurity)."""
-    total = float(counts.sum())
-    return total - float(counts @ counts) / total if total else 0.0
-
-
-def site_impurity(counts: Numbers) -> float:
-    """Return a site's `label_impurity`. A site that has every class sees every contrast, so it counts as balanced."""
-    return label_impurity(np.full(len(counts), counts.mean()) if counts.all() else counts)
 
 
 def skew_factor(site_impurities: float, counts: Numbers, recipe: Recipe = FIRST) -> float:

@@ -4,28 +4,23 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from raflora.common.errors import NotFinite, RafloraError
+from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encoded_pieces
-from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.lora.head_statistics import HeadStatistics, label_impurity, site_impurity
 from raflora.common.lora.ridge_head import with_ridge_head
 from raflora.common.lora.statistics_file import (
     StatisticsLayout,
     check_statistics,
     decode_statistics,
     encode_statistics,
+    from_secure_sum,
     max_count_of,
-    statistics_of,
 )
 from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
 from raflora.common.tasks import Target, task_spec
-from raflora.coordinator.aggregation.closed_form_head import (
-    label_impurity,
-    site_impurity,
-    skew_factor,
-    with_closed_form_head,
-)
+from raflora.coordinator.aggregation.closed_form_head import skew_factor, with_closed_form_head
 from raflora.coordinator.aggregation.secure_aggregation import wide_total
 from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.rounds import OpenRound
@@ -50,17 +45,17 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
 
     Raises NoHead, CorruptStore if a blob changed on disk, or InvalidRequest if a secure sum is invalid.
     """
-    layer = manifest.closed_form_layer
-    assert layer is not None, "an exchange closed in a federation without a closed-form head"  # noqa: S101
-    total, impurities = summed(_summands(command, manifest, layer, blobs))
+    layout, masked = manifest.statistics_layout, command.masked
+    stored = StatisticsLayout(layout.layer, is_sum=True)
+    total, impurities = _unmasked(masked, manifest, blobs) if masked else summed(_summands(command, layout, blobs))
     if command.statistics_digest:
         content = blobs.verify(command.statistics_digest).read_bytes()
-        total += decode_statistics(content, StatisticsLayout(layer, is_sum=True), "the sum of the head statistics")
-    if command.masked is not None:  # the sites' class mixes are unknown, and the range of a secure sum is fixed
+        total += decode_statistics(content, stored, "the sum of the head statistics")
+    if masked and not layout.sums_impurity:  # late joiners must not look like skew either
         impurities = label_impurity(total.counts)
     previous = read_global_adapter(blobs, manifest, command.previous_digest)
     adapter = solve_head(command, previous, (total, impurities), manifest)
-    statistics_digest = blobs.put(encode_statistics(total, StatisticsLayout(layer, is_sum=True)))
+    statistics_digest = blobs.put(encode_statistics(total, stored))
     digests = blobs.put_pieces(encoded_pieces(adapter)), statistics_digest
     return publication(command, total, impurities, digests, manifest.recipe)
 
@@ -123,25 +118,21 @@ def solve_head(
     return adapter
 
 
-def _summands(
-    command: SumStatistics, manifest: Manifest, layer: OutputLayer, blobs: FileBlobs
-) -> Iterator[HeadStatistics]:
+def _summands(command: SumStatistics, layout: StatisticsLayout, blobs: FileBlobs) -> Iterator[HeadStatistics]:
     """Yield the new statistics in the order of the client IDs."""
-    if command.masked is not None:
-        yield _unmasked(command.masked, manifest, layer, blobs)
-        return
     for each in command.inputs:
-        content = blobs.verify(each.update.digest).read_bytes()
-        yield decode_statistics(content, StatisticsLayout(layer), f"client {each.client_id!r}")
+        yield decode_statistics(blobs.verify(each.update.digest).read_bytes(), layout, f"client {each.client_id!r}")
 
 
-def _unmasked(closed: OpenRound, manifest: Manifest, layer: OutputLayer, blobs: FileBlobs) -> HeadStatistics:
+def _unmasked(closed: OpenRound, manifest: Manifest, blobs: FileBlobs) -> tuple[HeadStatistics, float]:
     """Unmask a secure sum and check it, since no member's statistics could be checked."""
     for each in closed.contributions:
         blobs.verify(each.update.digest)
-    inputs = inputs_of(manifest, closed, blobs)
-    total = statistics_of(from_wide_words(wide_total(inputs, StatisticsLayout(layer).num_values)), layer)
+    inputs, layout = inputs_of(manifest, closed, blobs), manifest.statistics_layout
+    total, impurities = from_secure_sum(from_wide_words(wide_total(inputs, layout.num_words)), layout)
     num_examples, members = sum(inputs.roster.member(name).num_examples for name in inputs.vectors), len(inputs.vectors)
     whose = f"the secure sum of the head statistics of {members} sites"
     check_statistics(total, max_count_of(manifest.model.task, num_examples), whose, error=members * STEP / 2)
-    return total
+    if not 0 <= impurities <= total.counts.sum():
+        raise OutOfBounds(f"{whose}: a label impurity of {impurities:g}; expected 0 to {total.counts.sum():.0f}")
+    return total, impurities

@@ -134,10 +134,8 @@ class StatisticsUploads:
 
     @property
     def _layout(self) -> StatisticsLayout:
-        layer = self._foundation.known_manifest.closed_form_layer
-        assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
-        return StatisticsLayout(layer)
+        return self._foundation.known_manifest.statistics_layout
 
     @property
     def _size_bytes(self) -> int:
-        return WIDE_WORD_BYTES * self._layout.num_values if self._is_masked else self._layout.size_bytes
+        return WIDE_WORD_BYTES * self._layout.num_words if self._is_masked else self._layout.size_bytes

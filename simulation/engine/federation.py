@@ -10,7 +10,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import cache, lru_cache
+from functools import cache, lru_cache, reduce
 from typing import Any
 
 import numpy as np
@@ -18,15 +18,15 @@ import numpy as np
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, effective
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
-from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics, OutputLayer
+from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, OutputLayer
 from raflora.common.lora.statistics_file import (
     StatisticsLayout,
     check_statistics,
     decode_statistics,
     encode_statistics,
+    from_secure_sum,
     max_count_of,
-    read_values,
-    statistics_of,
+    secure_values,
 )
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.secure_aggregation.roster import Attempt
@@ -242,7 +242,12 @@ class _FederationDriver:
         manifest, layer = self._setup.manifest, self._setup.manifest.closed_form_layer
         assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
         try:
-            total, impurities = summed(self._statistics(opened, layer, callbacks))
+            contents, layout = self._statistics(opened, layer, callbacks), manifest.statistics_layout
+            if manifest.aggregation.masked:
+                words = (to_wide_words(secure_values(content, layout, "a client"), 1) for content in contents)
+                total, impurities = from_secure_sum(from_wide_words(reduce(np.add, words)), layout)
+            else:
+                total, impurities = summed(decode_statistics(content, layout, "a client") for content in contents)
             (command,) = pending(self.checkpoint.state)
             assert isinstance(command, SumStatistics), "all clients have sent their statistics"  # noqa: S101
             adapter = solve_head(command, self.checkpoint.adapter, (total, impurities), manifest)
@@ -253,8 +258,8 @@ class _FederationDriver:
         self.checkpoint = replace(self.checkpoint, adapter=adapter)
         self.ask(publication(command, total, impurities, (digest_of(encode(adapter)), stored), manifest.recipe))
 
-    def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[HeadStatistics]:
-        """Submit and yield each client's statistics as a coordinator decodes them. No client drops out."""
+    def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[bytes]:
+        """Submit and yield each client's statistics, checked as by a coordinator. No client drops out."""
         manifest, work, layout = self._setup.manifest, self._setup.work, StatisticsLayout(layer)
         assert isinstance(work, StatisticsWork), "the clients offered statistics"  # noqa: S101
         clients = {client.client_id: client for client in self._setup.population}
@@ -271,9 +276,7 @@ class _FederationDriver:
             self.ask(SubmitUpdate(name, token, opened.number, opened.attempt, got.digest, update))
             self._upload_bytes += len(content)
             callbacks.trained(replace(opened, number=1), 0)
-            if manifest.aggregation.masked:
-                statistics = statistics_of(from_wide_words(to_wide_words(read_values(content, layout, name), 1)), layer)
-            yield statistics
+            yield content
 
     # ------------------------------------------------------------ the clients' part
 

@@ -239,6 +239,19 @@ async def test_a_secure_sum_gives_the_head_of_all_classes(tmp_path: Path) -> Non
     assert (entry["words"], entry["size_bytes"]) == (egress.MASKED, 8 * StatisticsLayout(LAYER).num_values)
 
 
+@pytest.mark.parametrize(("has_cores", "factor"), [(True, 0.05), (False, 1.0)])
+async def test_a_secure_sum_shows_label_skew_if_the_federation_has_cores(has_cores, factor, tmp_path: Path) -> None:
+    config = masked_federation(tmp_path, rounds__min_clients=3, adapter__core=has_cores, adapter__download="whole")
+    for name, counts in zip(MASKING, ([40, 0, 0], [0, 40, 0], [0, 3, 37]), strict=True):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "counts").write_text(json.dumps(counts))
+    async with serving(config) as address:
+        await run_sites(tmp_path, address, MASKING)
+    state = stored(config)
+    assert (state.head.skew_factor, len(state.history[0].contributions)) == (pytest.approx(factor), 3)
+    assert state.head.site_impurities == 6 or not has_cores  # 40 - (3^2 + 37^2) / 40 = 5.55
+
+
 @pytest.mark.search
 @pytest.mark.parametrize("step", ["step.recorded:2", "step.recorded:5", "update.recorded:2", "round.merging"])
 async def test_a_secure_sum_survives_a_killed_coordinator(step, tmp_path: Path, monkeypatch) -> None:

@@ -7,10 +7,9 @@ from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 from sklearn.metrics import log_loss
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape, initial_adapter
-from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, implied_shares
+from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer, implied_shares, site_impurity
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.aggregation.closed_form_head import (
-    site_impurity,
     skew_factor,
     with_closed_form_head,
     with_identity_hidden_layers,
