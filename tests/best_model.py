@@ -11,7 +11,7 @@ from raflora.coordinator.federation.events import (
     RoundOpened,
     evolve,
 )
-from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.federation.rounds import Evaluation, Kind
 from raflora.coordinator.federation.state import Phase, State, StoppingRules
 
 
@@ -20,6 +20,7 @@ class BestModel:
 
     def __init__(self) -> None:
         self.best: tuple[int, float, int] | None = None  # round, value, evaluations since
+        self.totals: tuple[Evaluation, ...] = ()  # of the secure sum that is being published
         self._found_by = StoppingRules()
 
     def follow(self, state: State, event: Event) -> None:
@@ -52,11 +53,9 @@ class BestModel:
     def _note_evaluation(self, state: State) -> None:
         stopping, opened = state.known_rules.stopping, state.open
         told = [
-            (part.evaluation.metrics[stopping.metric], part.evaluation.num_examples)
-            for part in (opened.assignments if opened else ())
-            if part.evaluation is not None
-            and part.evaluation.is_central == stopping.is_central
-            and stopping.metric in part.evaluation.metrics
+            (result.metrics[stopping.metric], result.num_examples)
+            for result in (*(part.evaluation for part in (opened.assignments if opened else ())), *self.totals)
+            if result is not None and result.is_central == stopping.is_central and stopping.metric in result.metrics
         ]
         if not told or not (state.round or state.known_rules.is_warm):
             return
@@ -110,3 +109,6 @@ def _check_cohort(state: State, opening: RoundOpened) -> None:
     else:
         assert not invited & evaluators
         assert len(active - evaluators) >= len(invited) >= state.known_rules.min_clients
+        ranks, fewest = [rank for _, rank in opening.cohort], state.known_rules.min_organisations
+        if state.known_rules.caps_rare_ranks and len(ranks) >= fewest:
+            assert ranks.count(max(ranks)) >= fewest, "a rank is trained that cannot be unmasked"

@@ -544,7 +544,8 @@ def _rolled_back(state: State, event: RolledBack) -> State:
     required = state.required_blobs
     stored = {0, *event.kept, *(record.number for record in state.history if record.adapter_digest in required)}
     if state.open is not None and state.open.kind is Kind.EVALUATE:
-        state = _evaluated(state, EvaluationClosed(event.at))
+        ended = SecureSum("there is no secure sum: a rollback ended it") if state.open.roster_size else None
+        state = _evaluated(state, EvaluationClosed(event.at, secure=ended))
     before, state = state.adapter_round, _changed(state, event.change)
     target, kept = state.record_of(state.adapter_round), state.lineage_of(state.adapter_round)
     if target is not None and target.number != before:

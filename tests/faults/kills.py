@@ -43,6 +43,7 @@ class Setting:
     stuck_seconds: float = STUCK_SECONDS
     bug: str = ""
     is_masked: bool = False  # secure aggregation
+    masks_all: bool = False  # with it, core matrices, server momentum and secure reports
 
     @property
     def ranks_of(self) -> Mapping[str, int]:
@@ -353,7 +354,7 @@ def process_environment() -> dict[str, str]:
 def write_settings(folder: Path, setting: Setting) -> None:
     """The settings files of a federation and its sites, on a port that was free a moment ago."""
     address = f"127.0.0.1:{_free_port()}"
-    federation = {
+    federation: dict[str, Any] = {
         "name": FEDERATION,
         "state_dir": str(folder / "state"),
         "export_dir": str(folder / "export"),
@@ -373,10 +374,14 @@ def write_settings(folder: Path, setting: Setting) -> None:
     if setting.is_masked:
         federation["aggregation"] = {"method": "raflora-factors", "masked": True}
         federation["training"] = {"learning_rate": 0.1, "local_steps": 4, "batch_size": 2}
+    if setting.masks_all:
+        federation["adapter"] |= {"core": True}
+        federation["aggregation"] |= {"secure_reports": True, "momentum": "auto"}
+        federation["training"] |= {"core_optimizer": "muon"}
     (folder / "federation.toml").write_text(to_toml(federation))
     (folder / "records.jsonl").write_text("{}\n")
     for number, (client, rank) in enumerate(setting.ranks_of.items(), start=1):
-        site = {
+        site: dict[str, Any] = {
             "name": client,
             "rank": rank,
             "state_dir": str(folder / client),
@@ -384,6 +389,8 @@ def write_settings(folder: Path, setting: Setting) -> None:
             "model": {"path": "tiny"},
             "data": {"train": str(folder / "records.jsonl"), "max_examples": 10 * number},
         }
+        if setting.masks_all:
+            site["data"] |= {"test": str(folder / "records.jsonl")}
         (folder / f"{client}.toml").write_text(to_toml(site))
 
 

@@ -45,6 +45,7 @@ class Round:
     attempts: int
     inputs: tuple[tuple[str, int, str, int], ...]  # client, rank, digest, num_examples: in their order
     adapter_digest: str
+    summed: object = None  # what the secure sum of its evaluation gave; None until then, and without one
 
 
 @dataclass(frozen=True)
@@ -165,6 +166,8 @@ def _history_breaches(found: History, expected: History) -> Iterator[str]:
             yield f"round {ours.number}: the same inputs in another order"
         elif ours.adapter_digest != theirs.adapter_digest:
             yield f"round {ours.number}: another adapter from the same inputs"
+        if ours.summed not in (None, theirs.summed):
+            yield f"round {ours.number}: the sum of the evaluations is {ours.summed}, undisturbed {theirs.summed}"
         if ours.attempts != 1:
             yield f"round {ours.number}: took {ours.attempts} attempts"
 
@@ -178,7 +181,7 @@ def _acceptances(events: Iterable[Event]) -> Iterator[tuple[str, str, int, str, 
             update = event.update
             yield event.client_id, "train", opened.number, update.digest, update.num_examples
         if isinstance(event, StepAnswered) and opened is not None:
-            yield event.client_id, f"train {event.step}", opened.number, event.digest, 0
+            yield event.client_id, f"{opened.kind.value} {event.step}", opened.number, event.digest, 0
         if isinstance(event, EvaluationAccepted) and opened is not None:
             assignment = opened.assignment_of(event.client_id)
             digest = assignment.slice_digest if assignment else ""
@@ -198,6 +201,7 @@ def _said(what: tuple[str, str, int, str, int]) -> str:
 def _needed(state: State) -> set[str]:
     """The blobs that the journal refers to; slices can be made again."""
     needed = {state.manifest_digest, state.adapter_digest, *(r.adapter_digest for r in state.history[-KEEP_ROUNDS:])}
+    needed.add(state.earlier_digest)
     if state.best is not None:
         needed.add(state.best.adapter_digest)
     if state.open is not None:
@@ -242,4 +246,6 @@ def _frozen_inputs(events: Iterable[Event]) -> Iterator[tuple[Contribution, ...]
 
 def _round(record: RoundRecord, frozen: tuple[Contribution, ...]) -> Round:
     inputs = tuple((c.client_id, c.rank, c.update.digest, c.update.num_examples) for c in frozen)
-    return Round(record.number, record.attempts, inputs, record.adapter_digest)
+    is_summed = any(result.is_summed for _, _, result in record.evaluations)
+    summed = (record.withheld, [(one.num_examples, one.metrics) for one in record.pooled]) if is_summed else None
+    return Round(record.number, record.attempts, inputs, record.adapter_digest, summed)

@@ -10,6 +10,7 @@ import asyncio
 import json
 import os
 import sys
+from base64 import b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
@@ -41,6 +42,9 @@ from raflora.cli.main import main
 from raflora.common.errors import CorruptTransfer
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
+from raflora.common.lora.core_matrix import with_zero_cores
+from raflora.common.reports.counting import count_predictions, softmax
+from raflora.common.reports.counts import CountLimits, encode_counts
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.common.system.failpoints import arm_as_planned, reach
@@ -168,10 +172,12 @@ class SeededTrainer(TrainerProcess):
     """Trains in a thread. The plan's seed and the frozen remainder determine what is added to the rank slice."""
 
     _num_examples = 0
+    _has_test_file = False
 
     async def load(self, order: Load) -> Loaded:
         """Report the same model at every site, with `data.max_examples` examples."""
-        self._num_examples = int(json.loads(order.config_json)["data"]["max_examples"])
+        data = json.loads(order.config_json)["data"]
+        self._num_examples, self._has_test_file = int(data["max_examples"]), bool(data.get("test"))
         return Loaded(
             base_model_digest=BASE_MODEL,
             modules=tuple((m.name, m.out_features, m.in_features) for m in SPEC.modules),
@@ -188,10 +194,18 @@ class SeededTrainer(TrainerProcess):
         return Trained(self._num_examples, seconds=1.0, metrics={"train_loss": 0.25})
 
     async def evaluate(self, request: Evaluate, on_progress: OnProgress) -> Evaluated:  # noqa: ARG002
-        """Decode the slice and return a fixed accuracy."""
+        """Decode the slice and return a fixed accuracy, or with a test file, results that differ by site and round."""
         content = await asyncio.to_thread(Path(request.slice_path).read_bytes)
         decode(content, Layout(SPEC, request.lora_rank, WireDtype(request.wire_dtype)), "slice")
-        return Evaluated(self._num_examples, {"accuracy": 0.5})
+        if not self._has_test_file:
+            return Evaluated(self._num_examples, {"accuracy": 0.5})
+        scores = softmax(
+            np.random.default_rng([self._num_examples, request.round]).normal(size=(self._num_examples, 3))
+        )
+        labels = np.arange(self._num_examples) % 3
+        counts = encode_counts(count_predictions(scores, labels, request.counting or CountLimits()))
+        accuracy = float(np.mean(scores.argmax(axis=1) == labels))
+        return Evaluated(self._num_examples, {"accuracy": accuracy}, counts=b64encode(counts).decode())
 
 
 def _train(request: Train) -> None:
@@ -204,7 +218,8 @@ def _train(request: Train) -> None:
         name: Factors(_shaken(factors.lora_A, noise), _shaken(factors.lora_B, noise))
         for name, factors in start.modules.items()
     }
-    tensors = {name: _shaken(tensor, noise) for name, tensor in start.tensors.items()}
+    given = with_zero_cores(start, request.core_beside) if request.core_beside else start
+    tensors = {name: _shaken(tensor, noise) for name, tensor in given.tensors.items()}
     content = encode(Adapter(modules, tensors), layout.dtype)
     reach("result.writing")
     Path(request.update_path).write_bytes(content)
@@ -306,7 +321,10 @@ class Witness(CoordinatorClient):
         self._notebook.write(Note("committed", self._name, digest=blob.digest, number=committed))
 
     def _note(self, kind: Any, task: Task) -> Note:
-        is_small = task.masked is not None and task.masked.step is not MaskedStep.MASK
+        usual = (
+            MaskedStep.WORK if task.kind is TaskKind.EVALUATE else MaskedStep.MASK
+        )  # the step with an RPC of its own
+        is_small = task.masked is not None and task.masked.step is not usual
         asked = f"{task.kind.value} {task.masked.step}" if is_small and task.masked else task.kind.value
         return Note(kind, self._name, asked, task.round, task.attempt, task.lease_token)
 

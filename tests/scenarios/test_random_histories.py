@@ -4,6 +4,7 @@ The model is small: the acknowledgments, the highest lease and the highest round
 to the served state, nothing acknowledged is lost or counted twice, and a rejected request changes nothing.
 Evaluators join and leave among the clients. They never train, and the best adapter must match the model's.
 Settings change and rounds are rolled back, always to an adapter that a coordinator would still have.
+Under secure aggregation, sites drop out at any step of a round or an evaluation, and an announced sum never changes.
 """
 
 from collections.abc import Iterable
@@ -17,6 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 from rounds import REPORT, RULES
 
 from raflora.common.errors import RafloraError
+from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
 from raflora.coordinator.federation.events import (
     AdapterPublished,
     ClientRevoked,
@@ -26,12 +28,14 @@ from raflora.coordinator.federation.events import (
     RolledBack,
     RoundAbandoned,
     RoundClosed,
+    StepOpened,
     UpdateAccepted,
     evolve,
 )
 from raflora.coordinator.federation.explain import explain
 from raflora.coordinator.federation.requests import (
     AbortRound,
+    AnswerStep,
     ChangeRules,
     ChangeTraining,
     Claim,
@@ -46,6 +50,7 @@ from raflora.coordinator.federation.requests import (
     Outcome,
     Pause,
     Publish,
+    PublishSums,
     Request,
     Resume,
     Revoke,
@@ -56,16 +61,18 @@ from raflora.coordinator.federation.requests import (
     Tick,
     Withdraw,
 )
-from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
+from raflora.coordinator.federation.rounds import Evaluation, Kind, SecureSum, Update
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Membership, Phase, Profile, Recovery, State, StoppingRules
-from raflora.coordinator.federation.step import pending, step
+from raflora.coordinator.federation.step import SumReports, pending, step
 from raflora.coordinator.federation.transitions.due import awaited, due
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
 from raflora.coordinator.watching.verdict import verdict_of
 
-CLIENTS = st.sampled_from(["ada", "bob", "cem", "dan", "eve"])
+NAMES = ("ada", "bob", "cem", "dan", "eve")
+CLIENTS = st.sampled_from(NAMES)
+RANKS = st.sampled_from([2, 4, 8])
 SMALL = st.integers(0, 3)
 # How a request differs from a good one; the simplest first.
 TWISTS = st.sampled_from(
@@ -129,6 +136,7 @@ class Histories(RuleBasedStateMachine):
         self.best = BestModel()
         self.adapters = {"adapter-0": frozenset[int]()}  # those on disk, each with the rounds that are in it
         self.deleted: set[str] = set()
+        self.shut_out: set[tuple[int, int, str]] = set()  # whose masked update is dropped when the arrivals are listed
 
     # ------------------------------------------------------------ one request
 
@@ -168,7 +176,9 @@ class Histories(RuleBasedStateMachine):
                 self.acknowledged[key] = event.update.digest
             if isinstance(event, RoundClosed):
                 assert opened is not None
-                assert {c.client_id: c.update.digest for c in event.inputs} == self.held()
+                assert (
+                    opened.kind is Kind.EVALUATE or {c.client_id: c.update.digest for c in event.inputs} == self.held()
+                )
             if isinstance(event, AdapterPublished):
                 self.adapters[event.adapter_digest] = self.adapters[state.adapter_digest] | {state.round + 1}
             if isinstance(event, RoundAbandoned | RolledBack) and opened is not None and opened.kind is Kind.TRAIN:
@@ -176,7 +186,12 @@ class Histories(RuleBasedStateMachine):
             is_eviction = isinstance(event, MembershipChanged) and event.membership is Membership.EVICTED
             is_shut_out = is_eviction or isinstance(event, ClientRevoked | ClientWithdrawn)
             if is_shut_out and opened is not None and state.phase is Phase.TRAINING:
-                self.acknowledged.pop((opened.number, opened.attempt, event.client_id), None)
+                self.shut_out.add((opened.number, opened.attempt, event.client_id))
+            if isinstance(event, StepOpened) or (opened is not None and opened.step is MaskedStep.WORK):
+                self.acknowledged = {k: d for k, d in self.acknowledged.items() if k not in self.shut_out}
+                self.shut_out.clear()
+            if opened is None:
+                self.shut_out.clear()
             state = evolve(state, event)
             self.state = state
 
@@ -352,7 +367,7 @@ class Histories(RuleBasedStateMachine):
     @invariant()
     def nothing_acknowledged_is_lost_or_counted_twice(self) -> None:
         opened = self.state.open
-        if opened is not None and self.state.phase in (Phase.TRAINING, Phase.AGGREGATING):
+        if opened is not None and opened.kind is Kind.TRAIN:
             assert {c.client_id: c.update.digest for c in opened.contributions} == self.held()
         for record in self.state.history:
             counted = {c.client_id: c.update.digest for c in record.contributions}
@@ -366,7 +381,8 @@ class Histories(RuleBasedStateMachine):
         assert bool(commands) == (self.state.phase is Phase.AGGREGATING)
         for command in commands:
             assert command.previous_digest == self.state.adapter_digest
-            assert {c.client_id: c.update.digest for c in command.inputs} == self.held()
+            is_of_reports = isinstance(command, SumReports)
+            assert is_of_reports or {c.client_id: c.update.digest for c in command.inputs} == self.held()
 
     @invariant()
     def leases_and_rounds_only_rise(self) -> None:
@@ -433,18 +449,105 @@ class Histories(RuleBasedStateMachine):
         return f"slice of {self.state.adapter_digest} for {client_id}"
 
 
+class SecureHistories(Histories):
+    """A federation with core matrices and evaluations in secure sums."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.summed: set[int] = set()  # the rounds whose evaluation has a published sum
+        self.announced: dict[tuple[Kind, int, float, int], object] = {}  # the members and arrivals of each sum
+
+    @initialize(rules=RULE_SETS, ranks=st.lists(RANKS, min_size=4, max_size=5), steps=st.integers(0, 12))
+    def found(self, rules, ranks: list[int], steps: int) -> None:
+        """Start at any step of the first sums, since few random histories would get there with enough sites."""
+        secure = replace(rules, masks_updates=True, sums_reports=True, caps_rare_ranks=True, min_organisations=3)
+        self.ask(Initialize(replace(secure, min_clients=len(ranks), evaluate_every=1), "manifest", "adapter-0"))
+        for client_id, rank in zip(NAMES, ranks, strict=False):
+            self.join(client_id, rank, client_id, False)
+        self.ask(ChangeRules(replace(self.state.known_rules, min_clients=3)))
+        self.steps_pass({"accuracy": 0.25}, steps, set())
+
+    @rule(metrics=METRICS, steps=st.integers(1, 4), absent=st.sets(CLIENTS, max_size=1))
+    def steps_pass(self, metrics: dict[str, float], steps: int, absent: set[str]) -> None:
+        """The others answer these steps, and each ends at its deadline if need be."""
+        for _ in range(steps):
+            self.publish("")
+            self.publish_sums("", metrics)
+            for client_id in sorted(set(NAMES) - absent):
+                self.work(client_id, metrics)
+            if absent:
+                self.time_passes(self.state.known_rules.round_deadline_seconds)
+
+    @rule(metrics=METRICS)
+    def everybody_works(self, metrics: dict[str, float]) -> None:
+        self.steps_pass(metrics, len(MaskedStep) + 1, set())
+
+    @rule(client_id=CLIENTS, metrics=METRICS)
+    def work(self, client_id: str, metrics: dict[str, float]) -> None:
+        if (opened := self.state.open) is None or self.state.takeable_by(client_id) is None:
+            return
+        given = self.slice_of(client_id)
+        self.ask(Claim(client_id, opened.kind, opened.number, opened.attempt, given, step=opened.step))
+        who = client_id, self.lease_of(client_id), opened.number, opened.attempt, given
+        if (opened.kind, opened.step) == (Kind.TRAIN, MaskedStep.MASK):
+            self.ask(SubmitUpdate(*who, Update(f"good of {client_id}", 100, 10)))
+        elif (opened.kind, opened.step) != (Kind.EVALUATE, MaskedStep.WORK):
+            self.answer(client_id, "", opened.step, opened.kind is Kind.EVALUATE)
+        elif self.state.clients[client_id].profile.evaluates_only:
+            self.ask(SubmitEvaluation(*who, Evaluation(10, metrics)))
+        else:
+            self.ask(SubmitEvaluation(*who, Evaluation(10, counts_status="summed"), keys=f"keys of {client_id}"))
+
+    @rule(client_id=CLIENTS, twist=TWISTS, asked=st.sampled_from(MaskedStep), of_evaluation=st.booleans())
+    def answer(self, client_id: str, twist: str, asked: MaskedStep, of_evaluation: bool) -> None:
+        lease = client_id, self.a_token(client_id, twist), *self.a_round(twist)
+        self.ask(AnswerStep(*lease, asked, f"{asked} of {client_id}", of_evaluation=of_evaluation))
+
+    @rule(twist=TWISTS, metrics=METRICS)
+    def publish_sums(self, twist: str, metrics: dict[str, float]) -> None:
+        if self.state.phase is Phase.AGGREGATING:
+            self.ask(PublishSums(*self.a_round(twist), SecureSum(), (Evaluation(40, metrics),)))
+
+    def ask(self, request: Request) -> None:
+        self.best.totals = request.totals if isinstance(request, PublishSums) else ()
+        self.summed |= {request.number} if isinstance(request, PublishSums) else set()
+        super().ask(request)
+        opened = self.state.open
+        if opened is not None and opened.step is MaskedStep.OPEN:
+            parts = [(part.client_id, part.keys, part.shares, part.update) for part in opened.assignments]
+            key = opened.kind, opened.number, opened.opened_at, opened.attempt
+            assert self.announced.setdefault(key, parts) == parts, "an announced sum has changed"
+
+    @invariant()
+    def a_closed_sum_can_be_unmasked(self) -> None:
+        for command in pending(self.state):
+            parts, fewest = command.masked.assignments, threshold_of(command.masked.roster_size)
+            assert sum(bool(part.opening) for part in parts) >= fewest
+            assert len(command.inputs) >= fewest
+            assert all(part.keys and part.shares for part in parts if part.update)
+            digests = {digest for part in parts for digest in (part.keys, part.shares, part.opening)} - {""}
+            assert digests | {one.update.digest for one in command.inputs} <= self.state.required_blobs
+
+    @invariant()
+    def a_summed_evaluation_is_recorded_or_its_absence_explained(self) -> None:
+        for record in self.state.history:
+            results = [result for _, _, result in record.evaluations if result.is_summed]
+            assert not any(result.metrics or result.counts or result.sums for result in results)
+            assert not results or record.withheld or record.number in self.summed
+
+
 def _is_brought_by_time(event: Event) -> bool:
     return type(event).__name__ in {
         "RoundOpened", "RoundClosed", "RoundExtended", "RoundAbandoned", "EvaluationClosed", "FederationStopped",
-        "FederationReopened", "InvitedAwaited",
+        "FederationReopened", "InvitedAwaited", "StepOpened",
     }  # fmt: skip
 
 
-def _played(histories: int) -> settings:
+def _played(histories: int, steps: int = 50) -> settings:
     """The same histories everywhere; make histories searches others."""
     return settings(
         max_examples=max(histories, settings.default.max_examples),
-        stateful_step_count=50,
+        stateful_step_count=steps,
         deadline=None,
         suppress_health_check=[HealthCheck.too_slow],
     )
@@ -457,3 +560,8 @@ class TestHistories(Histories.TestCase):
 @pytest.mark.search
 class TestManyHistories(Histories.TestCase):
     settings = _played(150)
+
+
+@pytest.mark.search
+class TestSecureHistories(SecureHistories.TestCase):
+    settings = _played(60, steps=15)

@@ -22,10 +22,20 @@ async def test_a_hundred_faults_change_nothing(tmp_path: Path, postgres: str) ->
 
 
 @pytest.mark.timeout(300)
-async def test_a_kill_at_every_step_of_a_takeover_changes_nothing(tmp_path: Path, postgres: str) -> None:
-    setting = Setting(rounds=2, ranks=(2, 4), evaluate_every=0)
+@pytest.mark.parametrize(
+    ("setting", "stop"),
+    [
+        (Setting(rounds=2, ranks=(2, 4), evaluate_every=0), "update.stored:1"),
+        # A round of three sites has nine answers, so the leader stops among the masked vectors of the evaluation.
+        (Setting(rounds=2, ranks=(2, 4, 8), evaluate_every=1, is_masked=True, masks_all=True), "step.stored:14"),
+    ],
+    ids=["plain", "secure"],
+)
+async def test_a_kill_at_every_step_of_a_takeover_changes_nothing(
+    setting: Setting, stop: str, tmp_path: Path, postgres: str
+) -> None:
     steps = ("seat.locked", "seat.taken", "room.linked", "seat.moved")
-    plans = {"a": ["stop@update.stored:1"], "b": [f"kill@{step}" for step in steps]}
+    plans = {"a": [f"stop@{stop}"], "b": [f"kill@{step}" for step in steps]}
     (tmp_path / "undisturbed").mkdir()
     (tmp_path / "two").mkdir()
     async with nursery() as place:
