@@ -54,6 +54,22 @@ _DRIFT = """\
 drift_correction = true           # for non-IID sites; each keeps two adapters on disk; see `raflora docs scaffold`
 final_fraction = {final:<16} # the last round's share of the learning rate
 """
+_PRIVATE = {
+    "adapter": """\
+global_rank = {rank:<19} # the size of each layer's core matrix; noise grows with it
+{head}""",
+    "aggregation": """\
+method = "core"
+{masks}epsilon = {epsilon:<23g} # proposed to each site; see `raflora docs differential-privacy`
+momentum = 0.7
+""",
+    "training": """\
+learning_rate = 1e-2              # scales the coordinator's step, which also shrinks with the noise
+final_fraction = 0.3              # the last round's share of the learning rate
+batch_size = 32                   # records at a time; each round reads all of a site's records once
+""",
+}
+PRIVATE_ROUNDS, PRIVATE_EVALUATIONS = 15, 3  # all rounds share one budget, and all evaluations another
 _GENERATION = """\
 method = "generation"             # the model writes a text for each test record
 match = "exact"
@@ -86,6 +102,12 @@ def default_sections(
         "aggregation": aggregation + _CLIPPING,
         "training": _TRAINING.format(rate=learning_rate, final=100 * final) + optimizer,
     }
+
+
+def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = "") -> dict[str, str]:
+    """Return the same sections for a private federation."""
+    rank, head = min(32, narrowest_layer or 32), _HEAD if task_spec(task).has_head or not task else ""
+    return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
 
 
 def evaluation_section(task: str) -> str:

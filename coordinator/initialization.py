@@ -43,6 +43,7 @@ from raflora.coordinator.settings_checks import (
     check_core,
     check_download,
     check_momentum,
+    check_private,
     check_ranks,
     check_secure_aggregation,
 )
@@ -286,6 +287,8 @@ def check_settings(config: CoordinatorConfig) -> None:
     if config.adapter.core:
         check_core(config.adapter.download, config.aggregation.options, masked=config.aggregation.masked)
     check_ranks(config)
+    if config.aggregation.epsilon:
+        check_private(config)
     if config.aggregation.masked:
         check_secure_aggregation(config)
 

@@ -24,11 +24,13 @@ from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.rules import core_weight_divisor, muon_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
@@ -84,6 +86,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "secure_reports"): False,
+    ("aggregation", "epsilon"): None,
     ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
     ("aggregation", "max_change"): None,
 }
@@ -149,9 +152,8 @@ class Manifest:
         """Create the manifest of a new federation."""
         sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
         parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
-        return cls(
-            config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=LATEST * any(parts)
-        )
+        recipe_name = LATEST if any(parts) or config.aggregation.epsilon else ""
+        return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=recipe_name)
 
     @cached_property
     def content(self) -> bytes:
@@ -288,6 +290,8 @@ class Manifest:
 
     def update_bytes(self, rank: int) -> int:
         """Return the number of bytes that a client of this rank uploads per round."""
+        if self.aggregation.epsilon:
+            return WIDE_WORD_BYTES * gradient_size(self.spec, rank)
         return vector_bytes(self.update_spec, rank) if self.aggregation.masked else self.update_layout(rank).size_bytes
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
@@ -429,6 +433,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     metric = evaluation.metric_of(source.model.task)
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
     counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
+    has_fallback = metric in POOLED and source.model.task != "custom" and not source.aggregation.epsilon
     tries, usual = source.recovery.max_rollbacks, source.recovery.usual_learning_rate
     return Rules(
         first_round_seconds=rounds.first_round_seconds,
@@ -441,6 +446,8 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         min_organisations=source.aggregation.min_organisations if counts_organisations else 0,
         caps_rare_ranks=caps_rare_ranks(source),
         sums_reports=sums_reports(source),
+        epsilon=source.aggregation.epsilon,
+        head_queries=tuple(map(str, HEAD_QUERIES)) if exchanges and source.aggregation.epsilon else (),
         num_rounds=rounds.num_rounds,
         global_rank=source.adapter.global_rank,
         seed=rounds.seed,
@@ -461,13 +468,14 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         masks_updates=source.aggregation.masked,
         trains_core=make_method(source.aggregation.options).trains_core,
         stopping=StoppingRules(
-            metric=metric,
+            # Noise would decide which adapter is the best one.
+            metric="" if source.aggregation.epsilon and evaluation.source != "central" else metric,
             is_larger_better=evaluation.is_larger_better(source.model.task),
             is_central=evaluation.source == "central",
             min_delta=evaluation.min_delta,
             patience=evaluation.patience,
             tie_metric=LOSS if metric != LOSS else "",
-            fallback_metric=LOSS if metric in POOLED and source.model.task != "custom" else "",
+            fallback_metric=LOSS if has_fallback else "",
         ),
     )
 

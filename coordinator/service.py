@@ -20,6 +20,7 @@ from raflora.common.errors import (
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import SumRequest
 from raflora.common.text.formatting import plain
 from raflora.common.transport.transfer import check_digest
 from raflora.coordinator.adjustments import STEP_SETTINGS
@@ -41,9 +42,10 @@ from raflora.coordinator.federation.requests import (
     check_join,
 )
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
-from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, part_of
+from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, part_of, State
 from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.federation.transitions.members import enrolled, member
+from raflora.coordinator.global_adapter.noised_sums import sum_request
 from raflora.coordinator.global_adapter.publishing import PublishedAdapter, Publisher
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.global_adapter.warm_start import AdapterReader
@@ -110,6 +112,7 @@ class Task:
     masked: MaskedTask | None = None  # set under secure aggregation
     steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
     rank_reason: str = field(default="", kw_only=True)  # why the rank is below the granted one, if it is
+    sum_request: SumRequest | None = field(default=None, kw_only=True)  # in a private federation
 
 
 @dataclass(frozen=True)
@@ -421,6 +424,7 @@ class CoordinatorService:
         remainder = None
         if not is_exchange:
             remainder = await slices.remainder_of(state.start_digest, assignment.rank, takes_fine=takes_fine)
+        request = await asyncio.to_thread(self._sum_request, state, opened) if manifest.aggregation.epsilon else None
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
             Claim(client_id, opened.kind, opened.number, opened.attempt, reference.digest, held_token, assignment.step)
@@ -457,4 +461,10 @@ class CoordinatorService:
             deadline_seconds=max(0.0, now_open.deadline_at - self.engine.now),
             masked=masked,
             rank_reason=rare_rank_reason(state.known_rules, state.clients[client_id].rank, assignment.rank),
+            sum_request=request,
         )
+
+    def _sum_request(self, state: State, opened: OpenRound) -> SumRequest:
+        digest = state.head.statistics_digest if state.head and opened.kind is Kind.STATISTICS else ""
+        whitening = self.blobs.verify(digest).read_bytes() if digest else b""
+        return sum_request(self.foundation.known_manifest, state, opened, whitening)

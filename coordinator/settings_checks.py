@@ -2,6 +2,7 @@
 
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, largest_roster
+from raflora.common.tasks import CUSTOM
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig, RanksConfig
@@ -48,6 +49,21 @@ def check_ranks(config: CoordinatorConfig) -> None:
             f"ranks.policy {config.ranks.policy.value}: with aggregation.method {config.aggregation.method} every site "
             "trains the same core matrices, whatever its GPU; remove [ranks]"
         )
+
+
+def check_private(config: CoordinatorConfig) -> None:
+    """Raise ConfigError if the settings of a private federation lack what its noised sums need."""
+    aggregation, adapter = config.aggregation, config.adapter
+    needs = {
+        'aggregation.method = "core"': aggregation.method == "core",
+        "aggregation.masked and aggregation.secure_reports": aggregation.masked and aggregation.secure_reports,
+        "a built-in task; a custom training script can use DP-SGD instead": config.model.task != CUSTOM,
+        'adapter.head = "closed-form" or a warm start, because its rounds train no modules_to_save': (
+            not adapter.modules_to_save or adapter.head == "closed-form" or adapter.initial is not None
+        ),
+    }
+    if missing := [what for what, holds in needs.items() if not holds]:
+        raise ConfigError(f"aggregation.epsilon: a private federation needs {missing[0]}")
 
 
 def check_secure_aggregation(config: CoordinatorConfig) -> None:

@@ -19,6 +19,7 @@ from raflora.common.settings import Section
 from raflora.common.tasks import TASKS, Input, Target, task_spec
 from raflora.common.validation import validate
 from raflora.coordinator.config import MethodConfig, Rank, TrainingConfig
+from raflora.coordinator.defaults import PRIVATE_ROUNDS
 from raflora.coordinator.tasks import labels_error
 from raflora.simulation.presets import Preset, preset_settings
 from raflora.worker.config import Device
@@ -224,14 +225,18 @@ class RoundsSection(Section):
 
 
 class PrivacySection(Section):
-    """Differential privacy (DP-SGD) at every client, as in a site's `policy.privacy`, with seeded noise."""
+    """Differential privacy at every client, as in a site's `policy.privacy`, with seeded noise. An arm with the preset
+    `init-private` uses noised sums, and any other DP-SGD."""
 
     epsilon: float = Field(default=0.0, ge=0)
-    """The differential privacy budget (epsilon) of each client for the whole run. 0: train without DP-SGD."""
+    """The differential privacy budget (epsilon) of each client for the whole run. 0: no noise."""
     delta: float | None = Field(default=None, ge=1e-9, lt=1)
-    """The delta of (epsilon, delta)-differential privacy. Unset: 1 / (10 * the number of the client's examples)."""
+    """The delta of (epsilon, delta)-differential privacy. Unset: 1 / (10 * the number of the client's examples), and
+    at most 1e-5 with `init-private`."""
     clip: float = Field(default=1.0, gt=0)
     """The DP-SGD clipping norm: each per-example gradient is clipped to this L2 norm."""
+    shared_noise: bool = False
+    """With `init-private`: every client adds only a part of the noise, as with `policy.privacy.shared_noise`."""
 
 
 class PersonalizationSection(Section):
@@ -271,6 +276,7 @@ class Arm(MethodConfig):
     preset: Preset | None = None
     """`init`: use the method and the `[training]` settings that `raflora init` writes. `init-secure`: those of
     `init --secure-aggregation`, with its quantization and its rule for rare ranks, but without masks.
+    `init-private`: those of `init --epsilon`, with the budget in `[privacy]`, and also without masks.
     `init-0.3.0`: those that version 0.3.0 wrote. Such an arm is never tuned."""
     learning_rates: tuple[Annotated[float, Field(gt=0, le=10)], ...] | None = None
     """The arm's own tuning grid, in place of `tuning.learning_rates`. Empty: the arm is not tuned. Unset: the shared
@@ -411,6 +417,8 @@ class ExperimentConfig(Section):
                 )
         if arm.preset:
             changes = {"training": preset_settings(arm.preset, self.model.task)["training"]} | changes
+        if arm.preset == "init-private":
+            changes = {"rounds.num_rounds": PRIVATE_ROUNDS} | changes
         source, rank = f"arm {arm.name!r}", arm.rank
         if arm.pooled and not rank:
             rank = max(self._with_overrides(changes, source).clients.ranks)

@@ -1,14 +1,20 @@
 """The settings behind an arm's `preset`: what `raflora init` writes, and what an earlier release wrote."""
 
+import tomllib
 from typing import Any, Literal, TypeAlias
 
-from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.defaults import default_settings, private_sections
 
-Preset: TypeAlias = Literal["init", "init-secure", "init-0.3.0"]
+Preset: TypeAlias = Literal["init", "init-secure", "init-private", "init-0.3.0"]
 
 
-def preset_settings(preset: Preset, task: str, narrowest_layer: int = 0) -> dict[str, dict[str, Any]]:
+def preset_settings(
+    preset: Preset, task: str, narrowest_layer: int = 0, epsilon: float = 8.0
+) -> dict[str, dict[str, Any]]:
     """Return the sections [adapter], [aggregation] and [training]. The narrowest layer, if known, limits the rank."""
+    if preset == "init-private":
+        sections = private_sections(epsilon, narrowest_layer=narrowest_layer, task=task)
+        return {name: tomllib.loads(text) for name, text in sections.items()}
     if preset != "init-0.3.0":
         return default_settings(narrowest_layer, task, masked=preset == "init-secure")
     rank = min(128, narrowest_layer or 128)

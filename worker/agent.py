@@ -64,6 +64,7 @@ from raflora.worker.guard.report_offer import (
 from raflora.worker.lease import LeaseLost
 from raflora.worker.messages import HandshakeResult, JoinDetails, JoinResult, RankProfile, Task, TaskKind, printable
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
+from raflora.worker.privacy.assignments import NoisedEvaluation, NoisedSum, check_private_site
 from raflora.worker.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.profiling.measurement import ResolvedConfig, apply_probe
 from raflora.worker.report_assignment import SummedEvaluation
@@ -200,7 +201,9 @@ class Agent:
         await self._refuse_unless(lambda: policy.check_base_model(config.policy, digest, "model.path"))
         what = "test" if config.evaluator else "training"
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
-        if welcome.min_organisations and not config.evaluator:
+        if welcome.epsilon and not config.evaluator:
+            await self._refuse_unless(lambda: check_private_site(config, welcome.epsilon), is_shared=True)
+        elif welcome.min_organisations and not config.evaluator:
             reported = reported_examples(config.policy, examples)  # the refusal message reveals this count
             await self._refuse_unless(lambda: policy.check_batches(reported, welcome.batch_size), is_shared=True)
         return settled.on(loaded), loaded
@@ -227,7 +230,9 @@ class Agent:
         offer = await asyncio.to_thread(offered_reports, config, welcome)
         layer = offered_layer(config, welcome, spec, offer)
         max_rank = min(config.rank_in(welcome.model.global_rank), spec.largest_rank)
-        profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None)
+        profile = _profile_of(
+            settled, loaded, max_rank, sends_statistics=layer is not None, of_sums=bool(welcome.epsilon)
+        )
         data, summed = summary_to_send(offer, config.policy, loaded.summary), None
         if (sums := is_summing(config, welcome)) and (
             summed := summary_to_sum(offer, config.policy, loaded.summary, welcome)
@@ -258,6 +263,7 @@ class Agent:
             is_summing=sums,
             summary=summed,
             scale=scale_of(welcome.model.task, welcome.model.labels) if sums else None,
+            has_noised_sums=bool(welcome.epsilon),
         )
         self._log_join(welcome, place, terms, loaded)
         return terms
@@ -315,9 +321,7 @@ class Agent:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
         try:
             await self._check_budget(task)
-            kind = StatisticsAssignment if task.kind is TaskKind.STATISTICS else Assignment
-            kind = SummedEvaluation if task.kind is TaskKind.EVALUATE and terms.is_summing else kind
-            outcome = await kind(self._context, terms, task).carry_out()
+            outcome = await _assignment_for(task, terms)(self._context, terms, task).carry_out()
         except (LeaseLost, LeaseSuperseded) as error:
             log.info("dropped", why=str(error))
             return False
@@ -400,11 +404,21 @@ class Agent:
         self._last_status = status
 
 
+def _assignment_for(task: Task, terms: JoinTerms) -> type[Assignment]:
+    if task.kind is TaskKind.EVALUATE:
+        return Assignment if not terms.is_summing else NoisedEvaluation if terms.has_noised_sums else SummedEvaluation
+    return (
+        NoisedSum if terms.has_noised_sums else StatisticsAssignment if task.kind is TaskKind.STATISTICS else Assignment
+    )
+
+
 def _message_or_placeholder(message: str) -> str:
     return printable(message) or "see the worker's log for details"
 
 
-def _profile_of(settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends_statistics: bool) -> RankProfile:
+def _profile_of(
+    settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends_statistics: bool, of_sums: bool = False
+) -> RankProfile:
     config = settled.config
     return RankProfile(
         max_rank=max_rank,
@@ -415,7 +429,7 @@ def _profile_of(settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends
         measured=settled.measured,
         evaluates_only=config.evaluator,
         num_eval_examples=reported_examples(config.policy, loaded.num_test_examples),
-        privacy=None if config.evaluator else claim_of(config.policy, loaded.num_examples),
+        privacy=None if config.evaluator else claim_of(config.policy, loaded.num_examples, of_sums=of_sums),
         sends_statistics=sends_statistics,
     )
 

@@ -36,7 +36,7 @@ from raflora.worker.privacy.disclosure import (
     reported_speed,
 )
 from raflora.worker.privacy.ledger import FILE as LEDGER
-from raflora.worker.privacy.ledger import spend
+from raflora.worker.privacy.ledger import is_per_person, spend, trainings_in
 from raflora.worker.result_cache import TrainingResult, blob_of, load_result, save_result, work_digest
 from raflora.worker.secure_aggregation.participant import Participant
 from raflora.worker.secure_aggregation.vector import KeptTraining, has_trained_cores
@@ -272,7 +272,10 @@ class Assignment:
         time = datetime.fromtimestamp(context.clock.wall_time(), UTC).isoformat(timespec="seconds")
         file = context.config.state_dir.absolute() / LEDGER
         is_new = not file.exists()
-        privacy, spent, mark = await asyncio.to_thread(spend, file.parent, policy, task, num_examples, time)
+        per_person = is_per_person(await asyncio.to_thread(trainings_in, file.parent), context.config)
+        privacy, spent, mark = await asyncio.to_thread(
+            spend, file.parent, policy, task, num_examples, time, per_person=per_person
+        )
         if is_new:
             log.info("a new privacy ledger", file=str(file))
         log.info(

@@ -116,7 +116,8 @@ class DataConfig(Section):
     """Fraction of the training data that is held out as the test split when `test` is unset."""
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
-    in the same split. Joining sets it if a column has a usual name. Unset: no grouping by column."""
+    in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual
+    name. Unset: no grouping by column."""
     group_by: Literal["path", "dicom", "none"] | None = None
     """Groups of images or recordings without a `group_column`. `path`: the patient that a folder or file name gives.
     `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
@@ -216,31 +217,46 @@ class DataConfig(Section):
             raise ValueError(f"image_range {list(self.image_range)}: expected [black, white] with black < white")
         return self
 
+    @property
+    def has_groups(self) -> bool:
+        """Whether the settings say which records belong to one person."""
+        return self.group_column is not None or self.group_by in ("path", "dicom")
+
 
 class PrivacyPolicy(Section):
-    """Record-level differential privacy with DP-SGD. The privacy budget covers everything this worker ever trains.
+    """Differential privacy, per person if the data has groups and otherwise per record. The privacy budget covers
+    everything this worker ever trains: the noised sums of a private federation, and DP-SGD in any other.
 
     Without this section, training is not differentially private.
     """
 
     epsilon: float = Field(gt=0, le=100)
-    """Total privacy budget (epsilon) for DP-SGD; the noise multiplier is derived from it. The smaller it is, the
+    """Total privacy budget (epsilon); the noise multiplier is derived from it. The smaller it is, the
     harder it is to tell whether a record was trained on. Typical values are 1 to 8."""
     delta: float | None = Field(default=None, ge=1e-9, lt=1)
     """Delta of the (epsilon, delta) guarantee: the probability that the guarantee fails. Unset: 1 / (10 x number of
-    training records)."""
+    training records), and at most 1e-5 in a private federation."""
     rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Total number of rounds over which the privacy budget is spread. Unset: the number that the coordinator
     announces."""
     clip: float = Field(default=1.0, gt=0)
     """Clipping norm for per-sample gradients in DP-SGD. The standard deviation of the noise is this norm times the
     noise multiplier."""
-    metrics: Literal["withheld", "rounded", "exact"] = "withheld"
+    metrics: Literal["withheld", "noised", "rounded", "exact"] = "withheld"
     """How losses and accuracies, which the privacy budget does not cover, are reported to the coordinator: not at
-    all, rounded to two significant digits, or exactly."""
+    all, rounded to two significant digits, or exactly. With any value but `withheld`, a private federation gets noised
+    test counts instead, which the budget covers; `noised` allows only those."""
     num_examples: Literal["rounded", "exact"] = "rounded"
     """How the number of records, which the privacy budget does not cover, is reported to the coordinator: rounded
     down to two significant digits, or exactly."""
+    shared_noise: bool = False
+    """In a private federation, add only a part of the noise and rely on the other sites for the rest. The model gets
+    better, but the guarantee then holds only if fewer than a third of the sites collude."""
+
+    @property
+    def withholds_metrics(self) -> bool:
+        """Whether no loss or accuracy may leave the site without noise."""
+        return self.metrics in ("withheld", "noised")
 
 
 if TYPE_CHECKING:
@@ -324,7 +340,7 @@ class SitePolicy(_SumSwitches):
     require_offline: bool = False
     """Refuse to start unless `model.offline` is true."""
     privacy: PrivacyPolicy | None = None
-    """Differential privacy with DP-SGD. Unset: training is not differentially private."""
+    """Differential privacy. Unset: training is not differentially private."""
     require_masked: bool = False
     """Require secure aggregation: join only federations in which the coordinator learns sums of updates and never
     this site's individual update."""
@@ -342,6 +358,11 @@ class SitePolicy(_SumSwitches):
     def hides_num_examples(self) -> bool:
         """Whether outgoing data may reveal the number of records to at most two significant digits."""
         return self.privacy is not None and self.privacy.num_examples != "exact"
+
+    @property
+    def sends_noised_counts(self) -> bool:
+        """Whether the test counts of a private federation may leave the site."""
+        return self.may_send_metrics if self.privacy is None else self.privacy.metrics != "withheld"
 
     @property
     def demands_masks(self) -> bool:

@@ -46,6 +46,7 @@ class JoinTerms:
     is_summing: bool = False  # evaluations leave this site only in secure sums
     summary: DataSummary | None = None  # what it adds to each of them
     scale: TargetRange | None = None  # of a regression's metrics in them
+    has_noised_sums: bool = False  # the federation is private
 
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""

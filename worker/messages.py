@@ -9,6 +9,7 @@ from enum import Enum
 
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import SumRequest
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.quantities import asked_sums
@@ -86,6 +87,7 @@ class HandshakeResult:
     initial_adapter_digest: str = ""  # of the adapter of a warm start; empty: there is none
     wants_sums: tuple[str, ...] = ()  # the further quantities that the coordinator adds up
     sums_reports: bool = False  # evaluations and data summaries are summed securely
+    epsilon: float = 0.0  # the budget that a private federation proposes; 0: it asks for no noised sums
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
@@ -94,9 +96,8 @@ class HandshakeResult:
     @property
     def asked_sums(self) -> tuple[str, ...]:
         """The names of the sums over sites that the federation asks for."""
-        return asked_sums(
-            self.model.task, statistics=self.wants_statistics, reports=self.wants_reports, others=self.wants_sums
-        )
+        reports = self.wants_reports and not self.epsilon
+        return asked_sums(self.model.task, statistics=self.wants_statistics, reports=reports, others=self.wants_sums)
 
     @property
     def core_beside(self) -> int:
@@ -118,6 +119,7 @@ class HandshakeResult:
             prefers_chat=model.prefers_chat,
             chat_template=model.chat_template,
             has_reference=model.has_reference,
+            has_noised_sums=bool(self.epsilon),
         )
 
 
@@ -137,6 +139,7 @@ class PrivacyClaim:
 
     epsilon: float
     delta: float
+    shares_noise: bool = False
 
 
 @dataclass(frozen=True)
@@ -239,6 +242,7 @@ class Task:
     discarded_rounds: tuple[int, ...] = ()  # by rollbacks
     reference: Blob | None = None  # DPO's reference, in the form of `adapter`; None: the base model
     reference_remainder: Blob | None = None
+    sum_request: SumRequest | None = None  # in a private federation
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))

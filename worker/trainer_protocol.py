@@ -38,6 +38,7 @@ class ModelOrder:
     prefers_chat: bool = False  # the default of data.chat, if the tokenizer has a chat template
     chat_template: str = ""  # replaces the base model's; empty: none
     has_reference: bool = False  # DPO's reference is the adapter that REFERENCE_FILE names, not the base model
+    has_noised_sums: bool = False  # the federation is private
 
     @property
     def first_rank(self) -> int:
@@ -53,6 +54,7 @@ class Privacy:
     clip: float  # clipping norm for per-sample gradients
     sampling_rate: float  # probability that a record is in a batch (Poisson sampling)
     steps: int
+    per_person: bool = False  # all records of a group are sampled and clipped as one
 
 
 @dataclass(frozen=True)
@@ -125,11 +127,13 @@ class Evaluate:
 
 @dataclass(frozen=True)
 class Collect:
-    """Request: compute the head statistics of the training data and write them to `statistics_path`."""
+    """Request: compute the head statistics of the training data, or a noised sum's exact values, and write them."""
 
     given: Evaluate  # location of the slice, which holds the frozen layers of the head
     statistics_path: str
     min_records: int  # a class with fewer records is left out
+    query: str = ""  # of a noised sum, whose whitening is in `statistics_path`.whitening; empty: head statistics
+    per_person: bool = False  # as in Privacy
 
 
 @dataclass(frozen=True)

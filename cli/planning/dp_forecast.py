@@ -8,11 +8,11 @@ accuracy is fitted to measurements.
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import NormalDist
 
 import numpy as np
 
 from raflora.cli.planning.cost import PlanInputs, PlannedSite, slowest_training, weights_of
+from raflora.common.privacy.noise import gaussian_mu
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.coordinator.config import TrainingConfig
 from raflora.worker.config import PrivacyPolicy
@@ -131,22 +131,12 @@ def approximate_noise(budget: PrivacyPolicy, records: int, batch: int, steps: in
 
     See Dong, Roth and Su, "Gaussian differential privacy". Exact for full batches, and otherwise within 50%.
     """
-    mu = _gdp_mu(budget.epsilon, _delta_of(budget, records)) / math.sqrt(steps)
+    mu = gaussian_mu(budget.epsilon, _delta_of(budget, records)) / math.sqrt(steps)
     return 1 / mu if records <= batch else 1 / math.sqrt(math.log1p((mu * records / batch) ** 2))
 
 
 def _delta_of(budget: PrivacyPolicy, records: int) -> float:
     return max(MIN_DELTA, delta_of(budget, records))
-
-
-def _gdp_mu(epsilon: float, delta: float) -> float:
-    """Return the largest distance mu between two unit Gaussians for which (epsilon, delta)-DP holds."""
-    cdf, low, high = NormalDist().cdf, 1e-6, 100.0
-    while high / low > 1.001:
-        middle = math.sqrt(low * high)
-        implied_delta = cdf(middle / 2 - epsilon / middle) - math.exp(epsilon) * cdf(-middle / 2 - epsilon / middle)
-        low, high = (low, middle) if implied_delta > delta else (middle, high)
-    return low
 
 
 def _sizes(question: PlanInputs) -> Iterator[int]:

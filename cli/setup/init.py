@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import UInt16
+from cyclopts.validators import Number
 from pydantic import ValidationError
 
 from raflora.cli.admin.authority import ACCESS_DAYS, open_authority
@@ -30,8 +31,15 @@ from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
+from raflora.common.tasks import CUSTOM
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import default_sections, evaluation_section
+from raflora.coordinator.defaults import (
+    PRIVATE_EVALUATIONS,
+    PRIVATE_ROUNDS,
+    default_sections,
+    evaluation_section,
+    private_sections,
+)
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
 from raflora.coordinator.stores.object_store.owner import OWNER_FILE, owner_of
@@ -48,6 +56,14 @@ _SEES_UPDATES = (
     "The coordinator will see each site's updates and statistics. With three organizations, --secure-aggregation hides "
     "them.\n"
 )
+_PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
+_NOT_PRIVATE = (
+    "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
+    "policy.privacy for DP-SGD (`raflora docs differential-privacy`)"
+)
+_PRIVATE_ROUNDS = """\
+num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
+evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
 
 _SETTINGS = """\
 name = {name}
@@ -63,7 +79,7 @@ names = {names}  # host names that workers use to reach this machine
 
 {model}{adapter}
 [rounds]
-num_rounds = 40
+{rounds}
 min_clients = {fewest}
 quorum = {fewest}                        # updates needed per round; a fraction such as 0.8 also works
 round_deadline_seconds = 1800
@@ -96,6 +112,9 @@ class UpdateOptions:
     ] = None
     """Use secure aggregation: the coordinator sees only the sum of the updates. Needs at least three organizations.
     Default: only if the adapter of --from-adapter was trained with it."""
+    epsilon: Annotated[float | None, Parameter(validator=Number(gt=0, lte=100))] = None
+    """Design the federation for differential privacy, and propose this budget to each site; 8 is a usual choice.
+    Implies --secure-aggregation."""
 
 
 def init(
@@ -136,11 +155,12 @@ def init(
         text, note = _warm_settings(place, from_adapter, subject, updates)
     elif settings not in found:
         sections = model_sections(subject, ask=ask)
-        if ask and updates.masked is None and not subject.model:
+        if ask and updates.masked is None and not (subject.model or updates.epsilon):
             updates = replace(updates, masked=input(_ASK_SECURE).strip().lower() in ("y", "yes"))
         text = _settings(place, sections, updates)
     if text:
         note += _SEES_SUMS if tomllib.loads(text)["aggregation"].get("masked") else _SEES_UPDATES
+        note += _PROPOSES.format(updates.epsilon) if updates.epsilon else ""
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
         _make_authority(authority, federation, ",".join(f"{host}:{port}" for host in hosts))
@@ -182,8 +202,13 @@ def _settings(
     """Return the text of federation.toml."""
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
-    masked = bool(updates.masked)
+    masked, rounds = bool(updates.masked or updates.epsilon), "num_rounds = 40"
     defaults = default_sections(updates.method, masked=masked, narrowest_layer=sections.narrowest, task=task)
+    if updates.epsilon:
+        if updates.masked is False or task == CUSTOM:
+            raise ConfigError(_NOT_PRIVATE)
+        defaults = private_sections(updates.epsilon, narrowest_layer=sections.narrowest, task=task)
+        rounds = _PRIVATE_ROUNDS.format(rounds=PRIVATE_ROUNDS, every=PRIVATE_ROUNDS // PRIVATE_EVALUATIONS)
     if masked and fewest > MIN_ORGANISATIONS:
         defaults["aggregation"] += f"min_organisations = {fewest}\n"
     usual_rate = tomllib.loads(defaults["training"])["learning_rate"]
@@ -195,7 +220,8 @@ def _settings(
         **place,
         **defaults,
         model=sections.text,
-        evaluation=evaluation_section(task),
+        rounds=rounds,
+        evaluation="" if updates.epsilon else evaluation_section(task),
         fewest=fewest if masked else 2,
         usual_rate=usual_rate,
     )

@@ -16,6 +16,7 @@ import numpy as np
 from raflora.common.recipe.versions import FIRST, Recipe
 
 MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
+_MOST_KEPT, _HALF_KEPT = 0.92, 0.45  # fitted to docs/results/epsilon.csv
 
 
 def muon_step(recipe: Recipe, learning_rate: float, *, corrected_sites: int = 0) -> float:
@@ -83,3 +84,30 @@ def head_margin(recipe: Recipe, num_classes: int, skew: float, *, of_tokens: boo
         (recipe.few_classes_margin, recipe.many_classes_margin),
     )
     return float((recipe.token_margin if of_tokens else np.interp(num_classes, classes, margins)) / skew**0.5)
+
+
+def head_signal(records: float, classes: int, width: int, variance: float) -> float:
+    """Return a private head's largest class sum over its noise. `variance`: in a sum that spends the whole budget."""
+    return records / classes / sqrt(width * max(variance, 1e-12))
+
+
+def head_shares(recipe: Recipe, signal: float) -> tuple[float, float, float]:
+    """Return the share of the remaining budget that each of the private head's sums takes, for a `head_signal`."""
+    whole = min(recipe.max_head_share, max(recipe.min_head_share, (recipe.head_signal / signal) ** 2))
+    mean, moments = whole * recipe.mean_share, whole * recipe.moments_share
+    return mean, moments / (1 - mean), (whole - mean - moments) / (1 - mean - moments)
+
+
+def step_signal(records: float, size: int, variance: float) -> float:
+    """Return the largest sum of gradients of `size` values over its noise. `variance`: of all steps as one sum."""
+    return records / sqrt(size * max(variance, 1e-12))
+
+
+def private_step(recipe: Recipe, learning_rate: float, signal: float) -> float:
+    """Return the root mean square singular value by which a noised sum of gradients moves the cores."""
+    return recipe.private_step * learning_rate / (1 + (recipe.half_step_signal / signal) ** 2)
+
+
+def kept_gain(signal: float) -> float:
+    """Estimate the share of the gain over chance that a private federation keeps, from its `head_signal`."""
+    return _MOST_KEPT * signal / (signal + _HALF_KEPT)

@@ -59,6 +59,18 @@ class Recipe:
     prior_smoothing: float = 0.1  # the overall shares' weight in a site's, which keeps absent classes as negatives
     max_logit_offset: float = 3.0  # a class that the head was computed without has an overall share of nearly zero
 
+    # A private federation (common/privacy/). Shares of the budget are measured in 1 / noise^2.
+    mean_share: float = 0.05  # of the head's share, for the center;
+    moments_share: float = 0.3  # for the whitening; the class sums get the rest
+    whitening_floor: float = 0.3  # added to the eigenvalues, relative to their mean plus half the noise's largest
+    direction_variance: float = 2.0  # along a class mean, relative to the mean over all directions
+    count_margin: float = 5.0  # a class's noised count is half trusted at this many standard deviations
+    head_signal: float = 4.0  # the head gets the share at which a class's sum is this many times its noise,
+    min_head_share: float = 0.3  # but within these limits
+    max_head_share: float = 0.95
+    private_step: float = 25.0  # the root mean square singular value of a step without noise, over the learning rate
+    half_step_signal: float = 5.0  # the step halves when the sum of all steps is this many times its noise
+
 
 FIRST = Recipe()
 VERSIONS: Mapping[str, Recipe] = {"1": FIRST}

@@ -55,8 +55,9 @@ class Quantity:
     def description(self) -> str:
         """The policy switch's entry in the settings reference."""
         others = f"{' or '.join(f'`{key}`' for key in self.follows)} is false or " if self.follows else ""
+        noised = "sent only as noised sums" if self is HEAD_STATISTICS else "never sent"
         return (
-            f"{self.switch} Never sent with `privacy`. Unset: true, unless {others}this worker has already joined "
+            f"{self.switch} With `privacy`, {noised}. Unset: true, unless {others}this worker has already joined "
             "without this offer, for example under an earlier release."
         )
 

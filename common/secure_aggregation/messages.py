@@ -16,6 +16,7 @@ from raflora.common.secure_aggregation.crypto import KEY_BYTES, SEAL_BYTES
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import SHARE_BYTES
 
+MAX_OFFERED_NOISE = 1e6
 _MAX_OFFER_BYTES = 16 << 10  # two keys, a signature and a certificate
 _DIGEST_BYTES = 32
 _OFFERED = {
@@ -40,7 +41,9 @@ class Offer:
     plan: str  # digest of the member's training plan, which must be the same for all members
     certificate: str = ""  # PEM
     signature: bytes = b""
-    has_cores: bool = True  # as in Member
+    has_cores: bool = True  # this field and the next two are as in Member
+    noise: float = 0.0
+    shares_noise: bool = False
 
     def to_bytes(self) -> bytes:
         """Serialize the message."""
@@ -54,6 +57,7 @@ class Offer:
                 "certificate": self.certificate,
                 "signature": _text(self.signature),
                 **({} if self.has_cores else {"has_cores": False}),
+                **({"noise": self.noise, "shares_noise": self.shares_noise} if self.noise else {}),
             }
         )
 
@@ -88,6 +92,9 @@ def read_offer(content: bytes, whose: str) -> Offer:
         raise InvalidRequest(f"{whose}: keys of {len(content)} bytes; at most {_MAX_OFFER_BYTES} are accepted")
     payload = _read(content, whose, None)
     has_cores = payload.pop("has_cores", True)
+    noise, shares_noise = payload.pop("noise", 0.0), payload.pop("shares_noise", False)
+    if not (isinstance(noise, float) and 0 <= noise <= MAX_OFFERED_NOISE and isinstance(shares_noise, bool)):
+        raise InvalidRequest(f"{whose}: the key offer has an invalid noise multiplier")
     if set(payload) != set(_OFFERED) or not isinstance(has_cores, bool):
         raise InvalidRequest(f"{whose}: not a secure aggregation message")
     wrong = next((name for name, kind in _OFFERED.items() if type(payload[name]) is not kind), None)
@@ -102,6 +109,8 @@ def read_offer(content: bytes, whose: str) -> Offer:
         payload["certificate"],
         _bytes(payload["signature"], None, whose),
         has_cores,
+        noise,
+        shares_noise and bool(noise),
     )
 
 

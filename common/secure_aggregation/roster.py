@@ -56,6 +56,8 @@ class Member:
     channel_key: bytes  # public X25519 key for encrypted messages between two members
     mask_key: bytes  # public X25519 key for pairwise masks
     has_cores: bool = True  # False: it left the federation's core matrices at zero, as a site with DP-SGD does
+    noise: float = 0.0  # in a noised sum, the noise multiplier that its privacy budget requires
+    shares_noise: bool = False  # it adds only a part of that noise, and relies on the others for the rest
 
 
 def threshold_of(members: int) -> int:
@@ -96,6 +98,7 @@ class Roster:
         header += [self.limit.hex(), self.min_organisations]
         if self.core_limit:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
+        header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]
         members = [
             [
                 m.client_id,

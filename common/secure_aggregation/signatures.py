@@ -40,10 +40,12 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
     """Build a client's roster entry from its offer."""
     organisation = client_id if signer is None else signer.subject.organisation
     keys = offer.channel_key, offer.mask_key
-    return Member(client_id, organisation, rank, offer.num_examples, offer.scaling, *keys, offer.has_cores)
+    member = Member(client_id, organisation, rank, offer.num_examples, offer.scaling, *keys, offer.has_cores)
+    return replace(member, noise=offer.noise, shares_noise=offer.shares_noise)
 
 
 def _content(offer: Offer, attempt: Attempt, client_id: str) -> bytes:
     sum_of = (attempt.manifest_digest, attempt.round, attempt.attempt, client_id)
     terms = (offer.num_examples, offer.scaling, offer.plan, *(() if offer.has_cores else ("without cores",)))
-    return f"raflora masked sum {sum_of} {terms} {offer.channel_key.hex()} {offer.mask_key.hex()}".encode()
+    noise = f" noise {offer.noise} {offer.shares_noise}" if offer.noise else ""
+    return f"raflora masked sum {sum_of} {terms} {offer.channel_key.hex()} {offer.mask_key.hex()}{noise}".encode()

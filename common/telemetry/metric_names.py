@@ -6,9 +6,20 @@ WHOLE_ANSWERS = "whole_answers"
 """The fraction of a language model's answers in which every token is the most likely one (an exact greedy match)."""
 SHARES = frozenset(
     {"accuracy", "accuracy_norm", "exact_match", "token_accuracy", WHOLE_ANSWERS, "f1", "precision", "recall"}
+    | {"win_rate"}
 )
 """Metrics that are a fraction (0 to 1) of all examples, tokens or entities."""
-SCORES = ("accuracy", "rouge_l", "wer", "exact_match", "f1", "r2", "preference_accuracy")
+SCORES = (
+    "accuracy",
+    "rouge_l",
+    "wer",
+    "exact_match",
+    "f1",
+    "r2",
+    "preference_accuracy",
+    "win_rate",
+    "balanced_accuracy",
+)
 """Candidates for an adapter's overall score. The first one that was measured is used."""
 POOLED = frozenset({"balanced_accuracy", "macro_f1", "auroc", "pr_auc", "calibration_error"})
 """Metrics that the coordinator computes from the sites' class counts."""

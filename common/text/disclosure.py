@@ -28,6 +28,17 @@ MASKING = "for secure aggregation, public keys and encrypted shares of each roun
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
 
 
+def describe_noised_sums(*, has_head: bool, has_counts: bool) -> list[str]:
+    """Describe the sums of a private federation."""
+    head = (
+        "once, three sums over the training records for the head: the mean features, how they vary together, and the "
+        "features and the number of records of each class or target"
+    )
+    steps = "in each round, one sum of the training records' gradients for a small core matrix per layer"
+    counts = "with each evaluation, the numbers of right and wrong answers on the test records, by class if few"
+    return [*[head] * has_head, steps, *[counts] * has_counts]
+
+
 def describe_update(*, trains_core: bool, core_beside: bool, modules_to_save: Sequence[str], fewest: int) -> str:
     """Describe what a site's training sends. `fewest` is the number of organizations in a secure sum, or 0."""
     what = "a small core matrix per layer" if trains_core else "LoRA factors"

@@ -199,6 +199,7 @@ class ExchangeFailed:
     reason: str
     ended_at: float
     trains_head: bool = False  # the head is trained with the adapter, and no further exchange opens
+    pauses: bool = False  # a private federation cannot go on without its head
 
 
 @dataclass(frozen=True)
@@ -504,6 +505,7 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
     if state.open is not None:
         head = head.after(state.open)
     if isinstance(event, ExchangeFailed):
+        state = replace(state, is_paused=True, pause_reason=event.reason) if event.pauses else state
         return _without_round(replace(state, head=replace(head, failure=event.reason, is_trained=event.trains_head)))
     head = replace(
         head,
@@ -514,6 +516,7 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
         site_impurities=event.site_impurities,
         skew_factor=event.skew_factor,
         failure="",
+        answered=state.known_rules.head_queries[: len(head.answered) + 1],
     )
     if state.initial is not None and not state.adapter_round:
         state = replace(state, initial=replace(state.initial, adapter_digest=event.adapter_digest))

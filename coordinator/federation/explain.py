@@ -47,6 +47,9 @@ def explain_head(state: State) -> str:
         return f"trained with the adapter instead of computed, because {head.failure}"
     if head is None or not state.freezes_head:
         return ""
+    if queries := state.known_rules.head_queries:
+        done = f"{len(head.answered)} of its {len(queries)} noised sums are in" if state.head_query else ""
+        return done or f"computed from the noised sums of {len(head.counted)} sites and frozen"
     sites = "1 site" if len(head.counted) == 1 else f"{len(head.counted)} sites"
     missing = {0: "every class has", 1: "1 class has no"}.get(head.missing_classes)
     classes = f"{missing or f'{head.missing_classes} classes have no'} records"

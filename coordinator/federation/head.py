@@ -35,6 +35,7 @@ class Head:
     in_a_row: int = 0  # exchanges opened after that round
     ended_at: float = 0.0  # of the latest exchange
     is_outdated: bool = False  # a rollback restored an adapter whose head may lack some of the counted statistics
+    answered: tuple[str, ...] = ()  # a private head's sums so far; `statistics_digest` then names their whitening
 
     def back_at(self, number: int) -> "Head":
         """Return a copy for the time after a rollback to this round. The sum keeps all statistics."""

@@ -127,6 +127,8 @@ class Rules:
     training: Training | None = None  # the initial settings; set only if `recovery` or `continues_schedule` needs them
     caps_rare_ranks: bool = False  # no client trains a rank whose secure sum could not be unmasked
     sums_reports: bool = False  # an evaluation also goes through the steps of `MaskedStep`
+    epsilon: float | None = None  # proposed by a private federation, in which every task is a noised sum
+    head_queries: tuple[str, ...] = ()  # its head takes one exchange for each of these
 
     def quorum_of(self, cohort: int) -> int:
         """Return the number of updates that a round with this cohort size needs.
@@ -151,10 +153,11 @@ class MeasuredMemory:
 
 @dataclass(frozen=True)
 class PrivacyClaim:
-    """The differential privacy parameters that a site reports. The coordinator neither verifies nor acts on them."""
+    """The differential privacy parameters that a site reports. The coordinator cannot verify them."""
 
     epsilon: float
     delta: float
+    shares_noise: bool = False
 
 
 @dataclass(frozen=True)
@@ -315,6 +318,11 @@ class State:
     def exchange(self) -> OpenRound | None:
         """The open round, if it is an exchange of head statistics."""
         return self.open if self.open is not None and self.open.kind is Kind.STATISTICS else None
+
+    @property
+    def head_query(self) -> str:
+        """The next sum of a private head. Empty if there is none."""
+        return next(iter(self.known_rules.head_queries[len(self.head.answered) if self.head else 0 :]), "")
 
     @property
     def freezes_head(self) -> bool:

@@ -104,6 +104,7 @@ class SumStatistics(Aggregate):
 
     statistics_digest: str = ""  # the sum of the earlier exchanges; empty: there is none
     site_impurities: float = 0.0  # of the earlier exchanges, as in Head
+    query: str = ""  # which sum of a private head this is
 
 
 @dataclass(frozen=True)
@@ -159,7 +160,10 @@ def pending(state: State) -> tuple[Command, ...]:
     if opened.kind is Kind.STATISTICS and state.head is not None:
         return (
             SumStatistics(
-                *inputs, statistics_digest=state.head.statistics_digest, site_impurities=state.head.site_impurities
+                *inputs,
+                statistics_digest=state.head.statistics_digest,
+                site_impurities=state.head.site_impurities,
+                query=state.head_query,
             ),
         )
     measures = is_rate_high(state, opened)

@@ -17,6 +17,7 @@ from raflora.common.lora.statistics_file import (
     from_secure_sum,
     max_count_of,
 )
+from raflora.common.privacy.queries import Query, SumRequest, head_size
 from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.common.secure_aggregation.wide_sum import STEP, from_wide_words
 from raflora.common.tasks import Target, task_spec
@@ -26,9 +27,10 @@ from raflora.coordinator.federation.requests import PublishHead
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import SumStatistics
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, check_slices
+from raflora.coordinator.global_adapter.noised_sums import after_head_sum
 from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.secure_aggregation.merging import inputs_of
+from raflora.coordinator.secure_aggregation.merging import inputs_of, noised_total
 from raflora.coordinator.stores.blobs import FileBlobs
 
 MIN_COVERAGE = 0.5  # of the records; with less, many of the head's rows would be random
@@ -46,6 +48,8 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
     Raises NoHead, CorruptStore if a blob changed on disk, or InvalidRequest if a secure sum is invalid.
     """
     layout, masked = manifest.statistics_layout, command.masked
+    if masked and command.query:
+        return _private_head(command, masked, manifest, blobs)
     stored = StatisticsLayout(layout.layer, is_sum=True)
     total, impurities = _unmasked(masked, manifest, blobs) if masked else summed(_summands(command, layout, blobs))
     if command.statistics_digest:
@@ -116,6 +120,19 @@ def solve_head(
     except (np.linalg.LinAlgError, NotFinite, AdapterDiverged) as error:
         raise NoHead("the computed head has values that are too large or not finite") from error
     return adapter
+
+
+def _private_head(command: SumStatistics, closed: OpenRound, manifest: Manifest, blobs: FileBlobs) -> PublishHead:
+    """Apply one of a private head's sums, and store the result durably."""
+    for each in command.inputs:
+        blobs.verify(each.update.digest)
+    whitening = blobs.verify(command.statistics_digest).read_bytes() if command.statistics_digest else b""
+    request = SumRequest(Query(command.query), 1.0, whitening)
+    total = noised_total(manifest, closed, blobs, head_size(request.query, manifest.statistics_layout.layer))
+    previous = read_global_adapter(blobs, manifest, command.previous_digest)
+    adapter, whitening = after_head_sum(manifest, previous, request, total)
+    check_slices(adapter, manifest, ())
+    return PublishHead(command.attempt, blobs.put_pieces(encoded_pieces(adapter)), blobs.put(whitening), 0)
 
 
 def _summands(command: SumStatistics, layout: StatisticsLayout, blobs: FileBlobs) -> Iterator[HeadStatistics]:

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from raflora.common.errors import WrongRank, WrongSize
 from raflora.common.lora.statistics_file import StatisticsLayout, check_statistics, decode_statistics, max_count_of
+from raflora.common.privacy.queries import Query, head_size
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.federation.requests import SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment
@@ -138,4 +139,6 @@ class StatisticsUploads:
 
     @property
     def _size_bytes(self) -> int:
+        if query := self._foundation.engine.state.head_query:
+            return WIDE_WORD_BYTES * head_size(Query(query), self._layout.layer)
         return WIDE_WORD_BYTES * self._layout.num_words if self._is_masked else self._layout.size_bytes

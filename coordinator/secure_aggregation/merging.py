@@ -2,13 +2,24 @@
 
 import structlog
 
+from raflora.common.privacy.noise import total_variance
+from raflora.common.privacy.queries import gradient_size
 from raflora.common.secure_aggregation.messages import read_revealed_shares
+from raflora.common.secure_aggregation.wide_sum import from_wide_words
 from raflora.coordinator.aggregation.round import AggregationResult
-from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked
+from raflora.coordinator.aggregation.secure_aggregation import (
+    MaskedInputs,
+    MaskedJob,
+    aggregate_masked,
+    apply_sum,
+    wide_total,
+)
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.noised_sums import Unmasked, step_of
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
+from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
@@ -26,6 +37,11 @@ def merge_masked(
     """Return the adapter that results from the sum of the updates, and the mean training loss."""
     for digest in (command.previous_digest, *(c.update.digest for c in command.inputs)):
         blobs.verify(digest)
+    if manifest.aggregation.epsilon:
+        total = noised_total(manifest, closed, blobs, gradient_size(manifest.spec, manifest.adapter.global_rank))
+        previous = read_global_adapter(blobs, manifest, command.previous_digest)
+        options, momentum = manifest.aggregation.options, stored_momentum(command, manifest, blobs)
+        return apply_sum(previous, step_of(manifest, closed, total), options, levels, momentum), None
     job = MaskedJob(
         spec=manifest.update_spec,
         global_rank=manifest.adapter.global_rank,
@@ -35,14 +51,21 @@ def merge_masked(
         inputs=inputs_of(manifest, closed, blobs, command.head),
         momentum=stored_momentum(command, manifest, blobs),
     )
-    aggregated, total = aggregate_masked(job)
-    if total.cut > _CLIPPING_WARNING_FRACTION:
+    aggregated, mean = aggregate_masked(job)
+    if mean.cut > _CLIPPING_WARNING_FRACTION:
         log.warning(
             "sites have clipped changes that are far larger than usual",
             round=command.number,
-            share=float(f"{total.cut:.2g}"),
+            share=float(f"{mean.cut:.2g}"),
         )
-    return aggregated, total.train_loss
+    return aggregated, mean.train_loss
+
+
+def noised_total(manifest: Manifest, closed: OpenRound, blobs: BlobStore, size: int) -> Unmasked:
+    """Unmask a noised sum of `size` values. Blocking."""
+    inputs = inputs_of(manifest, closed, blobs)
+    arrived = tuple(map(inputs.roster.member, sorted(inputs.vectors)))
+    return Unmasked(from_wide_words(wide_total(inputs, size)), total_variance(inputs.roster.members, arrived), arrived)
 
 
 def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore, head: Head | None = None) -> MaskedInputs:

@@ -23,7 +23,7 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
             plans.append(offer.plan)
     if opened.kind is Kind.EVALUATE:
         return report_roster(attempt, members, plans, manifest.aggregation.min_organisations)
-    if opened.kind is Kind.STATISTICS:
+    if opened.kind is Kind.STATISTICS or manifest.aggregation.epsilon:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
     num_rounds, num_sites = opened.num_rounds, len(opened.assignments)
     plan = manifest.plan(

@@ -45,6 +45,7 @@ from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
 from raflora.coordinator.servicers.handshake import handshake_response, wanted_sums
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, data_of
+from raflora.coordinator.watching.private_quality import size_warning
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
 
@@ -152,6 +153,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             warnings=[
                 *readings.warnings_to(client.client_id, {member.client_id for member in members}),
                 *(differing_settings(self._service.engine.state, client.client_id) if profile.preprocessing else ()),
+                *filter(None, [size_warning(manifest, self._service.engine.state)]),
             ],
         )
 
@@ -363,6 +365,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             )
         if sums_reports(config) and not request.sums_reports:
             lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
+        if config.aggregation.epsilon and not request.adds_noised_sums:
+            lacks = "send noised sums, which this private federation requires (aggregation.epsilon)"
         start, has_languages = self._service.foundation.warm_start, config.model.task == SEQ2SEQ and config.model.labels
         if (
             has_languages or (start and (start.chat_template or start.is_reference))
@@ -412,6 +416,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             manifest_digest=self._service.foundation.known_manifest.digest,
             num_rounds=state.known_rules.num_rounds,
             masked=None if task.masked is None else message_of(task.masked),
+            sum_request=task.sum_request and pb.SumRequest(**asdict(task.sum_request)),
             max_change=0.0 if task.masked is None else self._service.config.aggregation.max_change or 0.0,
         )
 
@@ -471,7 +476,7 @@ def _claim(profile: pb.RankProfile) -> PrivacyClaim | None:
             f"profile.privacy: epsilon {claim.epsilon:g} and delta {claim.delta:g}; expected a finite epsilon above 0 "
             "and a delta between 0 and 1"
         )
-    return PrivacyClaim(claim.epsilon, claim.delta)
+    return PrivacyClaim(claim.epsilon, claim.delta, claim.shares_noise)
 
 
 def _measured(profile: pb.RankProfile) -> MeasuredMemory | None:

@@ -38,6 +38,7 @@ def handshake_response(
         wants_reports=True,
         wants_sums=wanted_sums(config),
         sums_reports=sums_reports(config),
+        epsilon=config.aggregation.epsilon or 0.0,
         min_organisations=config.aggregation.min_organisations if config.aggregation.masked else 0,
         model=pb.ModelRequest(
             base_model=config.model.base_model,
@@ -55,12 +56,19 @@ def handshake_response(
 
 def wanted_sums(config: CoordinatorConfig) -> list[str]:
     """Return the names of the quantities that SubmitEvaluationRequest.sums may hold."""
+    if config.aggregation.epsilon:
+        return []
     return [name for name, one in QUANTITIES.items() if one.size and task_spec(config.model.task).target in one.targets]
 
 
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     """List everything that a federation with these settings asks a site to send."""
     asked = handshake_response(config, "")
+    if asked.epsilon:
+        noised = disclosure.describe_noised_sums(has_head=asked.wants_statistics, has_counts=True)
+        how = f"with the noise that the site's budget requires; {disclosure.SUMMED.format(asked.min_organisations)}"
+        rest = disclosure.MASKING, f"{disclosure.PREPROCESSING} (if the site's policy allows)", disclosure.PROGRESS
+        return [*(f"{words}, {how}" for words in noised), *rest, disclosure.TECHNICAL]
     names = asked_sums(config.model.task, statistics=asked.wants_statistics, reports=True, others=asked.wants_sums)
     sums = [QUANTITIES[name] for name in names]
     if asked.min_organisations and not asked.sums_reports:

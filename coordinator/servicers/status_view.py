@@ -22,6 +22,7 @@ from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports
 from raflora.coordinator.servicers.training_view import training_status
+from raflora.coordinator.watching.private_quality import size_warning
 from raflora.coordinator.watching.warnings import initialization_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
 
@@ -121,6 +122,7 @@ def _warnings(service: CoordinatorService) -> list[str]:
     engine, config, state = service.engine, service.config, service.engine.state
     return [
         *warnings_of(state, config.aggregation.options),
+        *filter(None, [size_warning(service.foundation.manifest, state)]),
         *initialization_warnings(config, is_founded=service.foundation.manifest is not None),
         *service.masked.warnings(service.security.organisation_of),
         *service.sessions.alarms(engine.now),
@@ -149,7 +151,7 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig, organisation
     if not claimed:
         return masked
     return (f"{masked}; " if masked else "") + (
-        f"{len(claimed)} of {len(sites)} sites claim record-level differential privacy, epsilon "
+        f"{len(claimed)} of {len(sites)} sites claim differential privacy, epsilon "
         f"{min(claimed):g}{f' to {max(claimed):g}' if max(claimed) > min(claimed) else ''}; this cannot be verified"
     )
 

@@ -58,6 +58,10 @@ _OMITTED_DEFAULTS = (
     ',"other_members":[]',
     ',"caps_rare_ranks":false',
     ',"accepted_members":[]',
+    ',"epsilon":null,"head_queries":[]',
+    ',"shares_noise":false',
+    ',"answered":[]',
+    ',"pauses":false',
 )
 
 

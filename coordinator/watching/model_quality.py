@@ -8,12 +8,15 @@ from raflora.common.reports.data_summary import WITHHELD
 from raflora.common.reports.report import beats_baseline, class_coverage, deciding_metric, wilson
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
+from raflora.coordinator.watching.private_quality import chance_shortfall
 
 NO_BETTER = "the model is no better than the baseline"
 
 
 def baseline_warning(state: State, record: RoundRecord) -> str:
     """Return a warning unless the 95 % interval of the deciding metric lies above the baseline, else ""."""
+    if found := chance_shortfall(record):
+        return f"{NO_BETTER} in round {record.number}: {found}"
     is_central = state.known_rules.stopping.is_central
     pooled = record.pooled_of(is_central=is_central) or record.pooled_of(is_central=not is_central)
     found = _shortfall(pooled.report_json) if pooled and pooled.report_json else _accuracy_shortfall(state, record)

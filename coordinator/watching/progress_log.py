@@ -12,6 +12,7 @@ from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.due import is_waiting_for_invited
 from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.service import CoordinatorService
+from raflora.coordinator.watching.private_quality import TOO_FEW, size_warning
 from raflora.coordinator.watching.warnings import (
     HealthWarning,
     coverage_warnings,
@@ -63,7 +64,9 @@ def _log_changes(service: CoordinatorService, before: State, state: State) -> No
 
 def _health_warnings(service: CoordinatorService, state: State) -> Sequence[HealthWarning]:
     options = service.config.aggregation.options
-    return (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
+    signs = (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
+    too_few = size_warning(service.foundation.manifest, state)
+    return (HealthWarning(TOO_FEW, too_few), *signs) if too_few else signs
 
 
 def _log_new_warnings(signs: Sequence[HealthWarning], known: Set[str]) -> Set[str]:

@@ -16,6 +16,7 @@ from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force
 from raflora.coordinator.federation.state import RECENT_ROUNDS, Phase, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import train_loss_of
+from raflora.coordinator.watching.private_quality import noised_score
 
 MIN_VALUES = 3
 _MAX_VALUES = 50  # the latest ones; a status is built often
@@ -59,6 +60,8 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
         return Verdict(Trend.UNSTABLE, "unstable: training keeps diverging", f"run {lower}, then `raflora resume`")
     if advice := _advice_without_scores(state):
         return Verdict(Trend.UNKNOWN, "never evaluated: nothing shows that the adapter works", advice, True)
+    if score := noised_score(scored := state.newest_evaluated or state.initial):
+        return Verdict(Trend.UNKNOWN, f"round {scored.number if scored else 0}: {score}")
     rules = rules_in_force(state.known_rules.stopping, state.best)
     points = _points(state.kept_history, rules)
     # Round 0 can be the best adapter only in a warm start.
@@ -87,6 +90,8 @@ def _advice_without_scores(state: State) -> str:
         return "set rounds.evaluate_every = 1 and restart the coordinator"
     if all(record.evaluated_at is None for record in state.history):
         return ""
+    if state.known_rules.epsilon:
+        return 'too few sites have test records and policy.privacy.metrics = "noised"; run `raflora evaluate`'
     return "no site has test records and a policy that lets it report on them; run `raflora evaluate` on other records"
 
 

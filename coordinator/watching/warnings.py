@@ -53,7 +53,8 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
         # The status line already gives the reason.
         warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else "the federation paused itself")
     signs = (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
-    return [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
+    found = [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
+    return sorted(found, key=lambda sentence: not (rules and rules.epsilon and sentence.startswith(NO_BETTER)))
 
 
 def _unmeasured(state: State) -> Iterator[str]:

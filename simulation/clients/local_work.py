@@ -17,6 +17,7 @@ from raflora.common.lora.drift import Drift
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistics, OutputLayer
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import SumRequest
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
@@ -58,6 +59,16 @@ class StatisticsTask:
     adapter: Adapter  # the client's rank slice, of which only the head is used
     layer: OutputLayer
     min_records: int = MIN_CLASS_RECORDS  # a class with fewer records is left out
+
+
+@dataclass(frozen=True)
+class SumTask:
+    """One client's task in a private federation."""
+
+    client: SimulatedClient
+    adapter: Adapter  # the core matrices and the head
+    scaling: float
+    request: SumRequest
 
 
 @dataclass(frozen=True)
@@ -137,6 +148,15 @@ class StatisticsWork(LocalWork, Protocol):
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """Return the client's head statistics."""
+        ...
+
+
+@runtime_checkable
+class SumWork(LocalWork, Protocol):
+    """A LocalWork that can take part in a private federation."""
+
+    def clipped_sum(self, task: SumTask) -> NDArray[np.float64]:
+        """Return the exact values of the client's noised sum."""
         ...
 
 

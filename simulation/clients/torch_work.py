@@ -26,10 +26,12 @@ from raflora.simulation.clients.local_work import (
     LocalTask,
     LocalUpdate,
     StatisticsTask,
+    SumTask,
     WorkDiverged,
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.prepare import PreparedExperiment
+from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
@@ -115,6 +117,14 @@ class TorchWork:
             min_records=task.min_records,
             report=_ignore_progress,
         )
+
+    def clipped_sum(self, task: SumTask) -> Numbers:
+        """See SumWork."""
+        write_adapter(self._model, task.adapter, scaling=task.scaling)
+        summed = Summed(
+            self._examples.train, [[number] for number in task.client.train.tolist()], self._examples.collator
+        )
+        return clipped_sum(self._model, summed, task.request, SUM_BATCH, _ignore_progress)
 
     def evaluate(
         self, adapter: Adapter, examples: EvaluationSet, *, scaling: float, remainder: Remainder = NO_REMAINDER

@@ -33,7 +33,7 @@ from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
-from raflora.coordinator.aggregation.secure_aggregation import apply_sum
+from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, apply_sum
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.requests import (
     AbortRound,
@@ -44,6 +44,7 @@ from raflora.coordinator.federation.requests import (
     Outcome,
     Pause,
     Publish,
+    PublishHead,
     Request,
     Resume,
     SetRank,
@@ -56,6 +57,7 @@ from raflora.coordinator.federation.step import Aggregate, SumStatistics, pendin
 from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
 from raflora.coordinator.global_adapter.merging import change_rule
+from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
@@ -67,11 +69,14 @@ from raflora.simulation.clients.local_work import (
     ParallelWork,
     StatisticsTask,
     StatisticsWork,
+    SumTask,
+    SumWork,
     WorkDiverged,
 )
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
 from raflora.simulation.engine.drift import Drifts, drifts_content, next_drifts
+from raflora.simulation.engine.noised_sum import claim_of, noised_sum, share_of_whole
 from raflora.simulation.engine.secure_sum import Trained, secure_sum
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
 from raflora.simulation.experiment import PrivacySection
@@ -97,14 +102,15 @@ class Setup:
 
     @property
     def is_private(self) -> bool:
-        """Whether the clients train with DP-SGD."""
+        """Whether the clients have a privacy budget."""
         return self.privacy is not None and bool(self.privacy.epsilon)
 
     @property
     def sends_statistics(self) -> bool:
         """Whether the clients offer head statistics. As in the service, custom scripts and DP-SGD sites do not."""
         can_collect = self.has_builtin_training and isinstance(self.work, StatisticsWork)
-        return self.manifest.closed_form_layer is not None and can_collect and not self.is_private
+        uses_dp_sgd = self.is_private and not self.manifest.aggregation.epsilon
+        return self.manifest.closed_form_layer is not None and can_collect and not uses_dp_sgd
 
 
 @dataclass(frozen=True)
@@ -168,16 +174,13 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     manifest = setup.manifest
     adapter = manifest.first_adapter()
     driver = _FederationDriver(setup, Checkpoint(State(), 0.0, adapter))
-    driver.ask(
-        Initialize(
-            replace(manifest.rules, masks_updates=False), digest_of(manifest.content), digest_of(encode(adapter))
-        )
-    )
+    rules = replace(manifest.rules, masks_updates=False)
+    rules = replace(rules, min_organisations=0) if rules.epsilon else rules  # one client stands for a trusted curator
+    driver.ask(Initialize(rules, digest_of(manifest.content), digest_of(encode(adapter))))
     driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:
-        profile = Profile(
-            max_rank=client.rank, num_examples=client.num_examples, sends_statistics=setup.sends_statistics
-        )
+        claim = claim_of(setup.privacy, client.num_examples) if rules.epsilon else None
+        profile = Profile(client.rank, client.num_examples, privacy=claim, sends_statistics=setup.sends_statistics)
         driver.ask(Join(client.client_id, client.client_id, profile))
     driver.ask(Resume())
     return driver.advance()
@@ -206,6 +209,7 @@ class _FederationDriver:
         self._download_bytes = 0  # since the last published round
         self._upload_bytes = 0
         self._trained: dict[str, Trained] = {}  # under secure aggregation, by client
+        self._whitening = b""  # between the sums of a private head, which all precede the first checkpoint
         self._started, self._cpu_started = time.perf_counter(), time.process_time()
 
     def advance(self) -> CheckpointUpdate:
@@ -227,6 +231,9 @@ class _FederationDriver:
         """Run one attempt of the open round, until it is published or aborted."""
         opened = self.checkpoint.state.open
         assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
+        if self._setup.manifest.aggregation.epsilon:
+            self._add_noised_sums(opened, callbacks)
+            return
         if opened.kind is Kind.STATISTICS:
             self._exchange_statistics(opened, callbacks)
             return
@@ -234,6 +241,35 @@ class _FederationDriver:
         self._wait_for_the_end(opened)
         for command in pending(self.checkpoint.state):
             self._aggregate(command, updates, shrunk, callbacks)
+
+    def _add_noised_sums(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:
+        """Run a private federation's exchange or round. Clients drop out only of rounds."""
+        setup, state, manifest = self._setup, self.checkpoint.state, self._setup.manifest
+        assert isinstance(setup.work, SumWork), "a custom training script has no noised sums"  # noqa: S101
+        request = sum_request(manifest, state, opened, self._whitening)
+        got, values = AdapterDistributor(manifest, self.checkpoint.adapter).for_rank(manifest.adapter.global_rank), {}
+        for client in setup.population:
+            assignment = opened.assignment_of(client.client_id)
+            if assignment is None or (opened.kind is Kind.TRAIN and _drops_out(setup, opened, client.client_id)):
+                continue
+            token, name = self._claim(opened, assignment, got.digest), client.client_id
+            values[name] = setup.work.clipped_sum(
+                SumTask(client, got.adapter, manifest.scaling(assignment.rank), request)
+            )
+            update = Update(digest_of(values[name].tobytes()), values[name].nbytes, client.num_examples)
+            self.ask(SubmitUpdate(name, token, opened.number, opened.attempt, got.digest, update))
+            self._upload_bytes += update.size_bytes
+            callbacks.trained(replace(opened, number=opened.number or 1), len(values))
+        self._wait_for_the_end(opened)
+        for command in pending(self.checkpoint.state):
+            seed = f"{manifest.rounds.seed}/{opened.number}/{opened.attempt}"
+            total = noised_sum(values, state, share_of_whole(manifest, state, request.query), seed)
+            if opened.kind is Kind.TRAIN:
+                self._aggregate(command, {}, {}, callbacks, step_of(manifest, opened, total))
+                continue
+            adapter, self._whitening = after_head_sum(manifest, self.checkpoint.adapter, request, total)
+            self.checkpoint = replace(self.checkpoint, adapter=adapter)
+            self.ask(PublishHead(command.attempt, digest_of(encode(adapter)), digest_of(self._whitening), 0))
 
     # ------------------------------------------------------------ the closed-form head
 
@@ -399,11 +435,12 @@ class _FederationDriver:
         updates: Mapping[str, EffectiveUpdate],
         shrunk: Mapping[str, int],
         callbacks: RoundCallbacks,
+        total: MaskedSum | None = None,
     ) -> None:
-        """Aggregate and publish the round, or abort it with the reason."""
+        """Aggregate and publish the round, or abort it with the reason. A private federation gives its step."""
         setup, state = self._setup, self.checkpoint.state
         started = time.perf_counter()
-        inputs = [updates[contribution.client_id] for contribution in command.inputs]
+        inputs = [updates[contribution.client_id] for contribution in command.inputs if total is None]
         try:
             options, rule = setup.manifest.aggregation.options, change_rule(setup.manifest, state)
             run = setup.work.run if isinstance(setup.work, ParallelWork) else map
@@ -411,7 +448,7 @@ class _FederationDriver:
             momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
             if setup.manifest.aggregation.masked:
                 trained = {each.client_id: self._trained[each.client_id] for each in inputs}
-                total = secure_sum(setup.manifest, Attempt("", command.number, command.attempt), trained)
+                total = total or secure_sum(setup.manifest, Attempt("", command.number, command.attempt), trained)
                 merged = apply_sum(previous, total, options, state.rank_levels, momentum)
             else:
                 merged = aggregate_adapters(

@@ -127,9 +127,10 @@ def coordinator_config(
     adapter: dict[str, Any] = {"global_rank": arm.global_rank, **arm.adapter_settings}
     aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
     if arm.preset:
-        preset = preset_settings(arm.preset, experiment.model.task, narrowest_layer)
+        preset = preset_settings(arm.preset, experiment.model.task, narrowest_layer, experiment.privacy.epsilon or 8.0)
         adapter, aggregation = (preset[name] | arm.overrides_of(name) for name in ("adapter", "aggregation"))
-    adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
+    if arm.preset != "init-private":  # its cores are small, whatever the clients could train
+        adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
     return CoordinatorConfig(
         name=experiment.name,
         model=material.model,
@@ -183,7 +184,7 @@ def settings_of(
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
         "rounds": _dump(experiment.rounds, newer={"validates"}),
         "training": _dump(experiment.training, newer={"core_optimizer", "drift_correction"}),
-        **({"privacy": experiment.privacy.model_dump(mode="json")} if experiment.privacy.epsilon else {}),
+        **({"privacy": _dump(experiment.privacy, newer={"shared_noise"})} if experiment.privacy.epsilon else {}),
         **({"home": experiment.home.model_dump(mode="json")} if experiment.home.test else {}),
         "population": {"division": divided.hexdigest(), **(asdict(contents) if contents else {})},
     }

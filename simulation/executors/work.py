@@ -6,7 +6,7 @@ from typing import Any
 
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.head_statistics import HeadStatistics
+from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -18,6 +18,7 @@ from raflora.simulation.clients.local_work import (
     LocalUpdate,
     Result,
     StatisticsTask,
+    SumTask,
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.executors.pool import Job, Pool
@@ -50,6 +51,11 @@ class PooledWork:
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """See StatisticsWork."""
         found: HeadStatistics = self._submit(task).result()
+        return found
+
+    def clipped_sum(self, task: SumTask) -> Numbers:
+        """See SumWork."""
+        found: Numbers = self._submit(task).result()
         return found
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:

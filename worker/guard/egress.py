@@ -50,7 +50,7 @@ class EgressEntry:
     # For a failure, the reason and the message sent. For a join, the device. For an update, PRIVATE, MASKED or
     # MASKED_PRIVATE, if one applies. For head statistics, MASKED or which classes are left out.
     words: str = ""
-    training: str = ""  # for a DP-SGD update, the digest of its entry in the privacy ledger
+    training: str = ""  # for a DP-SGD update or a noised sum, the digest of its entry in the privacy ledger
     # For a join, the data summary. For an evaluation, its class counts. Omitted from the line if empty.
     report: Mapping[str, object] = field(default_factory=dict)
 
@@ -102,8 +102,8 @@ def read_entries(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
 
 
 def is_private(entry: Mapping[str, Any]) -> bool:
-    """Return whether an entry is an update trained with differential privacy, with or without secure aggregation."""
-    return entry["kind"] == "update" and entry["words"] in _PRIVATE_ONES
+    """Return whether an entry is an update or a noised sum that the privacy ledger covers."""
+    return (entry["kind"] == "update" and entry["words"] in _PRIVATE_ONES) or bool(entry.get("training"))
 
 
 class EgressCount:

@@ -302,8 +302,9 @@ def _more_private(one: PrivacyPolicy | None, other: PrivacyPolicy | None) -> Pri
         delta=_least(one.delta, other.delta),
         rounds=max((rounds for rounds in (one.rounds, other.rounds) if rounds is not None), default=None),
         clip=min(one.clip, other.clip),
-        metrics=min(one.metrics, other.metrics, key=("withheld", "rounded", "exact").index),
+        metrics=min(one.metrics, other.metrics, key=("withheld", "noised", "rounded", "exact").index),
         num_examples="exact" if one.num_examples == other.num_examples == "exact" else "rounded",
+        shared_noise=one.shared_noise and other.shared_noise,
     )
 
 

@@ -22,8 +22,10 @@ def with_policy_file(config: WorkerConfig) -> WorkerConfig:
     """Return the settings with the effective policy. Raises ConfigError if the file or the settings are unusable."""
     policy = config.policy if config.policy_file is None else stricter(config.policy, _read(config.policy_file))
     _check_settings(config, policy)
-    if policy.privacy is not None and policy.privacy.metrics == "withheld":
-        policy = policy.model_copy(update={"may_send_metrics": False})
+    if (privacy := policy.privacy) is not None and privacy.withholds_metrics:
+        # From here on, only `privacy.metrics` says whether noised counts may leave.
+        privacy = privacy if policy.may_send_metrics else privacy.model_copy(update={"metrics": "withheld"})
+        policy = policy.model_copy(update={"may_send_metrics": False, "privacy": privacy})
     return config.model_copy(update={"policy": policy})
 
 

@@ -146,7 +146,7 @@ def _offer(statuses: dict[str, CountsStatus]) -> ReportOffer:
 
 
 def _status_in(welcome: HandshakeResult, config: WorkerConfig, quantity: Quantity) -> CountsStatus:
-    if (status := _status(config, quantity)) is not CountsStatus.SENT:
+    if (status := _status(config, quantity, is_noised=bool(welcome.epsilon))) is not CountsStatus.SENT:
         return status
     if quantity is HEAD_STATISTICS:
         return status
@@ -159,10 +159,10 @@ def _status_in(welcome: HandshakeResult, config: WorkerConfig, quantity: Quantit
     return CountsStatus.TOO_LARGE if is_large else status
 
 
-def _status(config: WorkerConfig, quantity: Quantity) -> CountsStatus:
+def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False) -> CountsStatus:
     if config.evaluator and quantity is HEAD_STATISTICS:
         return CountsStatus.EVALUATOR
-    if config.policy.privacy is not None:
+    if config.policy.privacy is not None and not is_noised:
         return CountsStatus.DIFFERENTIAL_PRIVACY
     if config.trainer.script:
         return CountsStatus.CUSTOM_SCRIPT

@@ -61,6 +61,7 @@ def check_handshake(welcome: HandshakeResult) -> None:
             raise _invalid("handshake: rank level", level, f"1 to {MAX_RANK}")
     if not 0 <= welcome.memory_share <= 1:
         raise _invalid("handshake: memory_share", welcome.memory_share, "above 0 and up to 1, or 0 for unset")
+    _check_epsilon(welcome)
     _check_model(welcome.model)
 
 
@@ -98,6 +99,11 @@ def check_result(result: FinalAdapter) -> None:
         check_digest(result.remainder.digest, "result: remainder")
     if not 0 < result.scaling <= MAX_SCALING:
         raise _invalid("result: scaling", result.scaling, f"up to {MAX_SCALING:g}, above 0")
+
+
+def _check_epsilon(welcome: HandshakeResult) -> None:
+    if welcome.epsilon and not (0 < welcome.epsilon <= 100 and welcome.trains_core and welcome.min_organisations):
+        raise _invalid("handshake: epsilon", welcome.epsilon, "up to 100, with cores and secure aggregation")
 
 
 def _check_plan(plan: TrainingPlan, whose: str) -> None:

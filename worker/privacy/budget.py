@@ -4,6 +4,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from raflora.common.privacy.noise import DEFAULT_DELTA
+from raflora.common.secure_aggregation.messages import MAX_OFFERED_NOISE
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard.policy import PolicyRefused, steps_of
 from raflora.worker.messages import Task
@@ -14,6 +16,7 @@ MAX_ROUNDS = 100_000  # maximum number of rounds to plan for, whatever the coord
 _MAX_NOISE_RATIO = (
     4.0  # a round that needs this multiple of a fresh budget's noise learns nothing and only spends the rest
 )
+_MAX_REST_RATIO = 30.0  # what rounding leaves of a budget needs more than this multiple of a fresh one's noise
 _WELL_USED = 0.97  # the previous noise multiplier is kept if it would use at least this fraction of the budget
 
 
@@ -28,6 +31,18 @@ class PrivacySpent:
 def delta_of(policy: PrivacyPolicy, num_examples: int) -> float:
     """Return the configured delta, or the conventional default for this number of records."""
     return policy.delta if policy.delta is not None else 1 / (10 * max(1, num_examples))
+
+
+def sum_delta(policy: PrivacyPolicy, num_examples: int) -> float:
+    """Return the delta in a private federation."""
+    return policy.delta or min(DEFAULT_DELTA, delta_of(policy, num_examples))
+
+
+def sum_noise(epsilon: float, delta: float, costs: Sequence[Steps], share: float) -> float:
+    """Return the noise multiplier of a sum that spends this share of what `costs` leave, or infinity."""
+    rest = noise_for(epsilon, delta, spent=costs, planned=[(1.0, 1)])
+    is_used_up = bool(costs) and rest > _MAX_REST_RATIO * noise_for(epsilon, delta, spent=(), planned=[(1.0, 1)])
+    return math.inf if is_used_up or rest / math.sqrt(share) > MAX_OFFERED_NOISE else rest / math.sqrt(share)
 
 
 def spent_by(costs: Sequence[Steps], delta: float) -> PrivacySpent:

@@ -9,7 +9,7 @@ from dataclasses import replace
 from raflora.common.reports.sums import TARGET_MEAN, TARGET_SD
 from raflora.worker.config import SitePolicy
 from raflora.worker.messages import PrivacyClaim, Progress, Task, TaskKind
-from raflora.worker.privacy.budget import delta_of
+from raflora.worker.privacy.budget import delta_of, sum_delta
 
 _DIGITS = 2
 
@@ -34,17 +34,17 @@ def reported_progress(policy: SitePolicy, task: Task, progress: Progress) -> Pro
     return replace(progress, step=0, total_steps=0)
 
 
-def claim_of(policy: SitePolicy, num_examples: int) -> PrivacyClaim | None:
+def claim_of(policy: SitePolicy, num_examples: int, *, of_sums: bool = False) -> PrivacyClaim | None:
     """Return the privacy budget to report. Delta has one significant digit and uses the reported record count."""
     if policy.privacy is None:
         return None
-    delta = delta_of(policy.privacy, reported_examples(policy, num_examples))
-    return PrivacyClaim(policy.privacy.epsilon, float(f"{delta:.0e}"))
+    delta = (sum_delta if of_sums else delta_of)(policy.privacy, reported_examples(policy, num_examples))
+    return PrivacyClaim(policy.privacy.epsilon, float(f"{delta:.0e}"), of_sums and policy.privacy.shared_noise)
 
 
 def reported_metrics(policy: SitePolicy, metrics: Mapping[str, float]) -> Mapping[str, float]:
     """Return the losses and accuracies to report: none, rounded to two significant digits, or exact."""
-    if not policy.may_send_metrics or (policy.privacy is not None and policy.privacy.metrics == "withheld"):
+    if not policy.may_send_metrics or (policy.privacy is not None and policy.privacy.withholds_metrics):
         return {}
     if policy.privacy is None or policy.privacy.metrics == "exact":
         return metrics

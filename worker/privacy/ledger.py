@@ -1,4 +1,4 @@
-"""The privacy ledger: an append-only record of DP-SGD trainings, each written to disk before it starts.
+"""The privacy ledger: an append-only record of DP-SGD trainings and noised sums, each on disk before it can leave.
 
 The ledger is one atomically replaced file in the state folder. An unreadable file is an error and never counts as an
 empty ledger. The same applies to a file that lacks an update listed in the egress log.
@@ -7,14 +7,17 @@ empty ledger. The same applies to a file that lacks an update listed in the egre
 import json
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, fields, replace
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 from raflora.common.errors import InvalidRequest, RafloraError
+from raflora.common.privacy.queries import Query
 from raflora.common.system.durable import write_durably
-from raflora.worker.config import PrivacyPolicy
+from raflora.worker.config import PrivacyPolicy, WorkerConfig
 from raflora.worker.guard import egress
+from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.messages import Task
 from raflora.worker.privacy.accounting import Steps
 from raflora.worker.privacy.budget import PrivacySpent, delta_of, privacy_for, spent_by
@@ -52,6 +55,12 @@ class LedgerEntry:
     num_examples: int
     epsilon: float  # the site's total privacy budget at that time
     delta: float
+    # The fields below are stored only if they are set, so that older entries keep their marks.
+    per_person: bool = False  # the unit of privacy, which the first entry fixes for the whole ledger
+    query: str = ""  # of a noised sum; empty: DP-SGD
+    split: str = ""  # how the test split was chosen, if that does not depend on other people's records
+    own_noise: float = 0.0  # with shared noise, the part that this site added itself
+    sum_key: str = ""  # identifies the secure sum, which gets the same noise however often its vector is sent
 
     @property
     def cost(self) -> Steps:
@@ -61,7 +70,27 @@ class LedgerEntry:
     @property
     def mark(self) -> str:
         """The digest by which the egress log refers to this entry."""
-        return sha256(json.dumps(asdict(self), sort_keys=True).encode()).hexdigest()
+        return sha256(json.dumps(self.content, sort_keys=True).encode()).hexdigest()
+
+    @property
+    def content(self) -> dict[str, Any]:
+        """The fields that are stored."""
+        return {each.name: value for each in fields(self) if (value := getattr(self, each.name)) != each.default}
+
+
+def is_per_person(trainings: Sequence[LedgerEntry], config: WorkerConfig) -> bool:
+    """Return whether the unit of privacy is the person. Raises PolicyRefused if the data no longer says who that is."""
+    has_groups = config.data.has_groups and not config.trainer.script
+    if trainings and trainings[0].per_person and not has_groups:
+        raise PolicyRefused(
+            "site policy: the privacy ledger is per person; set data.group_column or data.group_by again"
+        )
+    return trainings[0].per_person if trainings else has_groups
+
+
+def bearing_on(trainings: Sequence[LedgerEntry], split: str, *, is_test: bool) -> list[LedgerEntry]:
+    """Return the entries that may have used a unit of the training or the test split. A unit is in only one of them."""
+    return [each for each in trainings if not split or each.split != split or (each.query == Query.TEST) == is_test]
 
 
 def trainings_in(state_dir: Path) -> tuple[LedgerEntry, ...]:
@@ -92,7 +121,7 @@ def _read(path: Path) -> tuple[LedgerEntry, ...]:
 
 
 def _unknown(state_dir: Path, trainings: Sequence[LedgerEntry]) -> int:
-    """Return the number of sent DP-SGD updates that have no entry in `trainings`."""
+    """Return the number of sent updates and noised sums that have no entry in `trainings`."""
     # After a crash, the same update may have been logged twice.
     left = [entry for entry in egress.read_entries(state_dir)[0] if egress.is_private(entry)]
     sent = {(entry["round"], entry["digest"]): entry for entry in left}.values()
@@ -103,7 +132,7 @@ def _unknown(state_dir: Path, trainings: Sequence[LedgerEntry]) -> int:
 
 
 def spend(
-    state_dir: Path, policy: PrivacyPolicy, task: Task, num_examples: int, time: str
+    state_dir: Path, policy: PrivacyPolicy, task: Task, num_examples: int, time: str, *, per_person: bool = False
 ) -> tuple[Privacy, PrivacySpent, str]:
     """Choose this round's DP-SGD parameters and durably record them before training starts.
 
@@ -115,7 +144,7 @@ def spend(
     same = (
         each.cost for each in known if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
     )
-    privacy = privacy_for(policy, task, num_examples, costs, next(same, None))
+    privacy = replace(privacy_for(policy, task, num_examples, costs, next(same, None)), per_person=per_person)
     begun = LedgerEntry(
         time=time,
         manifest_digest=task.manifest_digest,
@@ -132,5 +161,5 @@ def spend(
 
 def append_entry(state_dir: Path, known: Sequence[LedgerEntry], begun: LedgerEntry) -> None:
     """Durably append an entry to the ledger. Raises StorageFailed or TooBusy."""
-    content = {"format": _FORMAT, "trainings": [asdict(training) for training in (*known, begun)]}
+    content = {"format": _FORMAT, "trainings": [training.content for training in (*known, begun)]}
     write_durably(state_dir / FILE, json.dumps(content, indent=1).encode(), mode=_FOR_THE_OWNER)

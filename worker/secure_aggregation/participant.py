@@ -5,7 +5,7 @@ The calls block and never contact the coordinator. docs/reference/protocol.md de
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from hashlib import file_digest, sha256
 from pathlib import Path
@@ -65,15 +65,21 @@ class Participant:
         left_out = ("seed", *(() if self.has_cores else _COMPARED_WITH_CORES))
         received = {name: value for name, value in asdict(self.task.plan).items() if name not in left_out}
         received |= {"max_change": self.task.max_change} if self.has_cores else {}
+        if (request := self.task.sum_request) is not None:
+            received |= {"sum": [request.query, sha256(request.whitening).hexdigest(), self.task.adapter.digest]}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
 
-    def offer(self, update: str, num_examples: int, *, trained_cores: bool = True) -> bytes:
+    def offer(self, update: str, num_examples: int, *, trained_cores: bool = True, noise: float = 0.0) -> bytes:
         """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
         offer = Offer(
             *keys, num_examples, float(self.task.scaling), self.holdings or self.plan, has_cores=trained_cores
         )
+        if noise:
+            offer = replace(
+                offer, noise=noise, shares_noise=bool(self.policy.privacy and self.policy.privacy.shared_noise)
+            )
         papers = self.papers
         if papers is not None and papers.certificate is not None and papers.key is not None:
             offer = sign_offer(offer, self.attempt, self.client_id, papers.certificate, papers.key)
@@ -118,6 +124,11 @@ class Participant:
         return opening.to_bytes()
 
     @property
+    def secret(self) -> bytes:
+        """A secret of this attempt that is never shared, not even if this site drops out."""
+        return self._kept.channel_key
+
+    @property
     def update(self) -> str:
         """The digest of the trained factors whose changes go into the sum."""
         return self._kept.update
@@ -145,7 +156,7 @@ class Participant:
             plans.append(offer.plan)
         if self.task.kind is TaskKind.EVALUATE:
             return report_roster(self.attempt, members, plans, self.asked.min_organisations)
-        if self.task.kind is TaskKind.STATISTICS:
+        if self.task.kind is TaskKind.STATISTICS or self.task.sum_request is not None:
             return statistics_roster(self.attempt, members, self.asked.min_organisations)
         fewest = self.asked.min_organisations
         return training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)

@@ -93,6 +93,13 @@ def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Sec
     return secrets
 
 
+def has_summed(state_dir: Path, update: str, attempt: Attempt) -> bool:
+    """Return whether an attempt other than this one has sent this update. Raises RecordDamaged."""
+    known = read(state_dir)
+    sent = [*known.past, *([known.present] if known.present and known.present.vector else [])]
+    return any(each.update == update and each.attempt != attempt for each in sent)
+
+
 def _write(state_dir: Path, record: Record) -> None:
     present = None if record.present is None else _secrets_to_json(record.present)
     past = [[p.attempt.manifest_digest, p.attempt.round, p.attempt.attempt, p.update] for p in record.past]

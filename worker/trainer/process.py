@@ -27,6 +27,7 @@ from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.lora import codec
 from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
+from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
@@ -172,7 +173,7 @@ class _Trainer:
             case Evaluate():
                 return self._evaluate(request)
             case Collect():
-                return self._collect(request)
+                return self._clipped_sum(request) if request.query else self._collect(request)
             case DryRun():
                 return self._dry_run(request)
             case Preview():
@@ -204,7 +205,7 @@ class _Trainer:
                 config.model,
                 request.order,
                 launched.sharding_of(asked, self._group),
-                is_private=is_private,
+                is_private=is_private or request.order.has_noised_sums,
                 digest_cache=_digest_cache(config),
             ),
             lora_rank=request.order.lora_rank,
@@ -215,7 +216,9 @@ class _Trainer:
         launched.log_ignored_options(asked, model, self._group)
         model.folder = with_chat_template(model.folder, request.order.chat_template, config.state_dir / "tokenizer")
         config = with_chat_default(config, request.order, model.folder)
-        preparation, data = prepare_data(config, model, request.order.seed)
+        preparation, data = prepare_data(
+            config, model, request.order.seed, is_independent=is_private and request.order.has_noised_sums
+        )
         preprocessing = data.preprocessing
         if config.model.keep_frozen:
             from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415
@@ -398,6 +401,23 @@ class _Trainer:
         )
         if group.is_first:
             write_durably(Path(request.statistics_path), encode_statistics(statistics, StatisticsLayout(layer)))
+        return Collected()
+
+    def _clipped_sum(self, request: Collect) -> Collected:
+        from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum  # noqa: PLC0415
+
+        session, query, path = self._load_slice(request.given), Query(request.query), Path(request.statistics_path)
+        data, device, whitening = session.data, session.model.device, path.with_suffix(".whitening").read_bytes()
+        examples, units = (data.test, data.test_units) if query is Query.TEST else (data.train, data.train_units)
+        summed = Summed(examples, units.of(len(examples), per_person=request.per_person), session.preparation.collator)
+        progress = Progress(self._say, f"summing {query}", self._stopping, device)
+        values, _ = (session.training if query is Query.GRADIENTS else session.evaluating).fit(
+            lambda batch: clipped_sum(session.model, summed, SumRequest(query, 1.0, whitening), batch, progress),
+            batch_size=session.config.batch_size or SUM_BATCH,
+            doing=f"summing {query}",
+            device=str(device),
+        )
+        write_durably(path, values.astype("<f8").tobytes(), mode=0o600)
         return Collected()
 
     def _load_slice(self, request: Train | Evaluate) -> _Session:

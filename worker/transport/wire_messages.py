@@ -7,6 +7,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.text.formatting import plain
 from raflora.common.transport.chunk_message import Chunk, chunk_in
@@ -60,6 +61,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         initial_adapter_digest=answer.initial_adapter_digest,
         wants_sums=tuple(answer.wants_sums),
         sums_reports=answer.sums_reports,
+        epsilon=answer.epsilon,
     )
 
 
@@ -80,6 +82,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         follows_conventions=True,
         masks_cores=True,
         sums_reports=True,
+        adds_noised_sums=True,
         reading=enrolment.reading,
         data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
         preprocessing=None if enrolment.preprocessing is None else pb.Preprocessing(**asdict(enrolment.preprocessing)),
@@ -127,6 +130,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
     if profile.privacy is not None:
         message.privacy.epsilon = profile.privacy.epsilon
         message.privacy.delta = profile.privacy.delta
+        message.privacy.shares_noise = profile.privacy.shares_noise
     return message
 
 
@@ -210,7 +214,14 @@ def task_of(task: pb.Task) -> Task:
         max_count_bytes=task.evaluation.max_count_bytes,
         reference=_blob_of(task.reference) if task.HasField("reference") else None,
         reference_remainder=_blob_of(task.reference_remainder) if task.HasField("reference_remainder") else None,
+        sum_request=_sum_request(task.sum_request) if task.HasField("sum_request") else None,
     )
+
+
+def _sum_request(request: pb.SumRequest) -> SumRequest:
+    if request.query not in set(Query) or not 0 < request.share <= 1:
+        raise InvalidRequest(f"noised sum: {plain(request.query, 40)!r} with a share of {request.share:g} is not valid")
+    return SumRequest(Query(request.query), request.share, request.whitening)
 
 
 def _masked(task: pb.MaskedTask) -> MaskedTask:

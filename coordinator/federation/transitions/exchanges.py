@@ -3,6 +3,9 @@
 An exchange is an open round of kind STATISTICS between two training rounds. Its round number is 0, and its attempt
 counts the exchanges. Whatever happens in it, it ends at a deadline at the latest and never pauses the federation.
 After a rollback, an exchange without clients computes the head of the existing sum for the restored adapter.
+
+A private head is different: it takes one exchange for each of its sums, all before round 1. It cannot be trained
+instead, so a failed exchange is repeated, and the federation pauses like after a round's failed attempts.
 """
 
 from collections.abc import Iterable
@@ -33,11 +36,16 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
         return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, ())
     if not rules.exchanges_statistics or head.is_trained or state.attempt:
         return None
-    if state.freezes_head and head.after_round == state.round and head.in_a_row >= MAX_IN_A_ROW:
+    has_had_enough = state.freezes_head and head.after_round == state.round and head.in_a_row >= MAX_IN_A_ROW
+    if not state.head_query and (rules.head_queries or has_had_enough):
         return None
     asked = _to_ask(state, head)
     if shortfall := _shortfall(state, asked):
-        return None if state.freezes_head else exchange_failed(state, f"{shortfall} head statistics", now)
+        return (
+            None
+            if state.freezes_head and not state.head_query
+            else exchange_failed(state, f"{shortfall} head statistics", now)
+        )
     cohort = tuple((client.client_id, client.rank) for client in asked)
     return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, cohort)
 
@@ -61,6 +69,10 @@ def due_in_exchange(
 
 def exchange_failed(state: State, reason: str, now: float) -> ExchangeFailed:
     """Return the event that ends an exchange without a new head. If there is none yet, the head is trained instead."""
+    if state.head_query:
+        head, rules = state.head or Head(), state.known_rules
+        pauses = state.open is None or (head.exchanges - len(head.answered)) % rules.max_attempts == 0
+        return ExchangeFailed(f"the private head cannot be computed: {reason}", now, pauses=pauses)
     return ExchangeFailed(reason, now, trains_head=not state.freezes_head)
 
 
@@ -86,7 +98,8 @@ def _to_ask(state: State, head: Head) -> list[Client]:
     for client in state.training_clients:
         asked = head.asked.get(client.client_id, Asked())
         is_due = not state.freezes_head or (asked.times < MAX_TIMES_ASKED and asked.after_round < state.round)
-        if client.profile.sends_statistics and client.client_id not in counted and is_due and not asked.is_final:
+        is_missing = client.client_id not in counted and is_due and not asked.is_final
+        if client.profile.sends_statistics and (is_missing or state.head_query):
             found.append(client)
     return found[: largest_roster(len({client.rank for client in found}))] if state.known_rules.masks_updates else found
 

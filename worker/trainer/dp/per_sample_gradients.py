@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from raflora.worker.trainer.model.needed_tokens import SEPARATES_EXAMPLES
 from raflora.worker.trainer.tasks.task import ModelError
 
 
@@ -127,9 +128,11 @@ def example_gradients(model: nn.Module) -> Iterator[ExampleGradients]:
     collected = ExampleGradients(layers)
     for layer in layers.values():
         layer.forward = partial(_forward, layer, collected)
+    token = SEPARATES_EXAMPLES.set(True)
     try:
         yield collected
     finally:
+        SEPARATES_EXAMPLES.reset(token)
         for layer in layers.values():
             del layer.forward
 

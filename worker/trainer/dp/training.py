@@ -41,12 +41,14 @@ def training_for(privacy: Privacy | None, data: LocalData) -> Callable[..., Work
     """Return the training function: `train`, or its DP-SGD equivalent. Raises NotPrivate for packed records."""
     if privacy is None:
         return train
-    if data.num_packed:
+    if data.num_packed and not data.train_units.records:
         raise NotPrivate(
             "policy.privacy: an example must be one whole record, or one record changes more than one gradient; set "
             "data.packing = false, and truncate texts that are longer than data.max_length"
         )
-    return partial(train_with_dp_sgd, privacy=privacy)
+    return partial(
+        train_with_dp_sgd, privacy=privacy, units=data.train_units.of(len(data.train), per_person=privacy.per_person)
+    )
 
 
 def train_with_dp_sgd(
@@ -60,10 +62,12 @@ def train_with_dp_sgd(
     report: Report,
     group: Group = SINGLE_PROCESS,
     random_bytes: RandomBytes = os.urandom,
+    units: Sequence[Sequence[int]] = (),
 ) -> WorkOutcome:
     """Train the live adapter in place with DP-SGD. Raises NotPrivate or Diverged.
 
     `memory_batch` is the micro-batch size. Noise is added once per step, regardless of the number of micro-batches.
+    `units` lists the examples that are sampled and clipped as one; by default, each example is a unit.
     """
     if plan.batch_size < 1 or privacy.steps < 1:
         raise InvalidRequest(f"plan: nothing to do in {plan}")
@@ -79,9 +83,9 @@ def train_with_dp_sgd(
         work = ClippedGradients(model, collator, collected, memory_batch or plan.batch_size)
         tried = max(LEAST_TRIED, min(_TRIED_EXAMPLES, memory_batch or plan.batch_size))
         work.try_out([examples[number] for number in range(min(tried, len(examples)))])
-        train_loss = _run_steps(
-            work, examples, _StepSettings(plan, Mechanism(privacy, len(examples), random_bytes), report)
-        )
+        units = units or [[number] for number in range(len(examples))]
+        mechanism = Mechanism(privacy, len(units), random_bytes)
+        train_loss = _run_steps(work, examples, _StepSettings(plan, mechanism, report, units))
     check_finite(model.live)
     return WorkOutcome({"train_loss": train_loss}, time.monotonic() - started)
 
@@ -91,6 +95,7 @@ class _StepSettings:
     plan: TrainingPlan
     mechanism: Mechanism
     report: Report
+    units: Sequence[Sequence[int]]
 
 
 def _run_steps(work: "ClippedGradients", examples: Sequence[Example], order: _StepSettings) -> float:
@@ -108,13 +113,18 @@ def _run_steps(work: "ClippedGradients", examples: Sequence[Example], order: _St
     schedule = get_constant_schedule_with_warmup(optimizer, plan.warmup_steps)
     losses, count = 0.0, 0
     for step in range(1, privacy.steps + 1):
-        chosen = mechanism.draw()
+        drawn = sorted((order.units[unit] for unit in mechanism.draw()), key=lambda unit: len(unit) > 1)
+        chosen = np.array([number for unit in drawn for number in unit], np.int64)
         if isinstance(examples, LazyExamples) and parameters[0].device.type != "cpu":
             examples.expect(chosen.tolist())
         sums = {parameter: torch.zeros_like(parameter, dtype=torch.float32) for parameter in parameters}
         loss = 0.0
-        for part in work.parts_of(chosen):
+        singles = sum(len(unit) == 1 for unit in drawn)
+        for part in work.parts_of(chosen[:singles]):
             loss += work.add(sums, [examples[number] for number in part.tolist()], privacy.clip)
+            report(step - 1, privacy.steps, loss / len(chosen))
+        for unit in drawn[singles:]:
+            loss += work.add_as_one(sums, examples, unit, privacy.clip)
             report(step - 1, privacy.steps, loss / len(chosen))
         mechanism.put_gradients(sums)
         optimizer.step()
@@ -147,6 +157,24 @@ class ClippedGradients:
         for parameter, gradients in found.items():
             sums[parameter] += gradients.total(shares)
         return loss
+
+    def add_as_one(
+        self, sums: dict[torch.Tensor, torch.Tensor], examples: Sequence[Example], unit: Sequence[int], clip: float
+    ) -> float:
+        """Like `add`, but clip the sum of the gradients of the examples with these indices."""
+        own = {parameter: torch.zeros_like(total) for parameter, total in sums.items()}
+        loss = sum(self.add(own, [examples[n] for n in part.tolist()], math.inf) for part in self.parts_of(unit))
+        share = clip_factors(torch.nn.utils.get_total_norm(own.values()), clip)
+        for parameter, total in own.items():
+            sums[parameter] += torch.where(share > 0, share * total, 0.0)
+        return loss
+
+    def dense(self, examples: list[Example], parameters: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Return each example's unclipped gradients of these parameters in one row, [examples, values]."""
+        self._model.live.train()
+        found, count = self._gradients(examples)[0], len(examples)
+        parts = (found[p].dense().flatten(1) if p in found else p.new_zeros(count, p.numel()) for p in parameters)
+        return torch.cat(list(parts), dim=1)
 
     def try_out(self, examples: list[Example]) -> None:
         """Raise NotPrivate unless each example has the same gradient in a batch as on its own.

@@ -17,5 +17,11 @@ def preview_data(config: WorkerConfig, order: ModelOrder) -> DataSummary:
     preparation = task_named(order.task).prepare(folder, model, order.labels, config.data)
     wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
     return load_data(
-        wanted, preparation, seed=order.seed, offline=config.model.offline, task=order.task, labels=order.labels
+        wanted,
+        preparation,
+        seed=order.seed,
+        offline=config.model.offline,
+        task=order.task,
+        labels=order.labels,
+        is_independent=order.has_noised_sums and config.policy.privacy is not None and not config.evaluator,
     ).summary

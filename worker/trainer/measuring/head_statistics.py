@@ -49,7 +49,7 @@ def collect_statistics(
     has_label_sets = task_spec(model.task.name).target is Target.LABEL_SET
     unknown = torch.zeros(layer.num_targets, layer.num_features + 1).double()
     starts = mine[::batch_size]
-    with evaluation_mode(model.live), _features_as_logits(model, layer):
+    with evaluation_mode(model.live), features_as_logits(model, layer):
         for step, start in enumerate(starts, start=1):
             batch = collator([examples[number] for number in range(start, min(start + batch_size, mine.stop))])
             labels = batch.pop("labels")
@@ -74,7 +74,7 @@ def collect_statistics(
 
 
 @contextmanager
-def _features_as_logits(model: AdaptedModel, layer: OutputLayer) -> Iterator[None]:
+def features_as_logits(model: AdaptedModel, layer: OutputLayer) -> Iterator[None]:
     """Switch LoRA off and make the output layer return its input, which the model then pools as it pools logits."""
     hook = output_module(model, layer).register_forward_hook(lambda _layer, inputs, _logits: inputs[0])
     try:

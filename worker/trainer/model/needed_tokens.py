@@ -6,12 +6,15 @@ neighboring tokens.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
+# Set while per-example gradients are collected. First tokens still have one row per example, but the real ones do not.
+SEPARATES_EXAMPLES = ContextVar("SEPARATES_EXAMPLES", default=False)
 ENCODERS = ("bert", "distilbert", "roberta", "xlm-roberta", "vit")  # their classifiers read the first token
 DECODERS = ("llama", "mistral", "qwen2", "qwen3")
 _CLASSIFIERS = ("ForSequenceClassification", "ForImageClassification")
@@ -35,7 +38,8 @@ class NeededTokens:
         for layer in layers if is_known else ():
             for name, module in _per_token_modules(layer, in_adapters=in_adapters):
                 is_shared = layer is not layers[-1] or not _READ_BY_OTHER_TOKENS.isdisjoint(name.split("."))
-                needed = partial(self._forward, module.forward, reads_first and not is_shared)
+                has_adapter = type(module) is not nn.Linear
+                needed = partial(self._forward, module.forward, reads_first and not is_shared, has_adapter)
                 module.forward = needed
 
     def begin(self, states: torch.Tensor, attention_mask: torch.Tensor | None) -> None:
@@ -53,10 +57,10 @@ class NeededTokens:
         self._real = self._first = None
 
     def _forward(
-        self, original: Callable[[torch.Tensor], torch.Tensor], first: bool, inputs: torch.Tensor
+        self, original: Callable[[torch.Tensor], torch.Tensor], first: bool, has_adapter: bool, inputs: torch.Tensor
     ) -> torch.Tensor:
         indices = self._first if first else self._real
-        if indices is None:
+        if indices is None or (has_adapter and not first and SEPARATES_EXAMPLES.get()):
             return original(inputs)
         rows = inputs.flatten(0, 1)
         found = original(rows.index_select(0, indices))

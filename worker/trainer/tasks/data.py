@@ -38,6 +38,7 @@ from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_unread_input,
 )
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
+from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently, units_of
 from raflora.worker.trainer.tasks.site_data.summary import Split, TextLengths, summary_of
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
@@ -62,6 +63,7 @@ class PreparedExamples:
     entity_counts: tuple[int, ...] = ()  # entities by type, or records by label if a record may have several
     lengths: TextLengths = field(default_factory=TextLengths)
     fingerprints: Sequence[Fingerprint] = ()  # if they are more complete than those of `given`
+    sources: Sequence[int] = ()  # the index of each example's record; empty if they correspond one to one, or if packed
 
 
 class ExamplePreparer(Protocol):
@@ -101,6 +103,8 @@ class LocalData:
     class_counts: tuple[int, ...] = ()  # of `train`, as in PreparedExamples
     summary: DataSummary = field(default_factory=DataSummary)
     preprocessing: Preprocessing | None = None
+    train_units: Units = field(default_factory=Units)
+    test_units: Units = field(default_factory=Units)
 
     @property
     def num_examples(self) -> int:
@@ -181,11 +185,13 @@ def load_data(
     offline: bool,
     task: str = "",
     labels: Sequence[str] = (),
+    is_independent: bool = False,
 ) -> LocalData:
     """Read and prepare all data. Without `config.test`, a test split is held out, chosen only by `seed`.
 
     Without `config.train`, the training split is empty. With the federation's `task` and `labels`, the columns are
-    checked as when a site joins. Raises DataError for the first unusable row.
+    checked as when a site joins. With `is_independent`, each person's records alone decide their split.
+    Raises DataError for the first unusable row.
     """
     if not config.train and config.test is None:
         raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
@@ -199,18 +205,20 @@ def load_data(
     given: Fingerprinter = (
         preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
     )
-    if config.test is not None:
-        test = read(config.test, config.test_split)
-    else:
+    test = read(config.test, config.test_split) if config.test is not None else []
+    if is_independent:
+        rows, test = split_independently(rows, test, config, columns_of(config))
+    elif config.test is None:
         rows, test = split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
     train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
     if rows and config.test is not None:
         warn_overlap(rows, test, config, given)
     packed = train.num_records if train.num_records != len(train.examples) else 0
-    tested = preparation.examples(test, is_training=False)
+    tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
     summary = summary_of(_split(rows, train, given), _split(test, tested, given))
     used = preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None
-    return LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary, used)
+    units = (units_of(some, prepared.sources, config) for some, prepared in ((rows, train), (test, tested)))
+    return LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary, used, *units)
 
 
 def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:

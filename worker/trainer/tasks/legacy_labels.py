@@ -25,14 +25,22 @@ Read = TypeVar("Read")
 log = structlog.get_logger()
 
 
-def prepare_data(config: WorkerConfig, model: "AdaptedModel", seed: int) -> "tuple[Preparation, LocalData]":
+def prepare_data(
+    config: WorkerConfig, model: "AdaptedModel", seed: int, *, is_independent: bool = False
+) -> "tuple[Preparation, LocalData]":
     """Load and prepare this site's data for the model's task. Raises DataError."""
     wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
 
     def read(labels: Sequence[str]) -> "tuple[Preparation, LocalData]":
         preparation = model.task.prepare(model.folder, model.base, labels, config.data)
         return preparation, load_data(
-            wanted, preparation, seed=seed, offline=config.model.offline, task=model.task.name, labels=labels
+            wanted,
+            preparation,
+            seed=seed,
+            offline=config.model.offline,
+            task=model.task.name,
+            labels=labels,
+            is_independent=is_independent,
         )
 
     found, numbers = read_with_legacy_labels(read, model.labels, config.state_dir)

@@ -114,13 +114,15 @@ class _Pairs:
         return _joined(*map(self._reader(row).example, sides))
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
-        reader, usable = self._reader(rows[0]), [sides for sides in map(self._sides, rows) if sides]
+        reader, usable = self._reader(rows[0]), {n: sides for n, sides in enumerate(map(self._sides, rows)) if sides}
         self._trained = self._trained or reader
         if not usable:
             raise DataError(f"{rows[0].where} and all after it: a turn or a response is empty in every record")
-        chosen, rejected = (reader.fitting(each, is_training=is_training) for each in zip(*usable, strict=True))
-        pairs = zip(chosen[0], rejected[0], strict=True)
-        kept = [_joined(one, other) for one, other in pairs if one and other and one != other]
+        chosen, rejected = (
+            reader.fitting(each, is_training=is_training) for each in zip(*usable.values(), strict=True)
+        )
+        pairs = zip(usable, chosen[0], rejected[0], strict=True)
+        kept = {number: _joined(one, other) for number, one, other in pairs if one and other and one != other}
         if not kept:
             raise DataError(
                 f"{rows[0].where} and all after it: the two responses never differ within data.max_length tokens; "
@@ -132,7 +134,8 @@ class _Pairs:
             log.warning("preference pairs left out", left_out=left_out, of=len(rows), why=why)
         longer = list(map(max, chosen[1].tokens, rejected[1].tokens))
         num_cut = sum(length > chosen[1].max_length for length in longer)
-        return PreparedExamples(kept, len(kept), lengths=replace(chosen[1], tokens=longer, num_truncated=num_cut))
+        lengths = replace(chosen[1], tokens=longer, num_truncated=num_cut)
+        return PreparedExamples(list(kept.values()), len(kept), lengths=lengths, sources=list(kept))
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         empty = {self._config.prompt_column: None, self._config.response_column: None}  # which has no fingerprint

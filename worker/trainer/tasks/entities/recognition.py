@@ -185,7 +185,8 @@ class EntityPreparation:
         tokens = [sum(len(piece["input_ids"]) for piece in record) for record in by_record]
         num_empty = sum(length <= self._tokenizer.num_special_tokens_to_add() for length in tokens)
         lengths = TextLengths(tokens, self._max_length, num_empty=num_empty)
-        return PreparedExamples(pieces, len(rows), entity_counts=entity_counts, lengths=lengths)
+        sources = [number for number, record in enumerate(by_record) for _ in record]
+        return PreparedExamples(pieces, len(rows), entity_counts=entity_counts, lengths=lengths, sources=sources)
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""

@@ -145,7 +145,8 @@ class LanguagePreparation:
         kept = [example for example in found if example]
         if is_training and self._config.packing:
             return PreparedExamples(_packed(kept, self._limits.max_length), len(kept), lengths=lengths)
-        return PreparedExamples(as_dataset(kept), len(kept), lengths=lengths)
+        sources = [number for number, example in enumerate(found) if example]
+        return PreparedExamples(as_dataset(kept), len(kept), lengths=lengths, sources=sources)
 
     def fitting(self, rows: Sequence[Row], *, is_training: bool) -> tuple[list[Example], TextLengths]:
         """Return an example for each record, which is empty if the whole answer is cut off. Raises like `examples`."""

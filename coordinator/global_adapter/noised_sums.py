@@ -1,0 +1,98 @@
+"""The coordinator's side of a private federation: which noised sum a task asks for, and what follows from each sum.
+
+Shares and step sizes depend only on what the sites have announced, and on sums that they have already released.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from math import sqrt
+
+import numpy as np
+
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.lora.head_statistics import OutputLayer
+from raflora.common.privacy.head_sums import Whitening
+from raflora.common.privacy.noise import Budget, whole_variance
+from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
+from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.rules import head_shares, head_signal, private_step, step_signal
+from raflora.common.secure_aggregation.quantization import Numbers
+from raflora.common.secure_aggregation.roster import Member
+from raflora.common.tasks import task_spec
+from raflora.coordinator.aggregation import private_head
+from raflora.coordinator.aggregation.round import blas
+from raflora.coordinator.aggregation.secure_aggregation import MaskedSum
+from raflora.coordinator.federation.rounds import Kind, OpenRound
+from raflora.coordinator.federation.state import Client, State
+from raflora.coordinator.manifest import Manifest
+
+
+@dataclass(frozen=True, eq=False)
+class Unmasked:
+    """A noised sum."""
+
+    values: Numbers
+    variance: float  # of each value's noise
+    members: tuple[Member, ...]  # whose vectors it holds
+
+
+def sum_request(manifest: Manifest, state: State, opened: OpenRound, whitening: bytes = b"") -> SumRequest:
+    """Return what the open round asks of every site. `whitening` is what the head's earlier sums have given."""
+    left, every = max(0, opened.num_rounds - opened.number), state.known_rules.evaluate_every
+    if opened.kind is Kind.TRAIN:
+        return SumRequest(Query.GRADIENTS, 1 / (left + 1))
+    if opened.kind is Kind.EVALUATE:
+        later = -(-opened.num_rounds // every) - opened.number // every if left and every else 0
+        return SumRequest(Query.TEST, 1 / (later + 1))
+    sites, query = [state.clients[each.client_id] for each in opened.assignments], Query(state.head_query)
+    signal = signal_of_head(_layer_of(manifest), *announced(sites))
+    return SumRequest(query, head_shares(manifest.recipe, signal)[HEAD_QUERIES.index(query)], whitening)
+
+
+def announced(sites: Sequence[Client]) -> tuple[int, float]:
+    """Return the sites' records, and the variance in a sum that spent their whole budgets."""
+    claims = (site.profile.privacy for site in sites)
+    budgets = tuple(claim and Budget(claim.epsilon, claim.delta, claim.shares_noise) for claim in claims)
+    return sum(site.profile.num_examples for site in sites), _whole_variance(budgets)
+
+
+def signal_of_head(layer: OutputLayer, records: int, variance: float) -> float:
+    """Return the `head_signal` of an output layer. A number counts as two classes."""
+    return head_signal(records, max(2, layer.num_classes, layer.num_targets), layer.num_features, variance)
+
+
+def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, total: Unmasked) -> tuple[Adapter, bytes]:
+    """Return the adapter and the whitening after one of the head's sums. Only the last changes the adapter."""
+    layer, recipe = _layer_of(manifest), manifest.recipe
+    found = private_head.read_sum(total.values, total.variance, request.query, layer)
+    used, target = Whitening.from_bytes(request.whitening, layer.num_features), task_spec(manifest.model.task).target
+    with blas().limit(limits=1):
+        if request.query is Query.CLASSES:
+            return private_head.with_private_head(
+                adapter, layer, found, used, target=target, recipe=recipe
+            ), request.whitening
+        if request.query is Query.MEAN:
+            return adapter, private_head.centering(found).to_bytes()
+        return adapter, private_head.whitening(found, used, recipe).to_bytes()
+
+
+def step_of(manifest: Manifest, opened: OpenRound, total: Unmasked) -> MaskedSum:
+    """Return the change of the cores: a step of a fixed length against the sum of the gradients."""
+    rank, modules, values = manifest.adapter.global_rank, manifest.spec.modules, total.values
+    records = sum(member.num_examples for member in total.members)
+    rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds, training=opened.training)
+    length = private_step(manifest.recipe, rate, step_signal(records, len(values), total.variance / opened.num_rounds))
+    steps = -values * (length * sqrt(len(modules) * rank / max(float(np.sum(values**2)), 1e-30)))
+    changes = {tensor.name: np.zeros(tensor.shape) for tensor in manifest.spec.tensors}
+    for module, step in zip(modules, np.split(steps, len(modules)), strict=True):
+        changes[name_of_core(module.name)] = step * layer_factor(module.name) / manifest.scaling(rank)
+    return MaskedSum(changes, 0.0, None, total.members)
+
+
+def _layer_of(manifest: Manifest) -> OutputLayer:
+    return manifest.statistics_layout.layer
+
+
+_whole_variance = lru_cache(maxsize=4)(whole_variance)  # every task of an exchange asks for it

@@ -1,0 +1,46 @@
+"""What a private federation can say about its model: the noised score, and whether the data are too few. Pure."""
+
+from raflora.common.privacy.queries import gradient_size
+from raflora.common.privacy.scores import CHANCE, LOW, describe_score
+from raflora.common.recipe.rules import kept_gain, step_signal
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.state import State
+from raflora.coordinator.global_adapter.noised_sums import announced, signal_of_head
+from raflora.coordinator.manifest import Manifest
+
+TOO_FEW = "the data are too few for the privacy budget"
+REMEDIES = "more records, a larger epsilon or shared noise would help (`raflora docs differential-privacy`)"
+
+
+def noised_score(record: RoundRecord | None) -> str:
+    """Describe a round's noised score with its interval, or return an empty string if it has none."""
+    pooled = record and record.pooled_of(is_central=False)
+    return describe_score(pooled.metrics) if pooled else ""
+
+
+def chance_shortfall(record: RoundRecord) -> str:
+    """Return the noised score and what to do if its interval reaches down to chance, or else an empty string."""
+    pooled = record.pooled_of(is_central=False)
+    if pooled is None or not {LOW, CHANCE} <= pooled.metrics.keys() or pooled.metrics[LOW] > pooled.metrics[CHANCE]:
+        return ""
+    return f"{noised_score(record)}; {REMEDIES}"
+
+
+def size_warning(manifest: Manifest | None, state: State) -> str:
+    """Return a warning if, before round 1, the sites that have joined can expect less than half of the usual gain."""
+    sites = state.enrolled_to_train
+    if (
+        manifest is None
+        or not manifest.aggregation.epsilon
+        or state.round
+        or len(sites) < state.known_rules.min_clients
+    ):
+        return ""
+    records, variance = announced(sites)
+    if (layer := manifest.closed_form_layer) is not None:
+        is_enough = kept_gain(signal_of_head(layer, records, variance)) >= 0.5
+    else:
+        size = gradient_size(manifest.spec, manifest.adapter.global_rank)
+        is_enough = step_signal(records, size, variance) >= manifest.recipe.half_step_signal
+    advice = f"with {records:,} records at {len(sites)} sites, expect less than half of the gain without privacy"
+    return "" if is_enough else f"{TOO_FEW}: {advice}; {REMEDIES}"

@@ -1,0 +1,75 @@
+"""A site's noised sums and its ledger: how much noise a sum needs, and the entry that pays for it. Blocking."""
+
+import math
+from dataclasses import dataclass, replace
+
+import structlog
+
+from raflora.common.privacy.queries import Query, SumRequest
+from raflora.worker.config import WorkerConfig
+from raflora.worker.guard.policy import PolicyRefused
+from raflora.worker.messages import Task
+from raflora.worker.privacy.accounting import compute_epsilon
+from raflora.worker.privacy.budget import sum_delta, sum_noise
+from raflora.worker.privacy.disclosure import reported_examples
+from raflora.worker.privacy.ledger import LedgerEntry, append_entry, bearing_on, is_per_person, trainings_in
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Release:
+    """One noised sum of this site's records."""
+
+    config: WorkerConfig
+    task: Task
+    request: SumRequest
+    num_examples: int
+
+    def planned(self) -> LedgerEntry | None:
+        """Return the entry that the sum needs, or None without a budget. Raises PolicyRefused or LedgerDamaged.
+
+        No round has less noise than the federation's first, whatever the coordinator announces later.
+        """
+        config, task, query, share = self.config, self.task, self.request.query, self.request.share
+        if (policy := config.policy.privacy) is None:
+            return None
+        known, split = trainings_in(config.state_dir), f"holdout {config.data.holdout}"
+        split = split if config.data.test is None else "files"
+        bearing = bearing_on(known, split, is_test=query is Query.TEST)
+        own = [
+            each for each in bearing if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
+        ]
+        steps = [each.noise for each in own if each.query == query is Query.GRADIENTS]
+        if policy.rounds is not None and query is Query.GRADIENTS:
+            share = min(share, 1 / max(1, policy.rounds - len(steps)))
+        # The noise is public, so it must not depend on the exact number of records.
+        delta = sum_delta(policy, reported_examples(config.policy, self.num_examples))
+        noise = max([sum_noise(policy.epsilon, delta, [each.cost for each in bearing], share), *steps[:1]])
+        if math.isinf(noise):
+            raise self._used_up(policy.epsilon)
+        where = task.manifest_digest, task.round, task.attempt
+        entry = LedgerEntry("", *where, noise, 1.0, 1.0, 1, self.num_examples, policy.epsilon, delta)
+        return replace(entry, per_person=is_per_person(known, config), query=query.value, split=split)
+
+    def charge(self, entry: LedgerEntry) -> LedgerEntry:
+        """Durably record the entry, unless its secure sum is paid for. Raises PolicyRefused if it does not fit."""
+        known, policy = trainings_in(self.config.state_dir), self.config.policy.privacy
+        if paid := next((each for each in known if entry.sum_key and each.sum_key == entry.sum_key), None):
+            return paid
+        bearing = bearing_on(known, entry.split, is_test=entry.query == Query.TEST)
+        spent = compute_epsilon([each.cost for each in (*bearing, entry)], entry.delta)
+        if spent > (budget := min(entry.epsilon, policy.epsilon) if policy else entry.epsilon) * (1 + 1e-9):
+            raise self._used_up(budget)
+        append_entry(self.config.state_dir, known, entry)
+        unit = "person" if entry.per_person else "record"
+        log.info(
+            "privacy budget", sum=entry.query, noise=round(entry.noise, 3), epsilon=round(spent, 3), of=budget, per=unit
+        )
+        return entry
+
+    def _used_up(self, epsilon: float) -> PolicyRefused:
+        whose = "the test records' privacy budget" if self.request.query is Query.TEST else "the privacy budget"
+        return PolicyRefused(
+            f"site policy: round {self.task.round} gets no sum: {whose} is used up (epsilon {epsilon:g})"
+        )

@@ -1,0 +1,150 @@
+"""The exact values of a site's noised sums (common/privacy/queries.py), each in one pass over a split.
+
+No unit moves a sum by more than 1. The agent adds the noise.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+
+from raflora.common.errors import InvalidRequest
+from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.lora.head_statistics import Numbers, output_layer_for
+from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
+from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.privacy.scores import num_rows
+from raflora.common.tasks import Target, task_spec
+from raflora.worker.trainer.dp.dp_sgd import check_model, check_quantization
+from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
+from raflora.worker.trainer.dp.training import LEAST_TRIED, ClippedGradients
+from raflora.worker.trainer.measuring.head_statistics import features_as_logits
+from raflora.worker.trainer.measuring.record_scores import entities_in
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.model.core import live_cores
+from raflora.worker.trainer.model.frozen_head import head_frozen
+from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.tasks.data import Example
+from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.training import Report
+
+SUM_BATCH = 32  # examples at a time, unless a site says otherwise
+Result = TypeVar("Result")
+_ByUnit = Callable[[Callable[[list[Example]], Any]], Iterator[Iterator[Any]]]
+
+
+@dataclass(frozen=True)
+class Summed:
+    """The examples of a split."""
+
+    examples: Sequence[Example]
+    units: Sequence[Sequence[int]]  # the indices of each unit's examples
+    collator: Collator
+
+
+def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_size: int, report: Report) -> Numbers:
+    """Return the sum under the loaded adapter. Raises NotPrivate or InvalidRequest."""
+    units = summed.units
+    if model.base.main_input_name == "input_ids":  # less padding
+        units = sorted(units, key=lambda unit: len(summed.examples[unit[0]]["input_ids"]))
+    order = [number for unit in units for number in unit]
+
+    def by_unit(compute: Callable[[list[Example]], Sequence[Result]]) -> Iterator[Iterator[Result]]:
+        def results() -> Iterator[Result]:
+            for step, start in enumerate(starts := range(0, len(order), batch_size), start=1):
+                report(step, len(starts), 0.0)
+                yield from compute([summed.examples[number] for number in order[start : start + batch_size]])
+
+        found = results()
+        return (islice(found, len(unit)) for unit in units)
+
+    check_quantization(model.live)
+    if request.query is Query.GRADIENTS:
+        return _gradients(model, summed, by_unit)
+    with evaluation_mode(model.live):
+        if request.query is Query.TEST:
+            return _test_counts(model, summed.collator, by_unit)
+        return _head_sum(model, summed.collator, request, by_unit)
+
+
+def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers:
+    """Scale each unit's gradient to length 1, so that no clipping norm has to be tuned."""
+    named = live_cores(model.layers, model.adapter_name)
+    cores = [named[name_of_core(module.name)] for module in model.spec.modules]
+    check_model(model.live)
+    total = torch.zeros(sum(core.numel() for core in cores), dtype=torch.float64)
+    with head_frozen(model), example_gradients(model.live) as collected:
+        work = ClippedGradients(model, summed.collator, collected, LEAST_TRIED)
+        work.try_out([summed.examples[unit[0]] for unit in summed.units[:LEAST_TRIED]])
+        for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().double()):
+            gradient = sum(rows, start=torch.zeros_like(total))
+            if 0 < (length := float(gradient.norm())) < math.inf:
+                total += gradient / length
+    return total.numpy()
+
+
+def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, by_unit: _ByUnit) -> Numbers:
+    layer, target = output_layer_for(model.spec, model.task.name, len(model.labels)), task_spec(model.task.name).target
+    if layer is None:
+        raise InvalidRequest("trainer: a sum for the head, but the model has no output layer")
+    total = HeadSum(request.query, layer, Whitening.from_bytes(request.whitening, layer.num_features))
+
+    def vectors(examples: list[Example]) -> list[tuple[Numbers, Numbers]]:
+        pairs = zip(*_logits(model, collator(examples)), strict=True)
+        if target is Target.TAGS:
+            return [(features[labels >= 0], labels[labels >= 0]) for features, labels in pairs]
+        return [(features[None], labels[None]) for features, labels in pairs]
+
+    with features_as_logits(model, layer):
+        for pairs in by_unit(vectors):
+            features, labels = map(np.concatenate, zip(*pairs, strict=True))
+            total.add(features, target_rows(labels, layer, of_labels=target is Target.LABEL_SET))
+    return total.values()
+
+
+def _test_counts(model: AdaptedModel, collator: Collator, by_unit: _ByUnit) -> Numbers:
+    rows = num_rows(model.task.name, model.labels)
+    total = np.zeros((rows, 2))
+    for answers in by_unit(lambda examples: _answers(model, collator(examples), rows)):
+        counts = np.zeros_like(total)
+        for row, *right_and_wrong in answers:
+            counts[row] += right_and_wrong
+        total += counts / max(1.0, float(np.linalg.norm(counts)))
+    return total.ravel()
+
+
+def _answers(model: AdaptedModel, batch: Mapping[str, Any], rows: int) -> list[tuple[int, float, float]]:
+    """Return each example's row, and how much of it is right and wrong. For an F1, an error counts half."""
+    target = task_spec(model.task.name).target
+    if target in (Target.TEXT, Target.PREFERENCE):
+        inputs = {name: value.to(model.device) for name, value in batch.items()}
+        losses, reference = model.task.example_losses(model.live, inputs), torch.tensor(math.log(2))
+        if target is Target.TEXT:
+            with adapters_off(model.live):
+                reference = model.task.example_losses(model.live, inputs)
+        wins = (torch.sign(reference.to(losses) - losses).nan_to_num(-1.0) + 1) / 2
+        return [(0, win, 1 - win) for win in wins.tolist()]
+    found = []
+    for logits, labels in zip(*_logits(model, batch), strict=True):
+        if target is Target.TAGS:
+            true, given = (
+                set(entities_in(tags[labels >= 0].tolist(), model.labels)) for tags in (labels, logits.argmax(-1))
+            )
+            found.append((0, float(len(true & given)), len(true ^ given) / 2))
+        elif target is Target.LABEL_SET:
+            is_given = (logits > 0) & (labels >= 0)
+            found.append((0, float(np.sum(is_given & (labels > 0))), float(np.sum(is_given ^ (labels > 0))) / 2))
+        else:
+            error = np.fmin(1, abs(logits[0] - labels[0]) / 4) if target is Target.NUMBER else logits.argmax() != labels
+            found.append((int(labels) if rows > 1 else 0, 1 - float(error), float(error)))
+    return found
+
+
+def _logits(model: AdaptedModel, batch: Mapping[str, Any]) -> tuple[Numbers, Numbers]:
+    """Return a batch's logits and labels."""
+    logits = model.live(**{name: value.to(model.device) for name, value in batch.items() if name != "labels"}).logits
+    return logits.cpu().double().numpy(), batch["labels"].numpy()

@@ -1,0 +1,65 @@
+"""Privacy units: which examples belong to one record or person, and a split that keeps them apart."""
+
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+
+import structlog
+
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.tasks.site_data.groups import groups_of
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Units:
+    """The owners of a split's examples."""
+
+    records: Sequence[int] = ()  # the record of each example; empty: each example is one
+    groups: Sequence[str | None] = ()  # the group of each record; empty: there are none
+
+    def of(self, num_examples: int, *, per_person: bool) -> list[list[int]]:
+        """Return the indices of each unit's examples. A record without a group is a person of its own."""
+        found = defaultdict[Hashable, list[int]](list)
+        for number, record in enumerate(self.records or range(num_examples)):
+            found[(per_person and self.groups and self.groups[record]) or record].append(number)
+        return list(found.values())
+
+
+def units_of(rows: Sequence[Row], sources: Sequence[int], config: DataConfig) -> Units:
+    """Return the owners of the examples that were prepared from these records."""
+    return Units(sources, groups_of(rows, config) if config.has_groups else ())
+
+
+def split_independently(
+    rows: Sequence[Row], test: Sequence[Row], config: DataConfig, columns: Collection[str]
+) -> tuple[list[Row], list[Row]]:
+    """Return the training and test splits, such that no unit is in both and none affects another's. Raises DataError.
+
+    A hash of the group, or else of the record's content, holds it out. No seed enters, so the split is the same in
+    every federation. From a test file, the records of groups that are trained on are left out.
+    """
+    if config.max_examples is not None:
+        raise DataError(
+            "data.max_examples: in a sample, one record displaces another, which no noise covers; remove it"
+        )
+    groups = groups_of(rows, config)
+    if config.test is not None:
+        trained = set(groups) - {None}
+        kept = [row for row, group in zip(test, groups_of(test, config), strict=True) if group not in trained]
+        if len(kept) < len(test):
+            why = "their groups are in the training data, and would spend the privacy budget twice"
+            log.warning("test records left out", left_out=len(test) - len(kept), of=len(test), why=why)
+        return list(rows), kept
+    if config.has_groups and None in groups:
+        log.warning("records without a group", records=groups.count(None), of=len(rows), why="each is a separate group")
+    splits: tuple[list[Row], list[Row]] = [], []
+    for row, group in zip(rows, groups, strict=True):
+        key = repr(group or [row.values.get(name) for name in sorted(columns)]).encode(errors="backslashreplace")
+        splits[int.from_bytes(blake2b(key, digest_size=8).digest()) < config.holdout * 2**64].append(row)
+    if not splits[0]:
+        raise DataError(f"{config.train}: all {len(rows)} records were held out; add records, or set data.test")
+    return splits
