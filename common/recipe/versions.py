@@ -61,9 +61,10 @@ class Recipe:
 
     # A private federation (common/privacy/). Shares of the budget are measured in 1 / noise^2.
     mean_share: float = 0.05  # of the head's share, for the center;
-    moments_share: float = 0.3  # for the whitening; the class sums get the rest
+    moments_share: float = 0.2  # for the whitening; the class sums get the rest
     whitening_floor: float = 0.3  # added to the eigenvalues, relative to their mean plus half the noise's largest
-    direction_variance: float = 2.0  # along a class mean, relative to the mean over all directions
+    few_classes_variance: float = 1.5  # along a class mean, relative to the mean over all directions;
+    many_classes_variance: float = 4.0  # the means of many classes share the directions that whitening misses
     count_margin: float = 5.0  # a class's noised count is half trusted at this many standard deviations
     head_signal: float = 4.0  # the head gets the share at which a class's sum is this many times its noise,
     min_head_share: float = 0.3  # but within these limits

@@ -22,6 +22,7 @@ from raflora.common.privacy.queries import LENGTH_BINS, Query, matrix_shape
 from raflora.common.recipe.versions import Recipe
 from raflora.common.tasks import Target
 
+_TYPICAL_SPREAD = 0.05  # the squared length of a class mean of unit vectors
 _VISIBLE = 3.0  # standard deviations of the noise, above which a bin of the histogram counts
 
 
@@ -96,13 +97,16 @@ def _discriminant(
     counts = np.maximum(equal + kept * (counts - equal), min(equal, max(0.5, noise[1])))
     overall = _denoised(directions.sum(axis=0, keepdims=True), classes * noise[0] ** 2)[0] / counts.sum()
     offsets = directions - np.outer(counts, overall)
-    lengths, errors = np.maximum(np.linalg.norm(offsets, axis=1), 1e-30), width * noise[0] ** 2 + counts
-    spread = max(float(np.sum(lengths**2 - errors) / (counts @ counts)), 1e-3 * float(errors.sum() / (counts @ counts)))
-    own = lengths * spread * counts / (spread * counts**2 + errors)
+    lengths, error = np.maximum(np.linalg.norm(offsets, axis=1), 1e-30), width * noise[0] ** 2
+    # The typical squared length of a class mean, mostly from the classes in which the noise leaves it visible.
+    certainty = 1 / (2 / width * (error / counts**2) ** 2 + _TYPICAL_SPREAD**2)
+    spread = max(float(np.average((lengths**2 - error) / counts**2, weights=certainty)), _TYPICAL_SPREAD / 100)
+    own = lengths * spread * counts / (spread * counts**2 + error)
     trust = 1 / (1 + (recipe.count_margin * np.hypot(noise[1], 1e-9) / counts) ** 2)
     common = np.average(own, weights=1 - trust + 1e-9)
     means = offsets * ((trust * own + (1 - trust) * common) / lengths)[:, None]
-    weight = means * width / recipe.direction_variance
+    variances = recipe.few_classes_variance, recipe.many_classes_variance
+    weight = means * width / np.interp(classes, (recipe.few_classes, recipe.many_classes), variances)
     return weight, np.log(counts / counts.sum()) - np.sum(weight * (means / 2 + overall), axis=1)
 
 
@@ -115,7 +119,7 @@ def _per_target(
     found, unknown = np.split(counts[:-1] / sums.TARGET_WEIGHT, 2)
     offsets = directions[: len(found)] / sums.TARGET_WEIGHT - np.outer(found, overall)
     offsets = _denoised(offsets, (noise[0] / sums.TARGET_WEIGHT) ** 2)
-    precision = width / recipe.direction_variance
+    precision = width / recipe.few_classes_variance
     if target is Target.NUMBER:
         weight = 2 * precision * offsets / total
         return weight, 2 * found / total - weight @ overall
