@@ -93,6 +93,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         if not tokens or tokens[0] in app.help_flags:
             app.resolved_commands()  # the command list shows each command's summary, so load them all
+        elif tokens[0] == "site" and set(tokens[1:]) <= set(app.help_flags):
+            app["site"].resolved_commands()
         result = app(tokens, exit_on_error=False, print_error=False)
         sys.stdout.flush()
     except MissingArgumentError as error:

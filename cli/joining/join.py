@@ -318,7 +318,7 @@ def _confirm(joining: JoinOptions) -> None:
     if _prompt("Join with these settings? [y/N] ").strip().casefold() not in ("y", "yes"):
         raise ConfigError(
             "not joining; to try again from this folder, use --set data.KEY=VALUE to choose other columns, or --model "
-            "for another model folder"
+            "for another model folder. If you stay out, tell the operator, since round 1 waits for invited sites"
         )
 
 

@@ -3,6 +3,7 @@
 import re
 
 import pytest
+from releases import TODAY
 
 from raflora.cli.main import app, main
 
@@ -39,3 +40,7 @@ def test_both_spellings_make_the_same_call(new, old) -> None:
 
 def test_local_names_its_workers() -> None:
     assert app["local"].usage == "Usage: raflora local FEDERATION WORKERS... [OPTIONS]"
+
+
+def test_the_help_of_site_describes_the_command_that_is_loaded_lazily() -> None:
+    assert "Remove a site permanently" in TODAY.run("site", "--help")
