@@ -126,7 +126,10 @@ class RecordingTrainer(TrainerProcess):
         return await super().train(order, *more, **options)
 
 
-async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own(tmp_path: Path) -> None:
+@pytest.mark.parametrize("num_test_examples", [40, 3])
+async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own(
+    num_test_examples: int, tmp_path: Path
+) -> None:
     config = worker_config("127.0.0.1:0", tmp_path, "ada")  # no connection is made
     trainer = RecordingTrainer(60.0, (sys.executable, headed_trainer.__file__))
     load = Load(config.model_dump_json(), ModelOrder("sequence-classification", (), (), ("head",), RANK, 7), "tiny")
@@ -134,7 +137,7 @@ async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own
     past = history.TrainingHistory(history.Federation(load, "f" * 64, "float32", RANK), plans)
     received = tmp_path / ("a" * 64)
     try:
-        loaded = replace(await trainer.load(load), num_test_examples=40)
+        loaded = replace(await trainer.load(load), num_test_examples=num_test_examples)
         context = PersonalizationContext(config, trainer, loaded, past)
         received.write_bytes(encode(initial_adapter(context.spec, RANK, 0)))
         await personalize_adapter(context, Evaluate(str(received), RANK, 1.0, "float32"))
@@ -142,8 +145,11 @@ async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own
         await trainer.stop()
     # Fine-tuning runs once. The baseline then repeats the three rounds, fine-tunes and searches the learning rate.
     first, *baseline = [(plan.freezes_head, plan.muon_step) for plan in trainer.plans]
-    assert (first, set(baseline)) == ((True, 0.05), {(False, 0.0)})
-    assert len(baseline) >= 5
+    assert first == (True, 0.05)
+    if num_test_examples == 3:
+        assert not baseline, "nothing could be compared with it"
+    else:
+        assert (set(baseline), len(baseline) >= 5) == ({(False, 0.0)}, True)
 
 
 # ---------------------------------------------------------------- between rounds

@@ -94,7 +94,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress, class_prior)
     try:
         paths = await personalization.made_before(together) or await _make(personalization, together, received)
-        paths = {**paths, Kept.ALONE: await best_baseline(personalization, paths[Kept.ALONE])}
+        if Kept.ALONE in paths:
+            paths = {**paths, Kept.ALONE: await best_baseline(personalization, paths[Kept.ALONE])}
     finally:
         progress.end()
     gain = replace(_gain(evaluator.outcomes), records=held_out(bench.config.data))
@@ -128,8 +129,9 @@ async def _make(personalization: CandidateTraining, together: Path, received: Ad
         outcomes = evaluator.outcomes
         known_by_now = Gain(first_sentence(outcomes), choose(outcomes), personalization=outcomes.personalization)
         await asyncio.to_thread(_export, personalization, paths, known_by_now)
-    paths[Kept.ALONE] = await personalization.alone()
-    paths[Kept.HOME] = await personalization.home(paths[Kept.ALONE], received)
+    if personalization.needs_baseline:
+        paths[Kept.ALONE] = await personalization.alone()
+    paths[Kept.HOME] = await personalization.home(paths.get(Kept.ALONE, together), received)
     return paths
 
 

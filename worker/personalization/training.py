@@ -56,7 +56,8 @@ class CandidateTraining:
         """
         await self.judge.see(Kept.TOGETHER, together)
         if not self.judge.outcomes.tell_something:
-            self.course.answer(gain_sentence(self.judge.outcomes))
+            if self.needs_baseline:  # otherwise the final result follows soon
+                self.course.answer(gain_sentence(self.judge.outcomes))
             return None
         await self._see_class_prior()
         rounds_alone = self.bench.alone_on_its_way(self.handed.lora_rank, self.handed.scaling).legs_done
@@ -68,6 +69,11 @@ class CandidateTraining:
         await self.judge.see(Kept.HOME, path)
         self.course.answer(first_sentence(self.judge.outcomes))
         return path
+
+    @property
+    def needs_baseline(self) -> bool:
+        """Whether the local-only adapter has a use: for a comparison, or as a starting point of fine-tuning."""
+        return self.judge.outcomes.tell_something or not self.bench.past.freezes_head
 
     async def alone(self) -> Path:
         """Train and evaluate the local-only baseline."""
