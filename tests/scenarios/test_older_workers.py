@@ -16,6 +16,7 @@ from raflora.v1 import admin_pb2, status_pb2
 pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(300)]
 
 TEXTS = {"warm soup": "yes", "kind staff": "yes", "cold soup": "no", "rude staff": "no"}
+MASKED = {"method": "raflora-factors", "masked": True}
 SITES = ("ada", "bob")
 # The largest download that each release supports.
 DOWNLOADS = {"11a0a0f": {}, "019ea29": {"download": "whole"}, "579c8173": {"download": "whole"}}
@@ -122,18 +123,36 @@ async def test_a_site_that_is_upgraded_before_its_coordinator_works_there_and_ca
         assert await contributors(observer) == [[*SITES]] * 2
 
 
-async def test_a_worker_that_is_too_old_for_a_federation_is_told_so_and_its_operator_too(
-    tmp_path: Path, settings: dict[str, Any]
+@pytest.mark.parametrize(
+    ("revision", "adapter", "aggregation", "setting"),
+    [
+        ("11a0a0f", {}, {}, "adapter.download"),
+        ("5e3dcfa3", {"core": True}, MASKED, "adapter.core, aggregation.masked"),
+        ("5e3dcfa3", {}, {**MASKED, "secure_reports": True}, "aggregation.secure_reports"),
+    ],
+)
+async def test_a_worker_that_is_too_old_for_a_federation_is_told_so_and_its_operator_too(  # noqa: PLR0917
+    revision: str,
+    adapter: dict[str, Any],
+    aggregation: dict[str, Any],
+    setting: str,
+    tmp_path: Path,
+    settings: dict[str, Any],
 ) -> None:
-    older = release_of("11a0a0f", tmp_path / "older")
-    settings["adapter"] |= {"download": "whole"}
+    older = release_of(revision, tmp_path / "older")
+    settings["adapter"] |= {"download": "whole", **adapter}
+    settings["aggregation"] = {**settings.get("aggregation", {}), **aggregation}
+    settings["rounds"] |= {"min_clients": 3, "quorum": 3}
+    settings["training"] |= {"local_steps": 4, "batch_size": 1}
     async with running(TODAY, "coordinator", tmp_path / "fed.toml", settings) as coordinator:
         address = str((await coordinator.says("listening"))["address"])
         async with worker(older, tmp_path, "ada", address) as ada, observing(address) as observer:
             assert await ada.ends() == 3
             for told in (str(ada.log) + str(ada.words), str((await observer.see()).warnings)):
                 assert "0.1.0) cannot" in told
-                assert "upgrade the worker" in told
+                assert f"({setting}); upgrade the worker" in told
+            status = await observer.see()
+            assert (status.clients_known, "ada" in str(status.warnings)) == (0, True)
 
 
 async def test_the_oldest_workers_evaluate_round_zero_and_follow_new_settings_and_a_rollback(
