@@ -68,6 +68,7 @@ from raflora.worker.privacy.disclosure import claim_of, reported_examples, repor
 from raflora.worker.profiling.measurement import ResolvedConfig, apply_probe
 from raflora.worker.report_assignment import SummedEvaluation
 from raflora.worker.result_cache import compute_data_stamp
+from raflora.worker.secure_aggregation.report_participant import check_is_in_no_group
 from raflora.worker.statistics_assignment import StatisticsAssignment
 from raflora.worker.supervision.custom_script import ScriptLeft, check_script, deliver_final_adapter
 from raflora.worker.supervision.process import TaskFailed, UploadTimedOut
@@ -224,6 +225,8 @@ class Agent:
         )
         if welcome.trains_core:
             await self._refuse_unless(lambda: policy.check_core(config.policy, spec, welcome.model.global_rank))
+        if welcome.sums_reports and not is_summing(config, welcome):
+            await self._refuse_unless(lambda: check_is_in_no_group(config.state_dir))
         offer = await asyncio.to_thread(offered_reports, config, welcome)
         layer = offered_layer(config, welcome, spec, offer)
         max_rank = min(config.rank_in(welcome.model.global_rank), spec.largest_rank)
@@ -255,6 +258,7 @@ class Agent:
             statistics_layer=layer,
             class_counts=offer.counts,
             sums=tuple(name for name in offer.sent if QUANTITIES[name].size),
+            sums_reports=welcome.sums_reports,
             is_summing=sums,
             summary=summed,
             scale=scale_of(welcome.model.task, welcome.model.labels) if sums else None,

@@ -192,7 +192,11 @@ class Assignment:
         trained = not part.has_cores or await asyncio.to_thread(
             has_trained_cores, self._update_path, self._update_layout
         )
-        return await asyncio.to_thread(part.offer, done.update.digest, num_examples, trained_cores=trained)
+        may_say = part.has_cores or self._terms.sums_reports  # any other federation may have older workers
+        has_loss = not may_say or "train_loss" in reported_metrics(self._context.config.policy, done.trained.metrics)
+        return await asyncio.to_thread(
+            part.offer, done.update.digest, num_examples, trained_cores=trained, has_loss=has_loss
+        )
 
     async def _mask(self, request: MaskedTask) -> Update:
         """Mask this round's trained update and upload the masked vector in its place."""

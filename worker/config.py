@@ -307,8 +307,8 @@ class SitePolicy(_SumSwitches):
     Also requires `may_send_metrics`. Unset: not reported."""
     may_send_own_results: bool | None = None
     """Whether the coordinator may read this site's own evaluation results and data summary. If false, they leave only
-    in a secure sum. If true, they are never part of one. Unset: true, unless the federation has
-    `aggregation.secure_reports` and this site trains."""
+    in a secure sum. If true, they are never part of one; a site that was in one cannot switch to true. Unset: true,
+    unless the federation has `aggregation.secure_reports` and this site trains."""
     may_send_preprocessing: bool | None = None
     """Whether to send the preprocessing settings that exports publish: maximum length, prompt format and template, and
     image size and range. A measured range is withheld with `privacy`, or if `may_send_metrics` or

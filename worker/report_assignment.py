@@ -1,6 +1,7 @@
 """Execution of an evaluation whose results leave this site only as part of a secure sum."""
 
 import asyncio
+from base64 import b64decode
 
 from raflora.common.lora.codec import digest_of
 from raflora.common.reports.counts import CountLimits, CountsStatus, decode_counts
@@ -37,17 +38,17 @@ class SummedEvaluation(Assignment):
         num_examples = reported_examples(policy, evaluated.num_examples)
         counts = await asyncio.to_thread(release_of, terms.class_counts, counting, evaluated.counts)
         sums = sums_to_send(evaluated.sums, num_examples, terms.sums, limits)
-        values = {**metric_vectors(metrics, num_examples, terms.scale), **sums}
-        values |= summary_vectors(terms.summary) if terms.summary and terms.summary.num_records else {}
-        if counts.content:
-            values[CLASS_COUNTS.name] = await asyncio.to_thread(
-                counts_vector, decode_counts(counts.content), num_examples
-            )
+        summary = summary_vectors(terms.summary) if terms.summary and terms.summary.num_records else {}
+        values = {**metric_vectors(metrics, num_examples, terms.scale), **sums, **summary}
+        # Counts that min_cell_size has emptied are offered too, or the coordinator would learn of a small class.
+        if has_counts := bool(counts.content) or counts.status == CountsStatus.TOO_FEW:
+            own = decode_counts(b64decode(evaluated.counts))
+            values[CLASS_COUNTS.name] = await asyncio.to_thread(counts_vector, own, num_examples)
         keys = await asyncio.to_thread(self._participant(request).offer_report, values)
-        blob, report = Blob(self._task.adapter.digest, 0), {**counts.logged, **sums, "parts": sorted(values)}
+        blob, report = Blob(self._task.adapter.digest, 0), {**counts.logged, **sums, **summary, "parts": sorted(values)}
         await self._record_egress("evaluation", blob, num_examples, metrics, egress.MASKED, report=report)
         await self._record_egress("masking", Blob(digest_of(keys), len(keys)), 0, {}, request.step.value)
-        status = CountsStatus.SUMMED.value if counts.content else counts.status
+        status = CountsStatus.SUMMED.value if has_counts else counts.status
         return Evaluation(self._task, num_examples, {}, counts_status=status, keys=keys)
 
     async def _answer(self, request: MaskedTask) -> bytes:

@@ -129,10 +129,11 @@ def _first(items: Sequence[str]) -> str:
 
 def _sums(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
     offer, limits, fewest = offer_by_settings(config, welcome), limits_of(config.policy), welcome.min_organisations
-    wording = Wording(welcome.model.task, "you have", offer.counts is CountsStatus.SENT, limits.min_cell_size)
+    has_counts, is_summed = offer.counts is CountsStatus.SENT, is_summing(config, welcome)
+    wording = Wording(welcome.model.task, "you have", has_counts, limits.min_cell_size, is_summed)
     for one, status in offer.statuses.items():
         seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))
-        if fewest and (one is HEAD_STATISTICS or is_summing(config, welcome)):
+        if fewest and (one is HEAD_STATISTICS or is_summed):
             seen = disclosure.SUMMED.format(fewest) + ", except for the test records' digest" * (one is DATA_SUMMARY)
         sent = f"{one.words(wording)}; {seen} (to decline: --set policy.{one.setting}=false)"
         yield sent if status is CountsStatus.SENT else f"no {one.title}: {explain_status(status)}"

@@ -23,6 +23,7 @@ class Wording:
     holder: str  # "you have" or "a site has"
     has_class_counts: bool
     min_cell_size: int = 1
+    is_summed: bool = False  # in the secure sum of each evaluation
 
 
 @dataclass(frozen=True)
@@ -88,7 +89,7 @@ CLASS_COUNTS = Quantity(
 DATA_SUMMARY = Quantity(
     name="data_summary",
     mark="; sends a data summary",
-    words=lambda to: disclosure.describe_summary(has_class_counts=to.has_class_counts),
+    words=lambda to: disclosure.describe_summary(has_class_counts=to.has_class_counts, is_summed=to.is_summed),
     switch="Whether to send the data summary that `raflora data` shows.",
     is_sensitive=False,
     is_fixed=True,

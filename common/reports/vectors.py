@@ -14,7 +14,7 @@ from raflora.common.lora.target_range import TargetRange, target_range
 from raflora.common.reports.counting import log_odds_of, score_of
 from raflora.common.reports.counts import CALIBRATION_BINS, CONFIDENCE_UNITS, Bin, ClassCounts, Histograms
 from raflora.common.reports.data_summary import LENGTH_EDGES, WITHHELD, DataSummary
-from raflora.common.reports.quantities import DATA_SUMMARY, QUANTITIES
+from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, QUANTITIES
 from raflora.common.reports.sums import RATIOS, TARGET_MEAN, TARGET_SD, Sums
 from raflora.common.tasks import Target, task_spec
 from raflora.common.telemetry.metric_names import SHARES
@@ -22,10 +22,8 @@ from raflora.common.telemetry.metric_names import SHARES
 MAX_SUMMED_CLASSES = 400  # the confusion matrix is dense
 METRICS = "metrics/"  # the prefix of each metric's part
 CLASS_TOTALS = f"{DATA_SUMMARY.name}/classes"  # a part of its own, because a site may withhold only this
-FIXED = frozenset(
-    {CLASS_TOTALS, METRICS + TARGET_MEAN, METRICS + TARGET_SD}
-    | {name for name, one in QUANTITIES.items() if one.is_fixed}
-)
+OF_TEST_RECORDS = frozenset({CLASS_COUNTS.name, METRICS + TARGET_MEAN, METRICS + TARGET_SD})  # among the fixed parts
+FIXED = OF_TEST_RECORDS | {CLASS_TOTALS} | {name for name, one in QUANTITIES.items() if one.is_fixed}
 _REACH = 4.4  # the bins are equally wide in asinh(log-odds), from about -40 to 40 in log-odds
 _NO_SCALE = TargetRange("", -2.0, 2.0)
 

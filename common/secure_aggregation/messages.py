@@ -27,6 +27,7 @@ _OFFERED = {
     "certificate": str,
     "signature": str,
 }
+_FLAGS = ("has_cores", "has_loss")  # written only if false, because earlier releases reject them
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,8 @@ class Offer:
     plan: str  # digest of the member's training plan, which must be the same for all members
     certificate: str = ""  # PEM
     signature: bytes = b""
-    has_cores: bool = True  # as in Member
+    has_cores: bool = True  # this and the next as in Member
+    has_loss: bool = True
 
     def to_bytes(self) -> bytes:
         """Serialize the message."""
@@ -53,7 +55,7 @@ class Offer:
                 "plan": self.plan,
                 "certificate": self.certificate,
                 "signature": _text(self.signature),
-                **({} if self.has_cores else {"has_cores": False}),
+                **{name: False for name in _FLAGS if not getattr(self, name)},
             }
         )
 
@@ -87,8 +89,8 @@ def read_offer(content: bytes, whose: str) -> Offer:
     if len(content) > _MAX_OFFER_BYTES:
         raise InvalidRequest(f"{whose}: keys of {len(content)} bytes; at most {_MAX_OFFER_BYTES} are accepted")
     payload = _read(content, whose, None)
-    has_cores = payload.pop("has_cores", True)
-    if set(payload) != set(_OFFERED) or not isinstance(has_cores, bool):
+    flags = [payload.pop(name, True) for name in _FLAGS]
+    if set(payload) != set(_OFFERED) or not all(isinstance(flag, bool) for flag in flags):
         raise InvalidRequest(f"{whose}: not a secure aggregation message")
     wrong = next((name for name, kind in _OFFERED.items() if type(payload[name]) is not kind), None)
     if wrong or payload["num_examples"] < 1 or not 0 < payload["scaling"] < inf:
@@ -101,7 +103,7 @@ def read_offer(content: bytes, whose: str) -> Offer:
         payload["plan"],
         payload["certificate"],
         _bytes(payload["signature"], None, whose),
-        has_cores,
+        *flags,
     )
 
 

@@ -17,12 +17,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import sha256
+from itertools import chain, combinations, islice
 from typing import TypeAlias
 
 from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import InvalidRequest
-from raflora.common.reports.quantities import CLASS_COUNTS
+from raflora.common.reports.vectors import OF_TEST_RECORDS
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.common.secure_aggregation.wide_sum import MAX_SUM
 
@@ -33,8 +34,12 @@ Group: TypeAlias = frozenset[str]
 MAX_PARTS = 80
 MAX_WORDS = 250_000  # a masked vector travels in one message
 PART_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}(/[a-z][a-z0-9_]{0,62})?")
+RESAMPLED = "resampled"  # in place of a tag: the site has evaluated other records than in its group's first sum
+_DIGEST_CHARACTERS = 64
+_MAX_GUESSES = 256  # at the members that a group lacks; enough for any subset of eight sites without a group
 _HOLDINGS = TypeAdapter(dict[str, tuple[int, str | None]])
-_MISSING = "a site of the earlier sums is missing, and the difference would reveal its figures"
+_MISSING = "a site of the earlier sums is missing or withholds its own, and the difference would reveal its figures"
+_RESAMPLED = "evaluation.max_examples differs from the first sum's, which would reveal a site's figures; restore it"
 _TOO_FEW = "fewer than {} organizations offer the same figures, or have joined since the first sum"
 _DROPPED = "a site dropped out during the sum, and the rest would reveal too much"
 
@@ -101,9 +106,9 @@ def report_attempt(manifest_digest: str, number: int, attempt: int) -> Attempt:
 
 
 def read_holdings(text: str, whose: str) -> Holdings:
-    """Parse what a member offers to add up. Raises InvalidRequest."""
+    """Parse what a member offers to add up, which follows the digest of its plan. Raises InvalidRequest."""
     try:
-        found = _HOLDINGS.validate_json(text)
+        found = _HOLDINGS.validate_json(text[_DIGEST_CHARACTERS:])
     except ValidationError:
         raise InvalidRequest(f"{whose}: the offer does not list the parts of a report") from None
     if len(found) > MAX_PARTS or not all(PART_NAME.fullmatch(name) and size > 0 for name, (size, _) in found.items()):
@@ -124,18 +129,19 @@ def report_roster(attempt: Attempt, members: Sequence[Member], plans: Sequence[s
             holders[name, size, tag is not None][member.client_id] = tag or ""
     roster = ReportRoster(attempt, tuple(replace(member, rank=MAX_PARTS) for member in members), MAX_SUM, fewest)
     parts, left_out, cells, room = list[Part](), list[tuple[str, str]](), list[Group](), MAX_WORDS
-    # The class counts come first among the parts that depend on the adapter, then those that most members offer.
+    # The fixed parts come first, then those that most members offer.
     for (name, size, is_fixed), tags in sorted(holders.items(), key=lambda one: (not one[0][2], -len(one[1]), one[0])):
         groups = list[Group]()
         if size <= room and len(parts) < MAX_PARTS:
             if is_fixed:
                 groups = _whole_groups(tags, roster.hides)
-                cells = cells or (groups if name == CLASS_COUNTS.name else [])
+                cells = cells or (groups if name in OF_TEST_RECORDS else [])
             else:
                 groups, cells = _cells_for(frozenset(tags), cells, roster.hides)
         part = Part(name, size, is_fixed, tuple(groups))
         absent = tags.keys() - part.members
-        left_out += sorted({(name, _MISSING if tags[one] else _TOO_FEW.format(fewest)) for one in absent})
+        reasons = {"": _TOO_FEW.format(fewest), RESAMPLED: _RESAMPLED}
+        left_out += sorted({(name, reasons.get(tags[one], _MISSING)) for one in absent})
         if groups:
             parts, room = [*parts, part], room - size
     final = (one if one.is_fixed else replace(one, groups=tuple(c for c in cells if c <= one.members)) for one in parts)
@@ -144,12 +150,13 @@ def report_roster(attempt: Attempt, members: Sequence[Member], plans: Sequence[s
 
 def _whole_groups(tags: Mapping[str, str], hides: Callable[[Group], bool]) -> list[Group]:
     """Return the groups of which no member is missing. Members without a group form one if they are enough."""
-    groups, new = [], frozenset(name for name, tag in tags.items() if not tag)
+    groups, new = list[Group](), frozenset(name for name, tag in tags.items() if not tag)
     for tag in sorted(set(tags.values()) - {""}):
         group = frozenset(name for name, own in tags.items() if own == tag)
-        if tag_of(group | new) == tag:  # these dropped out of the group's first sum before they had stored its tag
-            group, new = group | new, frozenset()
-        groups += [group] if tag_of(group) == tag else []
+        # Members that dropped out of the group's first sum before they had stored its tag are among the new ones.
+        some = islice((one for size in range(len(new)) for one in combinations(sorted(new), size)), _MAX_GUESSES)
+        if whole := next((found for one in chain(some, [new]) if tag_of(found := group.union(one)) == tag), None):
+            groups, new = [*groups, whole], new - whole
     return [group for group in (*groups, new) if hides(group)]
 
 

@@ -56,6 +56,7 @@ class Member:
     channel_key: bytes  # public X25519 key for encrypted messages between two members
     mask_key: bytes  # public X25519 key for pairwise masks
     has_cores: bool = True  # False: it left the federation's core matrices at zero, as a site with DP-SGD does
+    has_loss: bool = True  # False: it withholds its training loss, and its federation's workers say so
 
 
 def threshold_of(members: int) -> int:
@@ -155,6 +156,23 @@ class Roster:
         hides = self._hides(weights, weights)
         return {name: weights.get(name, 0.0) * hides for name in self.places}
 
+    @cached_property
+    def sums_loss(self) -> bool:
+        """Whether the members add their training losses. If some withhold theirs, the rest must hide each other.
+
+        The loss is unmasked with the first segment, so that must hold after the worst dropouts too.
+        """
+        if all(member.has_loss for member in self.members):
+            return True
+        own = self._by_organisation({c: weight for c, weight in self.weights(0).items() if self.member(c).has_loss})
+        weights = sorted(own.values(), reverse=True)
+        return self._are_hidden(weights[:1] + weights[1 + len(self.members) - self.threshold :])
+
+    @cached_property
+    def clipping_weights(self) -> Mapping[str, float]:
+        """Each member's weight in the share of clipped values. Unequal weights can show whose values they were."""
+        return dict.fromkeys(self.places, 1 / len(self.members)) if self.core_limit else self.weights(0)
+
     def opens(self, segment: int, arrived: Collection[str]) -> bool:
         """Return whether a segment may be unmasked, given the clients whose vectors arrived."""
         if not segment and any(self.core_weights.values()) and not self._hides(self.core_weights, arrived):
@@ -174,7 +192,10 @@ class Roster:
         return {client_id: amount / whole for client_id, amount in capped.items()}
 
     def _hides(self, weights: Mapping[str, float], arrived: Collection[str]) -> bool:
-        sent = self._by_organisation({c: weight for c, weight in weights.items() if weight and c in arrived}).values()
+        sent = self._by_organisation({c: weight for c, weight in weights.items() if weight and c in arrived})
+        return self._are_hidden(sent.values())
+
+    def _are_hidden(self, sent: Collection[float]) -> bool:
         return len(sent) >= self.min_organisations and max(sent) <= _MAX_ORGANIZATION_WEIGHT * sum(sent)
 
     def _by_organisation(self, amounts: Mapping[str, float]) -> dict[str, float]:

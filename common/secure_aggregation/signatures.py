@@ -40,10 +40,13 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
     """Build a client's roster entry from its offer."""
     organisation = client_id if signer is None else signer.subject.organisation
     keys = offer.channel_key, offer.mask_key
-    return Member(client_id, organisation, rank, offer.num_examples, offer.scaling, *keys, offer.has_cores)
+    return Member(
+        client_id, organisation, rank, offer.num_examples, offer.scaling, *keys, offer.has_cores, offer.has_loss
+    )
 
 
 def _content(offer: Offer, attempt: Attempt, client_id: str) -> bytes:
     sum_of = (attempt.manifest_digest, attempt.round, attempt.attempt, client_id)
-    terms = (offer.num_examples, offer.scaling, offer.plan, *(() if offer.has_cores else ("without cores",)))
+    lacks = (name for name, has in (("without cores", offer.has_cores), ("without loss", offer.has_loss)) if not has)
+    terms = (offer.num_examples, offer.scaling, offer.plan, *lacks)
     return f"raflora masked sum {sum_of} {terms} {offer.channel_key.hex()} {offer.mask_key.hex()}".encode()

@@ -24,7 +24,10 @@ PREPROCESSING = (
     "image size, and the intensity range of images of more than 8 bits, which is measured from the images unless "
     "data.image_range is set, and whether it replaces DICOM windows"
 )
-MASKING = "for secure aggregation, public keys and encrypted shares of each round's secrets"
+MASKING = (
+    "for secure aggregation, public keys, encrypted shares of each round's secrets, and, as part of the sum, the share "
+    "of values that were clipped"
+)
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
 
 
@@ -58,10 +61,11 @@ def describe_metrics(task: str) -> str:
     return ", with ".join(filter(None, (METRICS, task_spec(task).sends)))
 
 
-def describe_summary(*, has_class_counts: bool) -> str:
+def describe_summary(*, has_class_counts: bool, is_summed: bool = False) -> str:
     """Describe the data summary."""
     classes = "records per class, " if has_class_counts else ""
+    when = "with each evaluation" if is_summed else "on joining"
     return (
-        f"on joining, a data summary: {classes}a histogram of text lengths, the numbers of truncated, empty and "
+        f"{when}, a data summary: {classes}a histogram of text lengths, the numbers of truncated, empty and "
         "duplicate records, and one digest each of all training and all test records"
     )

@@ -105,7 +105,7 @@ class Clipping:
     pace: float = _FIRST_PACE
     furthest: float = 0.0  # the largest change of any part, in the unit of Clipped.times; 0: not measured
     clipped: tuple[Clipped, ...] = ()
-    clipped_share: float = 0.0  # under secure aggregation: the weighted share of values that the sites clipped
+    clipped_share: float = 0.0  # under secure aggregation: the mean share of values that the sites clipped
 
     @property
     def worst(self) -> Mapping[str, Clipped]:

@@ -47,12 +47,15 @@ class RoundReport:
     # The algorithms and accuracy of the decompositions. Older journals lack this field and get the default.
     certificate: RoundCertificate = NO_ROUND_CERTIFICATE
     clipping: Clipping = NO_CLIPPING  # also missing from older journals
+    lacks_cores: bool = False  # as in MaskedSum
 
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""
         content = asdict(self)
         if not self.clipping.clipped_share:  # earlier releases reject the field
             del content["clipping"]["clipped_share"]
+        if not self.lacks_cores:
+            del content["lacks_cores"]
         return content
 
     @classmethod

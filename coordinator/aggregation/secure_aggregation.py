@@ -79,6 +79,7 @@ class MaskedSum:
     cut: float  # the fraction of changes that were clipped to the limit
     train_loss: float | None  # None if no client reported a loss
     members: tuple[Member, ...] = ()  # whose changes it holds
+    lacks_cores: bool = False  # the federation has core matrices, but too few organizations trained theirs
 
 
 def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
@@ -119,9 +120,10 @@ def apply_sum(
             tensors[tensor.name] = (was + mean.changes[tensor.name].reshape(tensor.shape)).astype(np.float32)
             if momentum is not None:
                 tensors[tensor.name] = momentum.on_tensor(tensor.name, tensors[tensor.name], was)
-    has_cores = any(name_of_core(name) in mean.changes for name in merged)
+    has_cores = not mean.lacks_cores and any(name_of_core(name) in mean.changes for name in merged)
     result = assembled(merged, tensors, Participation(ranks, examples, tuple(levels), has_cores))
-    return replace(result, report=replace(result.report, clipping=Clipping(clipped_share=mean.cut)))
+    report = replace(result.report, clipping=Clipping(clipped_share=mean.cut), lacks_cores=mean.lacks_cores)
+    return replace(result, report=report)
 
 
 def _with_core(name: str, previous: Factors, lora_B: Numbers, lora_A: Numbers, core: Numbers) -> MergedModule:
@@ -170,11 +172,13 @@ def dequantized(
                 changes[piece.name][slice(*piece.rows), slice(*piece.columns)] = numbers.reshape(piece.shape)
                 at += piece.count
             for place, limit in enumerate(METERS if segment == 0 else ()):
-                meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0] / sent
+                meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0]
         offset += count
     cut, train_loss, reporting_weight = map(float, meters)
     loss = train_loss / reporting_weight if reporting_weight > 0.0 else None
-    return MaskedSum(changes, cut, loss, tuple(map(roster.member, sorted(arrived))))
+    cut /= sum(roster.clipping_weights[name] for name in arrived)
+    lacks_cores = bool(cores) and of_cores == inf
+    return MaskedSum(changes, cut, loss, tuple(map(roster.member, sorted(arrived))), lacks_cores)
 
 
 def wide_total(inputs: MaskedInputs, count: int) -> WideWords:

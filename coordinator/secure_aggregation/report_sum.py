@@ -34,14 +34,18 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
     further = {name: sums[name] for name, one in QUANTITIES.items() if one.size and name in sums}
     totals = [Evaluation(num_examples, metrics, sums=checked_sums(further, num_examples, further))]
     counts, counted = None, list[str]()
+    withheld = [roster.withheld(inputs.vectors)]
     if CLASS_COUNTS.name in sums:
         num_counted, counts = counts_from(sums[CLASS_COUNTS.name], num_classes, model.task)
+    if counts is not None and counts.is_reduced and not counts.confusion:
+        withheld.append("class counts withheld because every site has a class below its policy.min_cell_size")
+    elif counts is not None:
         own = with_counts(Evaluation(num_counted), encode_counts(counts), "", context.config)
         totals = [replace(totals[0], counts=own.counts)] if num_counted == num_examples else [*totals, own]
         members = next(part.members for part in roster.parts if part.name == CLASS_COUNTS.name)
         counted = sorted(members.intersection(inputs.vectors))
     data = _summary(sums, counts, command.statistics_digest, context) if DATA_SUMMARY.name in sums else None
-    secure = SecureSum(roster.withheld(inputs.vectors), tuple(counted), data)
+    secure = SecureSum("; ".join(filter(None, withheld)), tuple(counted), data)
     return PublishSums(command.number, command.attempt, secure, tuple(one for one in totals if one.num_examples))
 
 

@@ -71,8 +71,9 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         modules_to_save=config.adapter.modules_to_save,
         fewest=asked.min_organisations,
     )
+    wording = Wording(config.model.task, "a site has", CLASS_COUNTS in sums, is_summed=asked.sums_reports)
     optional = (
-        *((one.words(Wording(config.model.task, "a site has", CLASS_COUNTS in sums)), True) for one in sums),
+        *((one.words(wording), True) for one in sums),
         (disclosure.PREPROCESSING, bool(task_spec(config.model.task).processor)),
         (disclosure.describe_metrics(config.model.task), True),
         (disclosure.GAIN, True),

@@ -88,7 +88,7 @@ def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) ->
     """Return the problems that the finished rounds, given oldest first, indicate for the coming ones."""
     if not history:
         return ()
-    return (*_divergence(history, options), *_lone_owner(history, options), *_clipped(history))
+    return (*_divergence(history, options), *_lone_owner(history, options), *_clipped(history), *_no_cores(history[-1]))
 
 
 def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
@@ -222,6 +222,16 @@ def _clipped(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
     if len(newest) > _SHOWN:
         about = "updates of many sites were clipped"
         yield HealthWarning(about, f"{about} in the last {SPAN} rounds: {len(newest)} in all (`raflora rounds`)")
+
+
+def _no_cores(record: RoundRecord) -> Iterator[HealthWarning]:
+    if _report(record).lacks_cores:
+        about = "the core matrices were left out"
+        yield HealthWarning(
+            about,
+            f"{about} of round {record.number}, so only the slices learned: fewer than aggregation.min_organisations "
+            "organizations trained theirs, too few for a secure sum; let more sites that train them take part",
+        )
 
 
 def _has_unbounded_single_owner(options: MethodOptions) -> bool:

@@ -22,15 +22,18 @@ from raflora.common.reports.counting import count_predictions, softmax
 from raflora.common.reports.report import report_of
 from raflora.common.transport.connection import Connection
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.servicers.reports_view import data_report, metrics_reports
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.watching.warnings import evaluation_warnings
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 from raflora.worker.guard import egress
+from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.secure_aggregation.report_participant import ReportParticipant
 
 pytestmark = pytest.mark.search
+OWN = SitePolicy(may_send_own_results=True)
 
 
 def federation(folder: Path, **changes: object) -> CoordinatorConfig:
@@ -76,6 +79,31 @@ async def test_the_report_is_that_of_the_pooled_records_and_a_missing_site_is_no
     logits, labels = predictions_of("ada", 3)
     cells = Counter(zip(labels.tolist(), logits.argmax(axis=1).tolist(), strict=True))
     assert (own["words"], own["report"]["confusion"]) == (egress.MASKED, sorted([*c, n] for c, n in cells.items()))
+    assert own["report"]["data_summary"][4] == 40, "the number of records"
+
+
+@pytest.mark.parametrize("strict", [("ada",), ("ada", "bob", "cem")])
+async def test_the_coordinator_cannot_tell_which_site_has_only_small_classes_or_who_knows_the_loss(
+    strict: tuple[str, ...], tmp_path: Path
+) -> None:
+    config, names = federation(tmp_path, rounds__min_clients=4), ("ada", "bob", "cem")
+    policies = {name: SitePolicy(min_cell_size=35) for name in strict} | {"dan": SitePolicy(may_send_metrics=False)}
+    async with (
+        serving(config) as address,
+        at_work(tmp_path, address, policies, {}, (*names, "dan"), trainer=COMMAND) as sites,
+    ):
+        await asyncio.gather(*sites.values())
+    [record] = stored(config).history
+    statuses = {result.counts_status for *_, result in record.evaluations}
+    assert (len(record.evaluations), statuses) == (3, {"not_summed" if strict == names else "summed"})
+    assert ("every site has a class below" in record.withheld) == (strict == names)
+    assert train_loss_of(record) is None, "one dropout would have left two sites in it"
+    async with (
+        serving(config) as address,
+        at_work(tmp_path, address, {"bob": OWN}, names=["bob"], trainer=COMMAND) as sites,
+    ):
+        with pytest.raises(PolicyRefused, match="in the clear"):
+            await sites["bob"]
 
 
 async def test_a_sum_goes_on_after_everybody_restarts_in_the_middle_of_it(
@@ -83,7 +111,7 @@ async def test_a_sum_goes_on_after_everybody_restarts_in_the_middle_of_it(
 ) -> None:
     """Bob sends his own results, and Cem has a privacy budget, so that three organizations remain for the counts."""
     config, masking_began, stopped = federation(tmp_path), Event(), Event()
-    policies = {"bob": SitePolicy(may_send_own_results=True), "cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8))}
+    policies = {"bob": OWN, "cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8))}
     vector = ReportParticipant.report_vector
 
     def slowly(self: ReportParticipant) -> bytes:

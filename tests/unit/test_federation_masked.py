@@ -214,6 +214,19 @@ def test_the_sum_after_a_rollback_has_the_members_of_the_discarded_one() -> None
     assert summed(state, *members(state)).round == 2
 
 
+def test_the_cap_on_rare_ranks_does_not_pause_the_sum_after_a_rollback() -> None:
+    rules = {"min_clients": 5, "quorum": 4, "masks_updates": True, "caps_rare_ranks": True, "min_organisations": 3}
+    state = after(
+        joins(DAN, max_rank=6), joins(EVE, max_rank=8), start=started(**rules, recovery=Recovery(3), training=TRAINING)
+    )
+    state = after(ChangeRules(replace(state.known_rules, min_clients=4)), *does_step(*FIVE), lost(EVE), start=state)
+    state = summed(state, *FIVE[:4])
+    assert [each.rank for each in state.history[0].contributions] == [2, 4, 6, 6]
+    state = after(RollBack(TRAINING, 0), start=state)
+    assert [each.rank for each in opened(state).assignments] == [2, 4, 4, 4]
+    assert summed(state, *FIVE[:4]).round == 2
+
+
 @pytest.mark.parametrize("step", [MaskedStep.WORK, MaskedStep.SHARE, MaskedStep.MASK])
 def test_a_dropout_after_a_rollback_pauses_before_unmasking_until_the_operator_accepts_it(step: MaskedStep) -> None:
     state = rolled_back(min_clients=5)

@@ -19,6 +19,9 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.aggregation.secure_aggregation import MaskedJob, aggregate_masked
 from raflora.coordinator.federation.ranks import cohort_of
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.global_adapter.merging import MergedRound
+from raflora.coordinator.watching.warnings import training_warnings
 from raflora.worker.secure_aggregation.vector import KeptTraining, has_trained_cores
 
 RANK, T5 = 8, "encoder.block.0.layer.0.SelfAttention.v"
@@ -37,12 +40,13 @@ def update_of(site, gain=1.0):
     return begun, Adapter(begun.modules, {f"{T5}.core": 16 * core, "q.core": core})
 
 
-def aggregated(folder, gains=(1, 1, 1, 1, 1), lost=()):
+def aggregated(folder, gains=(1, 1, 1, 1, 1), lost=(), withholding=()):
     roster, kept = roster_of(SITES)
     trained, members = {}, []
     for site, member, gain in zip(SITES, roster.members, gains, strict=True):
         steps, layout = steps_in(PLAN, site.num_examples), Layout(WITH_CORES, site.rank)
         begun, update = update_of(site, gain)
+        member = replace(member, has_loss=site not in withholding)  # noqa: PLW2901
         members.append(replace(member, scaling=1.0, has_cores=has_trained_cores(update, layout)))
         trained[site.client_id] = KeptTraining(
             *(begun, update, Layout(SPEC, site.rank), 1.0, 1.0, usual_change(PLAN.learning_rate, steps), 4.0),
@@ -86,16 +90,25 @@ def test_a_site_clips_its_own_broken_core_and_the_share_is_reported(tmp_path):
     result, _, _ = aggregated(tmp_path, gains=(1000, 1, 1, 1, 1))
     expected = products(without.adapter)
     assert np.linalg.norm(products(result.adapter) - expected) < 0.05 * np.linalg.norm(expected)
-    assert result.report.clipping.clipped_share == pytest.approx(50 / 350, abs=1e-3)
+    assert result.report.clipping.clipped_share == pytest.approx(1 / 5, abs=1e-3), "whatever the site's size"
 
 
 def test_sites_that_train_no_cores_do_not_count_toward_hiding_those_of_the_others(tmp_path):
-    _, total, _ = aggregated(tmp_path, gains=(0, 0, 0, 1, 1))
+    result, total, _ = aggregated(tmp_path, gains=(0, 0, 0, 1, 1))
     assert not total.changes["q.core"].any()
+    record = RoundRecord(1, 1, "", 0, 0, 0, (), MergedRound(result.adapter, "", result.report, 0.0).to_json())
+    [warning] = training_warnings([record], MethodOptions("raflora-factors"))
+    assert warning.sentence.startswith("the core matrices were left out of round 1")
+    assert not aggregated(tmp_path, gains=(0, 0, 1, 1, 1))[0].report.lacks_cores
     with pytest.raises(InvalidRequest, match="unmasking needs at least 3"):
         aggregated(tmp_path, gains=(0, 0, 1, 1, 1), lost=("site-02",))
-    offer = Offer(bytes(32), bytes(32), 5, 1.0, "plan", has_cores=False)
+    offer = Offer(bytes(32), bytes(32), 5, 1.0, "plan", has_cores=False, has_loss=False)
     assert read_offer(offer.to_bytes(), "") == offer
+
+
+@pytest.mark.parametrize(("withholding", "loss"), [(1, pytest.approx(1.0, abs=0.01)), (2, None), (4, None)])
+def test_training_losses_are_summed_only_if_three_would_remain_after_a_dropout(tmp_path, withholding, loss):
+    assert aggregated(tmp_path, withholding=SITES[:withholding])[1].train_loss == loss
 
 
 def test_dithering_keeps_a_change_below_half_a_step():

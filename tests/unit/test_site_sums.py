@@ -36,7 +36,8 @@ from raflora.worker.guard import egress
 from raflora.worker.guard.policy import PolicyRefused, stricter
 from raflora.worker.guard.report_offer import offered_reports
 from raflora.worker.messages import Blob, HandshakeResult, MaskedMember, MaskedTask, ModelRequest, Task, TaskKind
-from raflora.worker.secure_aggregation.report_participant import ReportParticipant
+from raflora.worker.secure_aggregation.report_participant import ReportParticipant, check_is_in_no_group
+from raflora.worker.trainer_protocol import EvaluationPlan
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)
 WELCOME = HandshakeResult(1, "notes", MODEL, wants_statistics=True, wants_reports=True, wants_sums=("calibration",))
@@ -68,6 +69,7 @@ def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_su
         site(tmp_path, may_send_own_results=False),
     )
     assert "policy.may_send_own_results=false" in consent_settings(site(tmp_path), secure)
+    assert "with each evaluation, a data summary" in " ".join(upload_lines(config, secure))
     assert offered_reports(config, secure).sent == tuple(QUANTITIES)
     assert offered_reports(config, replace(secure, sums_reports=False)).sent == ("head_statistics",)
 
@@ -114,7 +116,7 @@ def test_ratios_entities_and_withheld_counts_survive_their_vectors() -> None:
 
 def roster(**holdings: Mapping[str, str | None]) -> ReportRoster:
     members = [Member(name, name, 1, 1, 1.0, b"", b"") for name in holdings]
-    plans = [json.dumps({part: (2, tag) for part, tag in own.items()}) for own in holdings.values()]
+    plans = ["0" * 64 + json.dumps({part: (2, tag) for part, tag in own.items()}) for own in holdings.values()]
     return report_roster(Attempt("", 1, 1), members, plans, 3)
 
 
@@ -128,6 +130,14 @@ def test_a_newcomer_is_in_no_part_until_there_are_three() -> None:
     assert set(covered(roster(a=old, b=old, c=old, d=new, e=new, f=new)).values()) == {"abcdef"}
     assert covered(roster(a=old, b=old, d=new)) == {"metrics/loss": "abd"}
     assert set(covered(roster(a=old, b=old, c=new)).values()) == {"abc"}, "c dropped out before it stored the tag"
+    moments = [{"metrics/target_sd": tag, "metrics/rmse": None} for tag in (tag_of("abc"), "")]
+    assert set(covered(roster(a=moments[0], b=moments[0], c=moments[0], d=moments[1])).values()) == {"abc"}
+
+
+def test_a_group_finds_the_member_without_its_tag_among_newcomers() -> None:
+    old, new = {"class_counts": tag_of("abcd")}, {"class_counts": ""}
+    assert covered(roster(a=old, b=old, c=old, d=new, e=new)) == {"class_counts": "abcd"}
+    assert covered(roster(a=old, b=old, c=old, e=new)) == {}
 
 
 def test_two_parts_never_differ_in_fewer_than_three_organizations() -> None:
@@ -140,7 +150,9 @@ def test_two_parts_never_differ_in_fewer_than_three_organizations() -> None:
     assert [found.opens(part, "abcde") for part in (0, 1)] == [False, True]
 
 
-def secure_sum(folder: Path, number: int, names: str, arrived: str, adapter: str = "") -> dict[str, list[float]]:
+def secure_sum(
+    folder: Path, number: int, names: str, arrived: str, adapter: str = "", **max_examples: int
+) -> dict[str, list[float] | str]:
     """Run a sum with real keys. Every step starts from the sites' files, as after a restart."""
     plan = TrainingPlan(0.1, 4, 1.0, 1, 0.0, 1.0, 0, 0)
     task = Task(TaskKind.EVALUATE, number, 1, 1, 1, 1.0, Blob(adapter or str(number), 1), plan, "manifest")
@@ -149,8 +161,9 @@ def secure_sum(folder: Path, number: int, names: str, arrived: str, adapter: str
     def at(name: str) -> ReportParticipant:
         (folder / name).mkdir(exist_ok=True)
         members = (MaskedMember(n, 1, keys[n], shares[n].sealed[name] if shares else b"", n in arrived) for n in keys)
+        own = replace(task, evaluation=EvaluationPlan(max_examples=max_examples.get(name, 0)))
         return ReportParticipant(
-            folder / name, name, None, SitePolicy(), task, MaskedTask(MaskedStep.WORK, 3, tuple(members))
+            folder / name, name, None, SitePolicy(), own, MaskedTask(MaskedStep.WORK, 3, tuple(members))
         )
 
     keys |= {name: at(name).offer_report({"class_counts": (1.0,) * 500, "metrics/loss": (2.0, 1.0)}) for name in names}
@@ -164,7 +177,8 @@ def secure_sum(folder: Path, number: int, names: str, arrived: str, adapter: str
     inputs = MaskedInputs(found, {name: one.seed_digests for name, one in shares.items()}, vectors, openings)
     assert all(len(one.shares[arrived[0]]) == sum(found.opens(n, arrived) for n in (0, 1)) for one in openings.values())
     totals = wide_totals(inputs, [part.size for part in found.parts])
-    return {found.parts[place].name: from_wide_words(words)[:2].tolist() for place, words in totals.items()}
+    sums = {found.parts[place].name: from_wide_words(words)[:2].tolist() for place, words in totals.items()}
+    return {**sums, "why": found.withheld(arrived)} if max_examples else sums
 
 
 def test_sites_unmask_class_counts_only_for_their_whole_group_and_an_adapter_only_once(tmp_path: Path) -> None:
@@ -175,3 +189,23 @@ def test_sites_unmask_class_counts_only_for_their_whole_group_and_an_adapter_onl
     assert secure_sum(tmp_path, 4, "abcde", "abcde") == whole
     with pytest.raises(PolicyRefused, match="already taken part"):
         secure_sum(tmp_path, 5, "abcd", "abcd", adapter="4")
+
+
+def test_a_group_sums_its_class_counts_only_over_the_records_of_its_first_sum(tmp_path: Path) -> None:
+    assert "class_counts" in secure_sum(tmp_path, 1, "abc", "abc", a=100, b=100, c=100)
+    found = secure_sum(tmp_path, 2, "abc", "abc", a=0)
+    assert found.keys() == {"metrics/loss", "why"}
+    assert "class counts withheld because evaluation.max_examples differs" in found["why"]
+    assert "class_counts" in secure_sum(tmp_path, 3, "abc", "abc", a=100, b=100, c=100)
+
+
+def test_sites_refuse_a_sum_in_which_others_evaluate_fewer_records(tmp_path: Path) -> None:
+    with pytest.raises(PolicyRefused, match="'b' received a different evaluation plan"):
+        secure_sum(tmp_path, 1, "abc", "abc", b=1, c=1)
+
+
+def test_a_member_of_a_group_may_not_turn_to_results_in_the_clear(tmp_path: Path) -> None:
+    check_is_in_no_group(tmp_path / "a")
+    secure_sum(tmp_path, 1, "abc", "abc")
+    with pytest.raises(PolicyRefused, match="in the clear"):
+        check_is_in_no_group(tmp_path / "a")

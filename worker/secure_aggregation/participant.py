@@ -49,7 +49,7 @@ class Participant:
     task: Task
     asked: MaskedTask
     has_cores: bool = False  # the federation trains core matrices with the slices
-    holdings: str = ""  # in an evaluation, the parts that this site offers in place of a plan
+    holdings: str = ""  # in an evaluation, the parts that this site offers after its plan
 
     @property
     def attempt(self) -> Attempt:
@@ -61,19 +61,19 @@ class Participant:
 
     @cached_property
     def plan(self) -> str:
-        """The digest of the training plan, which must be the same for all members."""
-        left_out = ("seed", *(() if self.has_cores else _COMPARED_WITH_CORES))
-        received = {name: value for name, value in asdict(self.task.plan).items() if name not in left_out}
-        received |= {"max_change": self.task.max_change} if self.has_cores else {}
+        """The digest of the training or evaluation plan, which must be the same for all members."""
+        task, left_out = self.task, ("seed", "metric", *(() if self.has_cores else _COMPARED_WITH_CORES))
+        plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
+        received = {name: value for name, value in asdict(plan).items() if name not in left_out}
+        received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
 
-    def offer(self, update: str, num_examples: int, *, trained_cores: bool = True) -> bytes:
+    def offer(self, update: str, num_examples: int, *, trained_cores: bool = True, has_loss: bool = True) -> bytes:
         """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
-        offer = Offer(
-            *keys, num_examples, float(self.task.scaling), self.holdings or self.plan, has_cores=trained_cores
-        )
+        plan, scaling = self.plan + self.holdings, float(self.task.scaling)
+        offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         papers = self.papers
         if papers is not None and papers.certificate is not None and papers.key is not None:
             offer = sign_offer(offer, self.attempt, self.client_id, papers.certificate, papers.key)
@@ -137,8 +137,9 @@ class Participant:
             signer = signer_of(offer, self.attempt, member.client_id, authority)
             if signer is None and is_signed:
                 raise PolicyRefused(f"secure aggregation: the keys of {member.client_id!r} are not signed")
-            if offer.plan != self.plan and self.task.kind is not TaskKind.EVALUATE:
-                raise PolicyRefused(f"secure aggregation: {member.client_id!r} received a different training plan")
+            if not offer.plan.startswith(self.plan):
+                kind = "evaluation" if self.task.kind is TaskKind.EVALUATE else "training"
+                raise PolicyRefused(f"secure aggregation: {member.client_id!r} received a different {kind} plan")
             found = member_of(offer, member.client_id, member.lora_rank, signer)
             policy.check_partner(self.policy, found.organisation, "" if signer is None else signer.key_digest)
             members.append(found)

@@ -3,14 +3,15 @@
 import json
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from raflora.common.reports.sums import Sums
-from raflora.common.reports.vectors import FIXED
+from raflora.common.reports.vectors import FIXED, OF_TEST_RECORDS
 from raflora.common.secure_aggregation.messages import read_offer
-from raflora.common.secure_aggregation.report_roster import MAX_PARTS, PART_NAME, ReportRoster, tag_of
+from raflora.common.secure_aggregation.report_roster import MAX_PARTS, PART_NAME, RESAMPLED, ReportRoster, tag_of
 from raflora.common.secure_aggregation.wide_sum import MAX_SUM
 from raflora.common.system.durable import write_durably
 from raflora.worker.guard.policy import PolicyRefused
@@ -20,6 +21,7 @@ from raflora.worker.secure_aggregation.secrets import agree_on_sharers
 from raflora.worker.secure_aggregation.vector import masked_wide_words
 
 GROUPS = "sum-groups.json"  # the tag of this site's group, by manifest and fixed part
+_MAX_EXAMPLES = "evaluation.max_examples"  # stored with the tags: it selected the records of the groups' first sum
 _VALUES = "report-sum.json"  # the offer and the values of the current sum
 _VECTOR = "masked-report"
 
@@ -29,17 +31,20 @@ class ReportParticipant(Participant):
 
     def offer_report(self, values: Sums) -> bytes:
         """Store the values and return the offer. Raises PolicyRefused if they were already summed for this adapter."""
-        tags = self._read(GROUPS).get(self.task.manifest_digest, {})
+        tags = _read(self.state_dir / GROUPS).get(self.task.manifest_digest, {})
+        if tags.get(_MAX_EXAMPLES) != self.task.evaluation.max_examples:
+            tags |= dict.fromkeys(tags.keys() & OF_TEST_RECORDS, RESAMPLED)
         names = sorted(filter(PART_NAME.fullmatch, values))[:MAX_PARTS]
         holdings = {name: (len(values[name]), tags.get(name, "") if name in FIXED else None) for name in names}
         plan = json.dumps(holdings, separators=(",", ":"))
         offer = replace(self, holdings=plan).offer(f"evaluation/{self.task.adapter.digest}", 1)
-        write_durably(self.state_dir / _VALUES, json.dumps({"plan": plan, "values": values}).encode(), mode=0o600)
+        stored = {"plan": self.plan + plan, "values": values}
+        write_durably(self.state_dir / _VALUES, json.dumps(stored).encode(), mode=0o600)
         return offer
 
     def report_vector(self) -> bytes:
         """Return the masked values. The groups that they are summed in are stored before they can be sent."""
-        roster, stored, groups = self.roster, self._read(_VALUES), self._read(GROUPS)
+        roster, stored, groups = self.roster, _read(self.state_dir / _VALUES), _read(self.state_dir / GROUPS)
         assert isinstance(roster, ReportRoster), "not the sum of an evaluation"  # noqa: S101
         kept = agree_on_sharers(self._kept, roster, self._sealed)
         if stored.get("plan") != self._relayed_plan:
@@ -51,6 +56,7 @@ class ReportParticipant(Participant):
             own = np.array(stored["values"][part.name]) if self.client_id in part.members else np.zeros(part.size)
             if part.is_fixed and self.client_id in part.members:
                 tags[part.name] = tag_of(next(group for group in part.groups if self.client_id in group))
+                tags |= {_MAX_EXAMPLES: self.task.evaluation.max_examples} if part.name in OF_TEST_RECORDS else {}
             # Only the loss of a diverged adapter is clipped, and it stays far above any other.
             pieces.append(masked_wide_words(own.clip(-most, most), kept, roster, frozenset(self._sealed), segment))
         write_durably(self.state_dir / GROUPS, json.dumps(groups).encode())
@@ -62,12 +68,20 @@ class ReportParticipant(Participant):
     def _relayed_plan(self) -> str:
         return read_offer(next(m.keys for m in self.asked.members if m.client_id == self.client_id), "this site").plan
 
-    def _read(self, name: str) -> dict[str, Any]:
-        try:
-            return dict(json.loads((self.state_dir / name).read_bytes()))
-        except FileNotFoundError:
-            return {}
-        except (ValueError, TypeError) as error:
-            raise RecordDamaged(
-                f"{self.state_dir / name}: cannot be read ({error}); restore it from a backup"
-            ) from None
+
+def check_is_in_no_group(state_dir: Path) -> None:
+    """Raise PolicyRefused if results in the clear could be subtracted from sums that hide other sites."""
+    if any(_read(state_dir / GROUPS).values()):
+        raise PolicyRefused(
+            "secure aggregation: this site's results are in secure sums, and sending them in the clear would help to "
+            "reveal those of the other sites; unset policy.may_send_own_results and evaluator"
+        )
+
+
+def _read(path: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except FileNotFoundError:
+        return {}
+    except (ValueError, TypeError) as error:
+        raise RecordDamaged(f"{path}: cannot be read ({error}); restore it from a backup") from None

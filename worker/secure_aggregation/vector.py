@@ -127,9 +127,11 @@ class QuantizedUpdate:
                 yield place, "", self._words(lora_A[low:high], self._weights[place], roster.limit)
                 yield place, "", self._words(lora_B[:, low:high], self._weights[place], roster.scaled_limit)
         clipped_fraction = 1.0 if self.are_clipped else self._num_clipped / self._count
-        meters = clipped_fraction, trained.train_loss or 0.0, float(trained.train_loss is not None)
-        for value, limit in zip(meters, METERS, strict=True):
-            yield 0, "", self._words(np.array([value]), self._weights[0], limit)
+        loss = trained.train_loss if roster.sums_loss and roster.member(self._client_id).has_loss else None
+        meters = clipped_fraction, loss or 0.0, float(loss is not None)
+        weights = roster.clipping_weights[self._client_id], self._weights[0], self._weights[0]
+        for value, weight, limit in zip(meters, weights, METERS, strict=True):
+            yield 0, "", self._words(np.array([value]), weight, limit)
 
     def _words(self, changes: Numbers, weight: float, limit: float, dither: str = "") -> Words:
         self._count += changes.size

@@ -4,6 +4,8 @@ The difference between two such sums says something about a site that is in only
 pause the federation before anything is unmasked, and resuming it accepts exactly those members.
 """
 
+from dataclasses import replace
+
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import RoundAbandoned
 from raflora.coordinator.federation.ranks import cohort_of, select_cohort
@@ -49,4 +51,8 @@ def _discarded_members(state: State) -> Cohort:
         return ()
     start = state.adapter_round
     record = next((each for each in reversed(state.history) if state.start_of(each.number) == start), None)
-    return tuple((each.client_id, each.rank) for each in record.contributions) if record else ()
+    members = tuple((each.client_id, each.rank) for each in record.contributions) if record else ()
+    if not state.known_rules.caps_rare_ranks or any(name not in state.clients for name, _ in members):
+        return members
+    # After a dropout, the highest ranks stayed masked, so a sum without them repeats all that was unmasked.
+    return cohort_of(state.known_rules, [replace(state.clients[name], rank=rank) for name, rank in members])
