@@ -91,10 +91,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _never_fail_on_encoding()
     quiet_grpc_core()
     try:
-        if not tokens or tokens[0] in app.help_flags:
-            app.resolved_commands()  # the command list shows each command's summary, so load them all
-        elif tokens[0] == "site" and set(tokens[1:]) <= set(app.help_flags):
-            app["site"].resolved_commands()
+        group, rest = (app["site"], tokens[1:]) if tokens[:1] == ["site"] else (app, tokens)
+        if not rest or rest[0] in app.help_flags:
+            group.resolved_commands()  # the command list shows each command's summary, so load them all
         result = app(tokens, exit_on_error=False, print_error=False)
         sys.stdout.flush()
     except MissingArgumentError as error:
