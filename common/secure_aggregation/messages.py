@@ -16,6 +16,7 @@ from raflora.common.secure_aggregation.crypto import KEY_BYTES, SEAL_BYTES
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import SHARE_BYTES
 
+MAX_OFFERED_NOISE = 1e6
 _MAX_OFFER_BYTES = 16 << 10  # two keys, a signature and a certificate
 _DIGEST_BYTES = 32
 _OFFERED = {
@@ -41,7 +42,9 @@ class Offer:
     plan: str  # digest of the member's training plan, which must be the same for all members
     certificate: str = ""  # PEM
     signature: bytes = b""
-    has_cores: bool = True  # this and the next as in Member
+    has_cores: bool = True  # this field and the next three are as in Member
+    noise: float = 0.0
+    shares_noise: bool = False
     has_loss: bool = True
 
     def to_bytes(self) -> bytes:
@@ -56,6 +59,7 @@ class Offer:
                 "certificate": self.certificate,
                 "signature": _text(self.signature),
                 **{name: False for name in _FLAGS if not getattr(self, name)},
+                **({"noise": self.noise, "shares_noise": self.shares_noise} if self.noise else {}),
             }
         )
 
@@ -89,8 +93,11 @@ def read_offer(content: bytes, whose: str) -> Offer:
     if len(content) > _MAX_OFFER_BYTES:
         raise InvalidRequest(f"{whose}: keys of {len(content)} bytes; at most {_MAX_OFFER_BYTES} are accepted")
     payload = _read(content, whose, None)
-    flags = [payload.pop(name, True) for name in _FLAGS]
-    if set(payload) != set(_OFFERED) or not all(isinstance(flag, bool) for flag in flags):
+    flags = {name: payload.pop(name, True) for name in _FLAGS}
+    noise, shares_noise = payload.pop("noise", 0.0), payload.pop("shares_noise", False)
+    if not (isinstance(noise, float) and 0 <= noise <= MAX_OFFERED_NOISE and isinstance(shares_noise, bool)):
+        raise InvalidRequest(f"{whose}: the key offer has an invalid noise multiplier")
+    if set(payload) != set(_OFFERED) or not all(isinstance(flag, bool) for flag in flags.values()):
         raise InvalidRequest(f"{whose}: not a secure aggregation message")
     wrong = next((name for name, kind in _OFFERED.items() if type(payload[name]) is not kind), None)
     if wrong or payload["num_examples"] < 1 or not 0 < payload["scaling"] < inf:
@@ -103,7 +110,9 @@ def read_offer(content: bytes, whose: str) -> Offer:
         payload["plan"],
         payload["certificate"],
         _bytes(payload["signature"], None, whose),
-        *flags,
+        noise=noise,
+        shares_noise=shares_noise and bool(noise),
+        **flags,
     )
 
 
