@@ -55,7 +55,7 @@ class RoundRow:
     key: RunKey
     round: int
     learning_rate_now: float
-    train_loss: float  # mean over the round's clients, weighted by num_examples
+    train_loss: float  # mean over the round's clients, weighted by num_examples; NaN in a private federation
     contributors: int
     rho: float
     effective_rank: float

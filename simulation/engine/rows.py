@@ -80,7 +80,8 @@ def _round_row(key: RunKey, learning_rate: float, record: RoundRecord, body: dic
         key=key,
         round=record.number,
         learning_rate_now=learning_rate,
-        train_loss=sum(update.metrics["train_loss"] * update.num_examples for update in updates) / num_examples,
+        train_loss=sum(update.metrics.get("train_loss", math.nan) * update.num_examples for update in updates)
+        / num_examples,
         contributors=len(updates),
         rho=report.rho,
         effective_rank=report.effective_rank,
