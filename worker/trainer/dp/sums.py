@@ -72,7 +72,11 @@ def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_
 
 
 def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers:
-    """Scale each unit's gradient to length 1, so that no clipping norm has to be tuned."""
+    """Scale each unit's gradient to a length that follows its loss, so that no clipping norm has to be tuned.
+
+    The length is twice the probability of a wrong answer, and at most 1. If all had the length 1, the records that are
+    already right would go on pulling every input toward the most frequent class.
+    """
     named = live_cores(model.layers, model.adapter_name)
     cores = [named[name_of_core(module.name)] for module in model.spec.modules]
     check_model(model.live)
@@ -81,9 +85,11 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
         work = ClippedGradients(model, summed.collator, collected, LEAST_TRIED)
         work.try_out([summed.examples[unit[0]] for unit in summed.units[:LEAST_TRIED]])
         for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().double()):
-            gradient = sum(rows, start=torch.zeros_like(total))
-            if 0 < (length := float(gradient.norm())) < math.inf:
-                total += gradient / length
+            own, count = torch.zeros(len(total) + 1, dtype=torch.float64), 0
+            for row in rows:
+                own, count = own + row, count + 1
+            if 0 < (length := float(own[:-1].norm())) < math.inf and (loss := float(own[-1])) > 0:
+                total.add_(own[:-1], alpha=min(1.0, -2 * math.expm1(-loss / count)) / length)
     return total.numpy()
 
 

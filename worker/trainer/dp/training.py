@@ -152,11 +152,11 @@ class ClippedGradients:
     def add(self, sums: dict[torch.Tensor, torch.Tensor], examples: list[Example], clip: float) -> float:
         """Add the examples' clipped gradients to `sums` and return the sum of their losses."""
         self._model.live.train()
-        found, loss = self._gradients(examples)
+        found, losses = self._gradients(examples)
         shares = clip_factors(self._norms_of(found, len(examples)), clip)
         for parameter, gradients in found.items():
             sums[parameter] += gradients.total(shares)
-        return loss
+        return float(losses.sum())
 
     def add_as_one(
         self, sums: dict[torch.Tensor, torch.Tensor], examples: Sequence[Example], unit: Sequence[int], clip: float
@@ -170,11 +170,11 @@ class ClippedGradients:
         return loss
 
     def dense(self, examples: list[Example], parameters: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Return each example's unclipped gradients of these parameters in one row, [examples, values]."""
+        """Return each example's unclipped gradients of these parameters and its loss, [examples, values + 1]."""
         self._model.live.train()
-        found, count = self._gradients(examples)[0], len(examples)
+        (found, losses), count = self._gradients(examples), len(examples)
         parts = (found[p].dense().flatten(1) if p in found else p.new_zeros(count, p.numel()) for p in parameters)
-        return torch.cat(list(parts), dim=1)
+        return torch.cat([*parts, losses[:, None].float()], dim=1)
 
     def try_out(self, examples: list[Example]) -> None:
         """Raise NotPrivate unless each example has the same gradient in a batch as on its own.
@@ -202,11 +202,11 @@ class ClippedGradients:
             squares += each.squares()
         return squares.sqrt()
 
-    def _gradients(self, examples: list[Example]) -> tuple[Gradients, float]:
+    def _gradients(self, examples: list[Example]) -> tuple[Gradients, torch.Tensor]:
         model, dtype = self._model, self._model.dtype
         inputs = {name: value.to(model.device) for name, value in self._collator(examples).items()}
         self.collected.expect(len(examples))
         with torch.autocast(model.device.type, dtype, enabled=dtype != torch.float32):
-            loss = model.task.example_losses(model.live, inputs).sum()
-        loss.backward()  # type: ignore[no-untyped-call]
-        return self.collected.taken(), float(loss.detach())
+            losses = model.task.example_losses(model.live, inputs)
+        losses.sum().backward()  # type: ignore[no-untyped-call]
+        return self.collected.taken(), losses.detach()
