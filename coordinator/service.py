@@ -42,7 +42,7 @@ from raflora.coordinator.federation.requests import (
     check_join,
 )
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
-from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, part_of, State
+from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State, part_of
 from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.federation.transitions.members import enrolled, member
 from raflora.coordinator.global_adapter.noised_sums import sum_request

@@ -11,12 +11,13 @@ from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 from textwrap import fill
-from typing import Any, TypeAlias
+from typing import Annotated, Any, TypeAlias
 
 from cyclopts import Parameter
 from cyclopts.types import UInt16
+from cyclopts.validators import Number
 
-from raflora.cli.joining.preview import consent_settings, data_lines, record_lines, upload_lines
+from raflora.cli.joining.preview import consent_settings, data_lines, privacy_lines, record_lines, upload_lines
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import welcome_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
@@ -54,6 +55,7 @@ _SHOWN_CHARACTERS = 60
 _LONGEST_NAME = 256  # limit on a file name's length; a token is longer
 _ANSWER_SECONDS = 60.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
+_EPSILON = "policy.privacy.epsilon"
 _FOLLOWING = {"data.train": ("data.one_hot", "data.group_by"), "model.path": ("model.revision",)}  # void after a change
 
 Settings: TypeAlias = dict[str, str]  # TOML values by key, such as "data.train"
@@ -74,6 +76,8 @@ class JoinOptions:
     """With --join: the LoRA rank. 0 profiles the GPU to choose it, or uses 8 on a CPU. Ignored if core-only."""
     yes: bool = False
     """With --join: skip the confirmation prompt."""
+    epsilon: Annotated[float | None, Parameter(validator=Number(gte=0, lte=100))] = None
+    """With --join: this site's privacy budget. Default: the one that a private federation proposes. 0: none."""
 
 
 async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
@@ -94,6 +98,7 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     given |= {} if "coordinator.join_token" in earlier else {_TOKEN_FILE: _toml_string(str(token_file))}
     given |= {"model.path": _toml_string(joining.model)} if joining.model else {}
     given |= {"rank": str(joining.rank)} if joining.rank else {}
+    given |= {_EPSILON: str(joining.epsilon)} if joining.epsilon else {}
     given |= _parsed(set_)
     changed = {key: value for key, value in given.items() if not _is_same(key, value, earlier)}
     if earlier and not changed:
@@ -121,15 +126,17 @@ async def _confirmed(
     The `inherited` settings come from an earlier join, and yield to the data if they name a column that it lacks.
     """
     # These settings suffice to query the coordinator, whose reply names the base model.
-    draft = _settings_of({"model.path": '"?"', **settings})
+    draft = _settings_of({"model.path": '"?"', **_without_budget(settings)})
     rows = _sample_rows(Path(draft.data.train), draft.data)
     absent = {f"data.{key}" for key, name in _explicit_columns(draft).items() if name not in column_names(rows)}
     settings = {
         key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
     }
+    welcome = await _fetch_welcome(with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)})))
+    if welcome.epsilon and joining.epsilon != 0 and not (inherited and _EPSILON not in settings):
+        settings = {_EPSILON: str(welcome.epsilon), "policy.privacy.metrics": '"noised"'} | settings
     draft = _settings_of({"model.path": '"?"', **settings})
     effective = with_policy_file(draft)
-    welcome = await _fetch_welcome(effective)
     task, labels = welcome.model.task, welcome.model.labels
     found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
     base = draft.model.path if draft.model.path != "?" else _hub_model_id(welcome)
@@ -146,8 +153,14 @@ async def _confirmed(
     chosen = _settings_of(settings)
     _print_section("counts", [*await data_lines(chosen, welcome), *lines])
     _print_section("uploads", upload_lines(effective, welcome))
+    _print_section("privacy", privacy_lines(effective.model_copy(update={"data": chosen.data}), welcome))
     _confirm(joining)
     return settings, not chosen.rank and has_gpu_device()
+
+
+def _without_budget(settings: Settings) -> Settings:
+    """Leave out `[policy.privacy]` as long as it lacks its epsilon, which the federation may still propose."""
+    return {key: value for key, value in settings.items() if _EPSILON in settings or ".privacy." not in key}
 
 
 def _write(file: Path, settings: Settings, changed: Iterable[str]) -> None:

@@ -17,6 +17,7 @@ from raflora.common.text import disclosure
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
 from raflora.worker.messages import HandshakeResult
+from raflora.worker.privacy.ledger import is_per_person, trainings_in
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.supervision.process import TaskFailed
@@ -67,7 +68,14 @@ def record_lines(
 def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
     """List everything that this site sends under these settings."""
     policy = config.policy
-    if not config.evaluator:
+    if welcome.epsilon and not config.evaluator:
+        has_head = HEAD_STATISTICS.name in offer_by_settings(config, welcome).sent
+        has_counts = policy.sends_noised_counts and is_summing(config, welcome)
+        how = f"{'with' if policy.privacy else 'without'} noise; {disclosure.SUMMED.format(welcome.min_organisations)}"
+        yield from (
+            f"{one}, {how}" for one in disclosure.describe_noised_sums(has_head=has_head, has_counts=has_counts)
+        )
+    elif not config.evaluator:
         yield plain(
             disclosure.describe_update(
                 trains_core=welcome.trains_core,
@@ -78,19 +86,38 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
         )
     if welcome.min_organisations:
         yield disclosure.MASKING
-    yield from _sums(config, welcome)
+    yield from () if welcome.epsilon else _sums(config, welcome)
     if offers_preprocessing(config, welcome):
         yield f"{disclosure.PREPROCESSING} (to decline: --set policy.may_send_preprocessing=false)"
-    if policy.may_send_metrics and is_summing(config, welcome):
+    if policy.may_send_metrics and is_summing(config, welcome) and not welcome.epsilon:
         seen = disclosure.SUMMED.format(welcome.min_organisations)
         yield f"{disclosure.describe_metrics(welcome.model.task)}; {seen}"
-    elif policy.may_send_metrics:
+    elif policy.may_send_metrics and not is_summing(config, welcome):
         yield disclosure.describe_metrics(welcome.model.task)
     if policy.may_send_gain and policy.may_send_metrics:
         yield disclosure.GAIN
     yield disclosure.PROGRESS
     yield disclosure.TECHNICAL
     yield "never your records"
+
+
+def privacy_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
+    """State the site's privacy budget and its unit, and what a private federation leaves to the site."""
+    if (budget := config.policy.privacy) is None:
+        if welcome.epsilon:
+            yield f"! no privacy budget, although the federation proposes epsilon {welcome.epsilon:g}"
+        return
+    per_person = is_per_person(trainings_in(config.state_dir), config)
+    unit = f"person, by {plain(config.data.group_column or str(config.data.group_by))}" if per_person else "record"
+    yield f"differential privacy with epsilon {budget.epsilon:g} per {unit}, for all that this worker ever trains"
+    if welcome.epsilon:
+        yield f"the federation proposes epsilon {welcome.epsilon:g} (for another budget: --epsilon N; 0 for none)"
+        yield (
+            "this site adds only a part of the noise, so the guarantee holds if fewer than a third of the sites collude"
+            if budget.shared_noise
+            else "this site adds the whole noise itself (for a better model, if you trust most other sites: --set "
+            "policy.privacy.shared_noise=true)"
+        )
 
 
 def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str]:

@@ -3,13 +3,14 @@
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
+from rich.text import Text
 
 from raflora.cli.manual import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
@@ -18,6 +19,7 @@ from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
 from raflora.cli.planning.dp_forecast import forecast_private
 from raflora.cli.planning.dp_screen import private_json, private_screen
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
+from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.output import Format, print_screen
@@ -35,6 +37,10 @@ from raflora.worker.guard.policy_file import with_policy_file
 
 _MAX_LENGTH = 256  # the worker's default
 _NEEDS_RECORDS = "The privacy estimate needs the number of records: pass --examples or --site NAME=RANK:EXAMPLES."
+_DESIGN_NOTE = (
+    "The privacy estimate is for DP-SGD below a given head. With a new head, DP-SGD often ends at chance: create the "
+    "federation with `raflora init --epsilon`."
+)
 _NO_EVALUATION_NOTE = (
     "Sites with a privacy budget do not evaluate unless their policy.privacy.metrics allows it: set "
     "rounds.evaluate_every = 0, or use an evaluator (`raflora docs evaluation`)."
@@ -123,6 +129,8 @@ def plan(
     # Environment overrides are meant for a coordinator or worker on this machine, not for that site.
     worker = None if step.worker is None else with_policy_file(settings_of(WorkerConfig, step.worker, environ={}))
     budget = _budget_of(worker, promised)
+    if budget is None and config.aggregation.epsilon:
+        budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
     census = sites_of(config, Census(sites, site, probe, examples, is_private=budget is not None))
     question = PlanInputs(
         config=config,
@@ -137,26 +145,31 @@ def plan(
 
 def _print_plan(question: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
     answer, notes = plan_federation(question), census.notes
-    private = None
-    if budget is not None:
+    private, sums = None, None
+    if budget is not None and question.config.aggregation.epsilon:
+        sums = forecast_sums(question, budget)
+    elif budget is not None:
         setting, table = question.setting, pages_folder() / TABLE
         curve, caveats = utility_curve_for(
             table, trains_core=setting.trains_core, has_core_beside=setting.core_beside > 0
         )
         private = forecast_private(question, budget, answer.cohort, curve)
-        notes += () if private is None else caveats
-    if budget is not None and private is None:
+        notes += () if private is None else (*caveats, _DESIGN_NOTE)
+    if budget is not None and private is None and sums is None:
         notes += (_NEEDS_RECORDS,)
-    if budget is not None and question.config.rounds.evaluate_every:
+    if budget is not None and question.config.rounds.evaluate_every and not question.config.aggregation.epsilon:
         notes += (_NO_EVALUATION_NOTE,)
-    assumed = PlanAssumptions(question, census.named, notes, says_what_privacy_costs=private is not None)
+    assumed = PlanAssumptions(question, census.named, notes, says_what_privacy_costs=bool(private or sums))
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
+        report |= {"noised_sums": asdict(sums)} if sums else {}
         print(json.dumps(report, indent=2, allow_nan=False))
     else:
         print_screen(plan_screen(answer, assumed))
         if private is not None:
             print_screen(private_screen(private))
+        if sums is not None:
+            print_screen(Text(f"\n{sums.sentence}", "cyan"))
     sys.stdout.flush()
 
 

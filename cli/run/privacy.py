@@ -49,7 +49,9 @@ def privacy(
         set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
         settings, caveats = _with_policy(site_settings_of(config, set_))
         state = existing_folder("state_dir", settings.state_dir, config)
-        report = report_on(state, settings.policy.privacy)
+        report = report_on(
+            state, settings.policy.privacy, has_groups=settings.data.has_groups and not settings.trainer.script
+        )
         report = replace(report, not_covered=(*report.not_covered, *caveats))
     if format == "json":
         print(json.dumps({**asdict(report), "state_dir": str(state.absolute())}, indent=2, allow_nan=False))
@@ -69,6 +71,7 @@ def _with_policy(settings: WorkerConfig) -> tuple[WorkerConfig, tuple[str, ...]]
 def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
     left = report.left
     statistics = ", head statistics" if left.head_statistics else ""
+    statistics += f", {counted(left.noised_sums, 'noised sum')} for the head or of test counts" * bool(left.noised_sums)
     parts: list[RenderableType] = [
         Text(_budget_summary(report), style="bold"),
         Text(),
@@ -85,7 +88,12 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
             table.add_column(heading, justify="left" if heading in {"time", "federation"} else "right")
         for each in report.trainings[-_SHOWN:]:
             rate = f"{100 * each.sampling_rate:.1f} %"
-            cells = (plain(each.time), plain(each.manifest_digest[:12]), f"{each.round}", f"{each.steps}")
+            cells = (
+                plain(each.time),
+                plain(each.manifest_digest[:12]),
+                f"{each.round}",
+                plain(each.query) or f"{each.steps}",
+            )
             table.add_row(*cells, f"{each.num_examples}", rate, f"{each.noise:.2f}")
         parts += [Text(), table]
     parts += [Text(), Text("Not covered by epsilon:"), *(Text(f"  - {plain(what)}") for what in report.not_covered)]
@@ -95,8 +103,13 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
 def _budget_summary(report: PrivacyReport) -> str:
     if not report.budget:
         return "No differential privacy: policy.privacy is not set, and nothing was trained with DP-SGD."
+    what = "release" if any(each.query for each in report.trainings) else "training run"
+    alone = "no useful guarantee" if report.spent_alone is None else f"epsilon {report.spent_alone:.2f}"
+    shared = f"\nThat holds if fewer than a third of the sites collude. If no other site is honest: {alone}."
     return (
-        f"Record-level differential privacy: epsilon {report.spent:.2f} of {report.budget:g} is spent"
+        f"{report.unit.capitalize()}-level differential privacy: "
+        f"epsilon {report.spent:.2f} of {report.budget:g} is spent"
         + (f" at delta {report.delta:.2g}" if report.delta else "")
-        + f", in {counted(len(report.trainings), 'training run')}."
+        + f", in {counted(len(report.trainings), what)}."
+        + shared * report.shares_noise
     )

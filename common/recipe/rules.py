@@ -86,6 +86,12 @@ def head_margin(recipe: Recipe, num_classes: int, skew: float, *, of_tokens: boo
     return float((recipe.token_margin if of_tokens else np.interp(num_classes, classes, margins)) / skew**0.5)
 
 
+def head_confidence(recipe: Recipe, num_classes: int, skew: float) -> float:
+    """Return the largest share of its calibrated logits that the published head keeps, whatever its margin."""
+    share = np.interp(num_classes, (2, recipe.few_classes), (recipe.two_classes_confidence, 1.0))
+    return min(1.0, float(share / skew**0.5))
+
+
 def head_signal(records: float, classes: int, width: int, variance: float) -> float:
     """Return a private head's largest class sum over its noise. `variance`: in a sum that spends the whole budget."""
     return records / classes / sqrt(width * max(variance, 1e-12))

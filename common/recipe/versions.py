@@ -47,6 +47,7 @@ class Recipe:
     many_classes: float = 50.0
     few_classes_margin: float = 2.5  # and the less confidence the head keeps, to leave the adapter a gradient
     many_classes_margin: float = 1.5
+    two_classes_confidence: float = 1.0  # the most that it keeps of its calibrated logits; with `few_classes`, all
     token_margin: float = 4.0  # in NER, the frequent class O takes up most of the margin
     label_gap: float = 8.0  # with label sets, between the mean logits of a label's records and of the others
     hidden_gain: float = 0.5  # a hidden layer computes gain x + offset, where ReLU, GELU and tanh are nearly linear;
@@ -74,8 +75,13 @@ class Recipe:
 
 
 FIRST = Recipe()
-VERSIONS: Mapping[str, Recipe] = {"1": FIRST}
-LATEST = "1"
+VERSIONS: Mapping[str, Recipe] = {
+    "1": FIRST,
+    # A head with few classes reads only a few directions. If it weights them heavily, tiny changes of the adapter fit
+    # the training records, and the features learn nothing that generalizes.
+    "2": replace(FIRST, two_classes_confidence=0.2),
+}
+LATEST = "2"
 
 
 @lru_cache(maxsize=64)

@@ -27,6 +27,6 @@ class Protection:
         if self.max_epsilon is None or self.max_delta is None:
             return "no site claimed a privacy budget"
         return (
-            f"{self.num_private_sites} of {self.num_sites} sites claimed a record-level privacy budget, with epsilon "
+            f"{self.num_private_sites} of {self.num_sites} sites claimed a privacy budget, with epsilon "
             f"up to {self.max_epsilon:g} and delta up to {self.max_delta:.2g}, which the coordinator cannot verify"
         )

@@ -19,7 +19,7 @@ core ends at the usual size, not at Muon's reach.
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
-from math import sqrt
+from math import inf, sqrt
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -68,11 +68,12 @@ class ChangeRule:
     core_scale: float = 1.0  # a factor on the unit of the cores that are trained with slices
     by_factors: bool = False  # only the factors define the usual change, because the head is frozen or Muon is used
     muon: MuonReach | None = None
+    ignores_head: bool = False  # it is frozen, so it differs only by the wire's rounding, and is put back anyway
 
     def scale_of(self, tensor: str, cores: Set[str]) -> float:
         """Return the unit of a non-LoRA tensor's change. `cores` names the core matrices trained with slices."""
         if tensor not in cores:
-            return 1.0
+            return inf if self.ignores_head else 1.0
         return Recipe.core_step * self.core_scale * (layer_factor(tensor) if self.muon else 1.0)
 
 

@@ -5,8 +5,8 @@ With class means mu_c, overall mean mu, class shares p_c and the within-class co
     w_c = t (C + shrinkage trace(C) / d I)^-1 (mu_c - mu)        b_c = -w_c . (mu_c + mu) / 2 + log p_c
 
 The scale t is the inverse temperature. It minimizes the expected loss on new records if the classes are Gaussian.
-If the classes are then far apart, w and b are scaled down together, which changes no prediction. A confident head
-already fits the sites' records and would leave the adapter no gradient to learn from. Training restores the confidence.
+If the classes are then far apart or few, w and b are scaled down together, which changes no prediction. A
+confident head already fits the sites' records and would leave the adapter no gradient. Training restores the confidence.
 
 - Known weakness: the classes share one covariance, which fits NER poorly. Training the adapter makes up for it.
 - Prior work: Fed3R (arXiv 2406.01116), FedNCM (arXiv 2306.03937) and FedCOF (arXiv 2412.14326).
@@ -16,7 +16,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, label_impurity
-from raflora.common.recipe.rules import head_margin, rate_under_skew
+from raflora.common.recipe.rules import head_confidence, head_margin, rate_under_skew
 from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.coordinator.aggregation.round import blas
 
@@ -63,7 +63,9 @@ def with_closed_form_head(
         return None
     margin = head_margin(recipe, layer.num_classes, skew, of_tokens=of_tokens)
     with blas().limit(limits=1):
-        found = _discriminant(statistics, recipe, max_margin=margin)
+        found = _discriminant(
+            statistics, recipe, max_margin=margin, confidence=head_confidence(recipe, layer.num_classes, skew)
+        )
         if found is None:
             return None
         weight, bias = found
@@ -80,7 +82,9 @@ def skew_factor(site_impurities: float, counts: Numbers, recipe: Recipe = FIRST)
     return rate_under_skew(recipe, site_impurities / overall) if overall else 1.0
 
 
-def _discriminant(statistics: HeadStatistics, recipe: Recipe, *, max_margin: float) -> tuple[Numbers, Numbers] | None:
+def _discriminant(
+    statistics: HeadStatistics, recipe: Recipe, *, max_margin: float, confidence: float
+) -> tuple[Numbers, Numbers] | None:
     """Return the weight [classes, width] and the bias [classes]."""
     counts, total, is_known = statistics.counts, statistics.counts.sum(), statistics.counts > 0
     sizes = np.maximum(counts, 1.0)
@@ -99,7 +103,7 @@ def _discriminant(statistics: HeadStatistics, recipe: Recipe, *, max_margin: flo
     scale, margin = _calibrated(centroids, variances / shrunk, counts, log_shares, recipe.calibrated_margin)
     weight = scale * centroids @ whitening.T
     bias = log_shares - scale * np.sum(centroids**2, axis=1) / 2 - weight @ center
-    damping = min(1.0, max_margin / margin)
+    damping = min(confidence, max_margin / margin)
     # Like the weights, the centered bias sums to zero under the class shares, which lets sites infer these shares.
     return damping * weight, damping * (bias - bias @ counts / total)
 

@@ -269,6 +269,7 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     plan = manifest.plan(opened.number, "", num_rounds=opened.num_rounds, head=state.head, training=opened.training)
     muon = MuonReach(plan, manifest.adapter.global_rank) if plan.muon_step else None
     rule = ChangeRule(times, plan.learning_rate, by_factors=muon is not None or state.freezes_head, muon=muon)
+    rule = replace(rule, ignores_head=muon is not None and state.freezes_head)
     if not state.adapter_round:
         return rule
     report, _ = report_from_json(state.history[state.adapter_round - 1].report_json)

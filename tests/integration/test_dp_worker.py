@@ -146,9 +146,7 @@ async def test_a_site_s_claim_is_shown_as_a_claim(tmp_path: Path) -> None:
         status = await observer.finished()
         (client,) = (await observer.status.ListClients(status_pb2.ListClientsRequest())).clients
 
-    assert status.privacy == (
-        "1 of 1 sites claim record-level differential privacy, epsilon 1; this cannot be verified"
-    )
+    assert status.privacy == ("1 of 1 sites claim differential privacy, epsilon 1; this cannot be verified")
     assert (client.claimed_epsilon, client.claimed_delta) == (1.0, 1e-4)
     assert [training.round for training in trainings_in(theirs.state_dir)] == [1, 2]
     screen = Console(width=160, file=StringIO())

@@ -37,9 +37,9 @@ FEATURES_ORDER = ModelOrder(
 MIB = 1 << 20
 
 
-def save_wide_features(folder: Path, *, layers: int = 0) -> Path:
+def save_wide_features(folder: Path, *, layers: int = 0, width: int = WIDTH) -> Path:
     config = FeatureConfig(  # type: ignore[call-arg] # every configuration accepts num_labels
-        hidden_size=WIDTH if not layers else 16,
+        hidden_size=width if not layers else 16,
         num_hidden_layers=layers,
         num_attention_heads=2,
         intermediate_size=24,
@@ -98,12 +98,19 @@ def test_features_are_pooled_or_per_token(wide: DryRunSetup, tmp_path: Path) -> 
     assert measure(bench, run(order, 8), ignore).seconds > 0
 
 
-def test_memory_grows_with_the_rank_by_the_size_of_factors_gradients_and_optimizer_state(wide: DryRunSetup) -> None:
-    small, large, small_again = (measure(wide, run(FEATURES_ORDER, rank), ignore).peak_bytes for rank in (8, 512, 8))
-    # Two factors of 1024 values per rank index, each held as weight, gradient and two optimizer moments.
-    at_least = (512 - 8) * 2 * WIDTH * 4 * 4
+@pytest.mark.search
+def test_memory_grows_with_the_rank_by_the_size_of_factors_gradients_and_optimizer_state(tmp_path: Path) -> None:
+    # malloc reuses resident heap pages that earlier tests have left, so only blocks above its largest mmap threshold,
+    # 32 MiB, show reliably in the resident memory. One factor of this rank is such a block.
+    width, rank = 4096, 2056
+    bench = bench_of(save_wide_features(tmp_path, width=width), FEATURES_ORDER)
+    ranks = (8, rank, 8)
+    small, large, small_again = (
+        measure(bench, run(FEATURES_ORDER, each, steps=3), ignore).peak_bytes for each in ranks
+    )
+    # Two factors, each held as weight, gradient and two optimizer moments.
+    at_least = (rank - 8) * 2 * width * 4 * 4
     assert small > 50 * MIB, "torch alone takes more"
-    # Resident memory is sometimes off by a few MiB; the expected difference is 16 MiB.
     assert 0.7 * at_least < large - small < 4 * at_least
     assert large - small_again > at_least / 2, "the peak of a larger rank must not carry over to the next run"
 

@@ -291,7 +291,7 @@ SECURE = Protection(True, 4, 5, 2, 8.0, 1e-5)
 @pytest.mark.parametrize(
     ("protection", "method", "flags", "fewest", "words"),
     [
-        (SECURE, "raflora-factors", [], 4, "2 of 5 sites claimed a record-level privacy budget, with epsilon up to 8"),
+        (SECURE, "raflora-factors", [], 4, "2 of 5 sites claimed a privacy budget, with epsilon up to 8"),
         (SECURE, "raflora-factors", ["--no-secure-aggregation"], 0, "Secure aggregation is turned off"),
         (Protection(False, 0, 2, 0), "raflora-factors", [], 0, ""),
         (None, "raflora-factors", [], 3, "does not record"),

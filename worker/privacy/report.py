@@ -3,14 +3,15 @@
 The report is built from the worker's state folder only, without network access.
 """
 
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raflora.common.reports.quantities import QUANTITIES
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.guard import egress
-from raflora.worker.privacy.accounting import compute_epsilon
-from raflora.worker.privacy.ledger import LedgerEntry, trainings_in
+from raflora.worker.privacy.accounting import MIN_NOISE, compute_epsilon
+from raflora.worker.privacy.ledger import LedgerEntry, bearing_on, trainings_in
 
 
 @dataclass(frozen=True)
@@ -28,6 +29,7 @@ class EgressSummary:
     class_counts: int = 0  # evaluations that came with class counts
     data_summaries: int = 0
     other_sums: tuple[str, ...] = ()  # names of the further sums over sites ever sent
+    noised_sums: int = 0  # for a private head and of test counts; `evaluations` and `head_statistics` exclude them
 
 
 @dataclass(frozen=True)
@@ -40,31 +42,47 @@ class PrivacyReport:
     trainings: tuple[LedgerEntry, ...]
     left: EgressSummary
     not_covered: tuple[str, ...]  # human-readable descriptions
+    unit: str = "record"  # or "person"
+    shares_noise: bool = False  # `spent` then holds only if fewer than a third of the sites collude
+    spent_alone: float | None = 0.0  # if no other site is honest; None: too large to mean anything
 
 
-def report_on(state_dir: Path, policy: PrivacyPolicy | None) -> PrivacyReport:
+def report_on(state_dir: Path, policy: PrivacyPolicy | None, *, has_groups: bool = False) -> PrivacyReport:
     """Build the privacy report. Without `policy`, the budget is taken from the ledger's last entry.
 
-    Raises LedgerDamaged.
+    `has_groups` says whether an empty ledger will be per person. Raises LedgerDamaged.
     """
     trainings, left = trainings_in(state_dir), _summarize_egress(state_dir)
     last = trainings[-1] if trainings else None
     budget = policy.epsilon if policy else last.epsilon if last else 0.0
     delta = (policy.delta if policy else None) or (last.delta if last else 0.0)
-    spent = compute_epsilon([training.cost for training in trainings], delta) if trainings else 0.0
-    return PrivacyReport(budget, delta, spent, trainings, left, _not_covered(left, policy))
+    alone = [replace(each, noise=each.own_noise or each.noise) for each in trainings]
+    spent_alone = None if any(0 < each.own_noise < MIN_NOISE for each in trainings) else _spent(alone, delta)
+    per_person, shares = trainings[0].per_person if trainings else has_groups, any(each.own_noise for each in trainings)
+    not_covered, unit = _not_covered(left, policy, per_person=per_person), "person" if per_person else "record"
+    return PrivacyReport(
+        budget, delta, _spent(trainings, delta), trainings, left, not_covered, unit, shares, spent_alone
+    )
+
+
+def _spent(trainings: Sequence[LedgerEntry], delta: float) -> float:
+    """Return the epsilon of a unit of the training split or of the test split, whichever is larger."""
+    sides = [bearing_on(trainings, trainings[-1].split, is_test=is_test) for is_test in (False, True) if trainings]
+    return max((compute_epsilon([each.cost for each in side], delta) for side in sides), default=0.0)
 
 
 def _summarize_egress(state_dir: Path) -> EgressSummary:
     entries, unreadable = egress.read_entries(state_dir)
     updates = [entry for entry in entries if entry["kind"] == "update"]
     private = sum(egress.is_private(entry) for entry in updates)
-    statistics = {entry["digest"]: entry["words"] for entry in entries if entry["kind"] == egress.STATISTICS}
+    exact = [entry for entry in entries if not egress.is_private(entry)]
+    statistics = {entry["digest"]: entry["words"] for entry in exact if entry["kind"] == egress.STATISTICS}
     return EgressSummary(
         private_updates=private,
         other_updates=len(updates) - private,
         update_bytes=sum(entry["size_bytes"] for entry in updates),
-        evaluations=sum(entry["kind"] == "evaluation" for entry in entries),
+        evaluations=sum(entry["kind"] == "evaluation" for entry in exact),
+        noised_sums=len(entries) - len(exact) - private,
         metrics=tuple(sorted({name for entry in entries for name in entry["metrics"]})),
         unreadable_lines=unreadable,
         head_statistics=len(statistics),
@@ -77,7 +95,7 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
     )
 
 
-def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None) -> tuple[str, ...]:
+def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, *, per_person: bool = False) -> tuple[str, ...]:
     found = []
     if left.other_updates:
         found.append(f"updates that were trained without differential privacy: {left.other_updates}")
@@ -98,6 +116,8 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None) -> tuple[str
     found += (
         "how long a training took, and whether it failed",
         "training on the same records by other workers or with other state folders",
-        "several records of the same person: each record is protected separately",
+        "a person's records that lack a group or have different ones"
+        if per_person
+        else "several records of the same person: each record is protected separately",
     )
     return tuple(found)

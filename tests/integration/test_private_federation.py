@@ -1,0 +1,128 @@
+"""A private federation from `raflora init --epsilon` to its export, with real workers and tiny models."""
+
+import asyncio
+import json
+import socket
+from pathlib import Path
+
+import numpy as np
+import pytest
+from coordinators import serving
+from masking_sites import stored
+from task_cases import CASES
+
+from raflora.cli.joining.join import JoinOptions, ensure_settings
+from raflora.cli.main import main
+from raflora.cli.support.roles import settings_of
+from raflora.common.privacy import scores
+from raflora.common.tasks import TASKS
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.secure_aggregation import merging
+from raflora.worker.config import WorkerConfig
+from raflora.worker.guard import egress
+from raflora.worker.privacy.assignments import NoisedSum
+from raflora.worker.privacy.ledger import trainings_in
+from raflora.worker.run import work
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+OPERATOR = ("--identity", "fed/operator")
+SHARED = ("policy.privacy.shared_noise=true",)
+
+
+async def run(capsys, *arguments):
+    capsys.readouterr()
+    code = await asyncio.to_thread(main, list(arguments))
+    printed = capsys.readouterr()
+    assert code == 0, printed
+    return printed.out
+
+
+async def founded(task, tmp_path, capsys, *settings):
+    model = str(CASES[task].save(tmp_path / "model"))
+    with socket.create_server(("", 0)) as probe:
+        flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), "--epsilon", "8"]
+    labels = ["--labels", ",".join(CASES[task].labels)] if CASES[task].labels else []
+    await run(capsys, "init", "fed", "--model", model, "--task", task, *labels, *flags)
+    return settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=("rounds.num_rounds=2", *settings))
+
+
+async def joined(task, name, capsys, settings=(), epsilon=None):
+    """Join with 48 records of 24 patients, and return the site's settings and its consent text."""
+    token, first = (await run(capsys, "site", "add", name, "--folder", "fed")).strip(), 48 * "abcd".index(name)
+    data = CASES[task].write(Path.cwd() / f"data/{name}.jsonl", range(first, first + 48))
+    rows = [{**json.loads(line), "patient_id": f"p{n // 2}"} for n, line in enumerate(data.read_text().splitlines())]
+    data.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    joining = JoinOptions(token, data, "model", yes=True, epsilon=epsilon)
+    file = await ensure_settings(joining, ('home="off"', "data.holdout=0.3", *settings))
+    return settings_of(WorkerConfig, file), capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    "task", ["token-classification", "multi-label-classification", "regression", "causal-lm", "seq2seq", "dpo"]
+)
+async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    config = await founded(task, tmp_path, capsys)
+    async with serving(config):
+        sites = [(await joined(task, name, capsys))[0] for name in "abc"]
+        await asyncio.gather(*map(work, sites))
+        last = json.loads(await run(capsys, "rounds", *OPERATOR, "--format", "json"))["rounds"][-1]
+        await run(capsys, "export", "adapter", "--model", "model", *OPERATOR)
+    metrics = last["federated_metrics"]
+    assert metrics[scores.LOW] <= metrics[scores.metric_name(task, config.model.labels)] <= metrics[scores.HIGH]
+    head = ["mean", "moments", "classes"] * TASKS[task].has_head
+    assert [each.query for each in trainings_in(Path("a"))] == [*head, "test", "gradients", "gradients", "test"]
+    report = json.loads(await run(capsys, "privacy", "--config", "a.toml", "--format", "json"))
+    assert (report["unit"], report["delta"]) == ("person", 1e-5)
+    assert 7.9 < report["spent"] <= 8
+
+
+async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(tmp_path, monkeypatch, capsys):
+    """Two sites share their noise, one adds its own, and one has no budget. Site a crashes once after it has paid."""
+    monkeypatch.chdir(tmp_path)
+    task, noises, crashed = "sequence-classification", [], asyncio.Event()
+    unmask, send = merging.noised_total, NoisedSum._send
+
+    def measuring(*arguments):
+        total = unmask(*arguments)
+        noises.append((total.values - sum(np.fromfile(f"{name}/exact-sum-train") for name in "abcd"), total.variance))
+        return total
+
+    async def crashing(self, path, blob):
+        if self._task.round == 1 and path.parent.name == "a" and not crashed.is_set():
+            crashed.set()
+            await asyncio.Future()
+        await send(self, path, blob)
+
+    monkeypatch.setattr(merging, "noised_total", measuring)
+    monkeypatch.setattr(NoisedSum, "_send", crashing)
+    config = await founded(task, tmp_path, capsys, "rounds.min_clients=4", "rounds.quorum=4")
+    async with serving(config):
+        a, b, c, d = [
+            await joined(task, *site)
+            for site in (("a", capsys, SHARED), ("b", capsys, SHARED, 4), ("c", capsys), ("d", capsys, (), 0))
+        ]
+        first, *others = (asyncio.create_task(work(site)) for site, _ in (a, b, c, d))
+        await crashed.wait()
+        first.cancel()
+        await asyncio.gather(first, return_exceptions=True)
+        await asyncio.gather(work(a[0]), *others)
+        status = await run(capsys, "status", *OPERATOR)
+    assert "epsilon 8 per person, by patient_id" in a[1]
+    assert ("only a part of the noise" in b[1], "the whole noise" in c[1], "no privacy budget" in d[1]) == (True,) * 3
+    assert (b[0].policy.privacy.epsilon, d[0].policy.privacy) == (4, None)
+    assert "95 % interval with the noise" in " ".join(status.split())
+    assert len(stored(config).head.counted) == 4
+
+    steps = {name: [each for each in trainings_in(Path(name)) if each.query == "gradients"] for name in "abc"}
+    assert all(len(found) >= 2 for found in steps.values())
+    for (noise, variance), place in zip(noises, (0, -1), strict=True):
+        added = sum((found[place].own_noise or found[place].noise) ** 2 for found in steps.values())
+        assert variance == pytest.approx(added)
+        assert noise.var() == pytest.approx(added, rel=6 * (2 / len(noise)) ** 0.5)
+    assert steps["a"][0].own_noise == pytest.approx(steps["a"][0].noise), "d may be the only other honest site"
+    for name, budget in ("a", 8), ("b", 4):
+        report = json.loads(await run(capsys, "privacy", name, "--format", "json"))
+        assert report["spent"] <= budget
+        sent = {entry["digest"] for entry in egress.read_entries(Path(name))[0] if entry["kind"] == "update"}
+        assert len(sent) <= len(steps[name])
