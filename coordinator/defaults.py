@@ -8,6 +8,7 @@ import json
 import tomllib
 from typing import Any, Literal
 
+from raflora.common.recipe.versions import FIRST
 from raflora.common.tasks import CUSTOM, WHISPER_TOKENS, Input, task_spec
 from raflora.common.telemetry.metric_names import POOLED
 
@@ -69,7 +70,9 @@ final_fraction = 0.3              # the last round's share of the learning rate
 batch_size = 32                   # records at a time; each round reads all of a site's records once
 """,
 }
-PRIVATE_ROUNDS, PRIVATE_EVALUATIONS = 15, 3  # all rounds share one budget, and all evaluations another
+_PRIVATE_ROUNDS = """\
+num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
+evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
 _GENERATION = """\
 method = "generation"             # the model writes a text for each test record
 match = "exact"
@@ -108,6 +111,12 @@ def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = ""
     """Return the same sections for a private federation."""
     rank, head = min(32, narrowest_layer or 32), _HEAD if task_spec(task).has_head or not task else ""
     return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
+
+
+def private_rounds(num_classes: int) -> str:
+    """Return a private federation's lines of [rounds]. The more classes, the more of the work its head does."""
+    every = 5 if num_classes <= FIRST.few_classes else 3 if num_classes < FIRST.many_classes else 2
+    return _PRIVATE_ROUNDS.format(rounds=3 * every, every=every)
 
 
 def evaluation_section(task: str) -> str:

@@ -19,7 +19,6 @@ from raflora.common.settings import Section
 from raflora.common.tasks import TASKS, Input, Target, task_spec
 from raflora.common.validation import validate
 from raflora.coordinator.config import MethodConfig, Rank, TrainingConfig
-from raflora.coordinator.defaults import PRIVATE_ROUNDS
 from raflora.coordinator.tasks import labels_error
 from raflora.simulation.presets import Preset, preset_settings
 from raflora.worker.config import Device
@@ -417,8 +416,6 @@ class ExperimentConfig(Section):
                 )
         if arm.preset:
             changes = {"training": preset_settings(arm.preset, self.model.task)["training"]} | changes
-        if arm.preset == "init-private":
-            changes = {"rounds.num_rounds": PRIVATE_ROUNDS} | changes
         source, rank = f"arm {arm.name!r}", arm.rank
         if arm.pooled and not rank:
             rank = max(self._with_overrides(changes, source).clients.ranks)

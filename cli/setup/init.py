@@ -34,10 +34,9 @@ from raflora.common.system.durable import rename_durably, sweep_parts, write_dur
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import (
-    PRIVATE_EVALUATIONS,
-    PRIVATE_ROUNDS,
     default_sections,
     evaluation_section,
+    private_rounds,
     private_sections,
 )
 from raflora.coordinator.identity import authority as certificates
@@ -61,9 +60,6 @@ _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
     "policy.privacy for DP-SGD (`raflora docs differential-privacy`)"
 )
-_PRIVATE_ROUNDS = """\
-num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
-evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
 
 _SETTINGS = """\
 name = {name}
@@ -208,7 +204,7 @@ def _settings(
         if updates.masked is False or task == CUSTOM:
             raise ConfigError(_NOT_PRIVATE)
         defaults = private_sections(updates.epsilon, narrowest_layer=sections.narrowest, task=task)
-        rounds = _PRIVATE_ROUNDS.format(rounds=PRIVATE_ROUNDS, every=PRIVATE_ROUNDS // PRIVATE_EVALUATIONS)
+        rounds = private_rounds(len(chosen["model"].get("labels", ())))
     if masked and fewest > MIN_ORGANISATIONS:
         defaults["aggregation"] += f"min_organisations = {fewest}\n"
     usual_rate = tomllib.loads(defaults["training"])["learning_rate"]

@@ -6,7 +6,7 @@ With class means mu_c, overall mean mu, class shares p_c and the within-class co
 
 The scale t is the inverse temperature. It minimizes the expected loss on new records if the classes are Gaussian.
 If the classes are then far apart or few, w and b are scaled down together, which changes no prediction. A
-confident head already fits the sites' records and would leave the adapter no gradient. Training restores the confidence.
+confident head already fits the sites' records and leaves the adapter no gradient. Training restores the confidence.
 
 - Known weakness: the classes share one covariance, which fits NER poorly. Training the adapter makes up for it.
 - Prior work: Fed3R (arXiv 2406.01116), FedNCM (arXiv 2306.03937) and FedCOF (arXiv 2412.14326).
