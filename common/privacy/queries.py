@@ -11,6 +11,8 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.head_statistics import OutputLayer
 
 LENGTH_BINS = 48  # of the histogram of feature lengths that ends each of the head's sums
+SLOPE_WEIGHT = 0.2  # of each of the two values that end a sum of gradients
+MAX_LOG_SLOPE = 7.0
 
 
 class Query(StrEnum):
@@ -50,5 +52,9 @@ def head_size(query: Query, layer: OutputLayer) -> int:
 
 
 def gradient_size(spec: AdapterSpec, rank: int) -> int:
-    """Return the number of values in a sum of gradients: the core matrices in the order of the modules."""
-    return len(spec.modules) * rank * rank
+    """Return the number of values in a sum of gradients: the core matrices in the order of the modules, and two more.
+
+    These are the sum of the logarithms of the units' slopes, and their number. A slope is the length of a unit's
+    gradient over its probability of a wrong answer. It differs a hundredfold between models, so the step follows it.
+    """
+    return len(spec.modules) * rank * rank + 2

@@ -109,9 +109,10 @@ def step_signal(records: float, size: int, variance: float) -> float:
     return records / sqrt(size * max(variance, 1e-12))
 
 
-def private_step(recipe: Recipe, learning_rate: float, signal: float) -> float:
-    """Return the root mean square singular value by which a noised sum of gradients moves the cores."""
-    return recipe.private_step * learning_rate / (1 + (recipe.half_step_signal / signal) ** 2)
+def private_step(recipe: Recipe, learning_rate: float, signal: float, slope: float, *, directions: int) -> float:
+    """Return the Frobenius norm of a private federation's step, for cores with so many singular values in all."""
+    without_noise = learning_rate * min(recipe.private_step / slope, recipe.max_private_step * sqrt(directions))
+    return without_noise / (1 + (recipe.half_step_signal / signal) ** 2)
 
 
 def kept_gain(signal: float) -> float:

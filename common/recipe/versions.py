@@ -70,7 +70,8 @@ class Recipe:
     head_signal: float = 4.0  # the head gets the share at which a class's sum is this many times its noise,
     min_head_share: float = 0.3  # but within these limits
     max_head_share: float = 0.95
-    private_step: float = 25.0  # the root mean square singular value of a step without noise, over the learning rate
+    private_step: float = 65.0  # the most that a step changes a typical record's logit, over the learning rate
+    max_private_step: float = 100.0  # and its largest root mean square singular value, where the slope is tiny
     half_step_signal: float = 5.0  # the step halves when the sum of all steps is this many times its noise
 
 

@@ -6,7 +6,7 @@ Shares and step sizes depend only on what the sites have announced, and on sums 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from math import sqrt
+from math import exp, sqrt
 
 import numpy as np
 
@@ -15,8 +15,7 @@ from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.privacy.head_sums import Whitening
 from raflora.common.privacy.noise import Budget, whole_variance
-from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
-from raflora.common.recipe.families import layer_factor
+from raflora.common.privacy.queries import HEAD_QUERIES, MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest
 from raflora.common.recipe.rules import head_shares, head_signal, private_step, step_signal
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import Member
@@ -79,15 +78,20 @@ def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, to
 
 
 def step_of(manifest: Manifest, opened: OpenRound, total: Unmasked) -> MaskedSum:
-    """Return the change of the cores: a step of a fixed length against the sum of the gradients."""
-    rank, modules, values = manifest.adapter.global_rank, manifest.spec.modules, total.values
-    records = sum(member.num_examples for member in total.members)
+    """Return the change of the cores: a step against the sum of the gradients, whose own length does not matter."""
+    rank, modules, recipe = manifest.adapter.global_rank, manifest.spec.modules, manifest.recipe
+    values, (logs, count), noise = total.values[:-2], total.values[-2:], sqrt(total.variance)
+    # One standard deviation of the noise is added, so that an error in the slope rather shortens the step.
+    slope = exp(MAX_LOG_SLOPE * min(1.0, max(-1.0, (logs + noise) / max(count, noise, SLOPE_WEIGHT))))
+    signal = step_signal(
+        sum(each.num_examples for each in total.members), len(values), total.variance / opened.num_rounds
+    )
     rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds, training=opened.training)
-    length = private_step(manifest.recipe, rate, step_signal(records, len(values), total.variance / opened.num_rounds))
-    steps = -values * (length * sqrt(len(modules) * rank / max(float(np.sum(values**2)), 1e-30)))
+    length = private_step(recipe, rate, signal, slope, directions=len(modules) * rank)
+    steps = -values * (length / sqrt(max(float(np.sum(values**2)), 1e-30)))
     changes = {tensor.name: np.zeros(tensor.shape) for tensor in manifest.spec.tensors}
     for module, step in zip(modules, np.split(steps, len(modules)), strict=True):
-        changes[name_of_core(module.name)] = step * layer_factor(module.name) / manifest.scaling(rank)
+        changes[name_of_core(module.name)] = step / manifest.scaling(rank)
     return MaskedSum(changes, 0.0, None, total.members)
 
 

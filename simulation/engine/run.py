@@ -302,7 +302,8 @@ class _RunObserver:
         rounds, global_rank = self._run.experiment.rounds, self.setup.manifest.adapter.global_rank
         is_tuning = self._run.key.stage == TUNING
         if number == rounds.num_rounds:
-            others = () if is_tuning or rounds.validates else (client.rank for client in self.setup.population)
+            is_one_rank = is_tuning or rounds.validates or self.setup.manifest.aggregation.epsilon
+            others = () if is_one_rank else (client.rank for client in self.setup.population)
             return tuple(sorted({*others, global_rank}))
         has_curve = not is_tuning and (number > 0 or (rounds.validates and rounds.evaluate_every < rounds.num_rounds))
         return (global_rank,) if has_curve and number % rounds.evaluate_every == 0 else ()

@@ -69,6 +69,9 @@ def test_full_batches_cost_the_same_as_one_gaussian(noise: float, count: int, de
         ((Steps(1.0, 0.008, 400),), 1e-5, 0.95093),
         ((Steps(0.5, 0.2, 10),), 1e-5, 18.15381),
         ((Steps(3.0, 0.2, 30), Steps(2.0, 0.1, 50), Steps(4.0, 1.0, 2)), 1e-5, 2.74368),
+        ((*(Steps(noise, 1.0, 1) for noise in (4.9, 2.45, 1.26)), Steps(2.77, 1.0, 15)), 1e-5, 8.03027),  # noised sums
+        ((Steps(1.5, 0.1, 40), Steps(2.0, 1.0, 3)), 1e-5, 4.41576),  # DP-SGD, and then noised sums
+        ((Steps(2.0, 1.0, 3),), 1e-5, 3.70878),  # from_discrete_gaussian_mechanism(512, sensitivity=256)
     ],
 )
 def test_sampled_batches_match_the_reference_accountant(

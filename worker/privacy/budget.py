@@ -16,7 +16,6 @@ MAX_ROUNDS = 100_000  # maximum number of rounds to plan for, whatever the coord
 _MAX_NOISE_RATIO = (
     4.0  # a round that needs this multiple of a fresh budget's noise learns nothing and only spends the rest
 )
-_MAX_REST_RATIO = 30.0  # what rounding leaves of a budget needs more than this multiple of a fresh one's noise
 _WELL_USED = 0.97  # the previous noise multiplier is kept if it would use at least this fraction of the budget
 
 
@@ -40,9 +39,8 @@ def sum_delta(policy: PrivacyPolicy, num_examples: int) -> float:
 
 def sum_noise(epsilon: float, delta: float, costs: Sequence[Steps], share: float) -> float:
     """Return the noise multiplier of a sum that spends this share of what `costs` leave, or infinity."""
-    rest = noise_for(epsilon, delta, spent=costs, planned=[(1.0, 1)])
-    is_used_up = bool(costs) and rest > _MAX_REST_RATIO * noise_for(epsilon, delta, spent=(), planned=[(1.0, 1)])
-    return math.inf if is_used_up or rest / math.sqrt(share) > MAX_OFFERED_NOISE else rest / math.sqrt(share)
+    noise = noise_for(epsilon, delta, spent=costs, planned=[(1.0, 1)]) / math.sqrt(share)
+    return noise if noise <= MAX_OFFERED_NOISE else math.inf
 
 
 def spent_by(costs: Sequence[Steps], delta: float) -> PrivacySpent:

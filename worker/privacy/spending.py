@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 import structlog
 
-from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.messages import Task
@@ -13,6 +13,8 @@ from raflora.worker.privacy.accounting import compute_epsilon
 from raflora.worker.privacy.budget import sum_delta, sum_noise
 from raflora.worker.privacy.disclosure import reported_examples
 from raflora.worker.privacy.ledger import LedgerEntry, append_entry, bearing_on, is_per_person, trainings_in
+
+_MAX_NOISE_RATIO = 5.0  # over the first round's or evaluation's; only what rounding left of a budget needs more
 
 log = structlog.get_logger()
 
@@ -29,7 +31,7 @@ class Release:
     def planned(self) -> LedgerEntry | None:
         """Return the entry that the sum needs, or None without a budget. Raises PolicyRefused or LedgerDamaged.
 
-        No round has less noise than the federation's first, whatever the coordinator announces later.
+        No round or evaluation has less noise than the federation's first, whatever the coordinator announces later.
         """
         config, task, query, share = self.config, self.task, self.request.query, self.request.share
         if (policy := config.policy.privacy) is None:
@@ -40,13 +42,13 @@ class Release:
         own = [
             each for each in bearing if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
         ]
-        steps = [each.noise for each in own if each.query == query is Query.GRADIENTS]
+        steps = [each.noise for each in own if each.query == query and query not in HEAD_QUERIES]
         if policy.rounds is not None and query is Query.GRADIENTS:
             share = min(share, 1 / max(1, policy.rounds - len(steps)))
         # The noise is public, so it must not depend on the exact number of records.
         delta = sum_delta(policy, reported_examples(config.policy, self.num_examples))
         noise = max([sum_noise(policy.epsilon, delta, [each.cost for each in bearing], share), *steps[:1]])
-        if math.isinf(noise):
+        if math.isinf(noise) or (steps and noise > _MAX_NOISE_RATIO * steps[0]):
             raise self._used_up(policy.epsilon)
         where = task.manifest_digest, task.round, task.attempt
         entry = LedgerEntry("", *where, noise, 1.0, 1.0, 1, self.num_examples, policy.epsilon, delta)

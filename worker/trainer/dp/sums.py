@@ -16,7 +16,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.head_statistics import Numbers, output_layer_for
 from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
-from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.privacy.queries import MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest, gradient_size
 from raflora.common.privacy.scores import num_rows
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.dp.dp_sgd import check_model, check_quantization
@@ -80,17 +80,20 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
     named = live_cores(model.layers, model.adapter_name)
     cores = [named[name_of_core(module.name)] for module in model.spec.modules]
     check_model(model.live)
-    total = torch.zeros(sum(core.numel() for core in cores), dtype=torch.float64)
+    total = np.zeros(gradient_size(model.spec, model.rank))
     with head_frozen(model), example_gradients(model.live) as collected:
         work = ClippedGradients(model, summed.collator, collected, LEAST_TRIED)
         work.try_out([summed.examples[unit[0]] for unit in summed.units[:LEAST_TRIED]])
-        for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().double()):
-            own, count = torch.zeros(len(total) + 1, dtype=torch.float64), 0
+        for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().numpy()):
+            own, count = np.zeros(len(total) - 1), 0
             for row in rows:
                 own, count = own + row, count + 1
-            if 0 < (length := float(own[:-1].norm())) < math.inf and (loss := float(own[-1])) > 0:
-                total.add_(own[:-1], alpha=min(1.0, -2 * math.expm1(-loss / count)) / length)
-    return total.numpy()
+            length, error = float(np.linalg.norm(own[:-1])), -math.expm1(-max(0.0, own[-1]) / count)
+            if 0 < length < math.inf and error > 0:
+                total[:-2] += own[:-1] * (math.sqrt(1 - 2 * SLOPE_WEIGHT**2) * min(1.0, 2 * error) / length)
+                log_slope = min(1.0, max(-1.0, math.log(length / count / error) / MAX_LOG_SLOPE))
+                total[-2:] += SLOPE_WEIGHT * log_slope, SLOPE_WEIGHT
+    return total
 
 
 def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, by_unit: _ByUnit) -> Numbers:
