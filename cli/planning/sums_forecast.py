@@ -43,5 +43,5 @@ def forecast_sums(question: PlanInputs, budget: PrivacyPolicy) -> SumsForecast |
         for shares in (False, True)
     )
     return SumsForecast(
-        budget.epsilon, *(kept_gain(signal_of_head(layer, sum(records), each)) for each in (own, shared))
+        budget.epsilon, *(kept_gain(signal_of_head(layer, model.task, sum(records), each)) for each in (own, shared))
     )

@@ -111,7 +111,9 @@ def step_signal(records: float, size: int, variance: float) -> float:
 
 def private_step(recipe: Recipe, learning_rate: float, signal: float, slope: float, *, directions: int) -> float:
     """Return the Frobenius norm of a private federation's step, for cores with so many singular values in all."""
-    without_noise = learning_rate * min(recipe.private_step / slope, recipe.max_private_step * sqrt(directions))
+    without_noise = learning_rate * min(
+        recipe.private_step / slope**recipe.slope_power, recipe.max_private_step * sqrt(directions)
+    )
     return without_noise / (1 + (recipe.half_step_signal / signal) ** 2)
 
 

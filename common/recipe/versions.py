@@ -64,14 +64,15 @@ class Recipe:
     mean_share: float = 0.05  # of the head's share, for the center;
     moments_share: float = 0.2  # for the whitening; the class sums get the rest
     whitening_floor: float = 0.3  # added to the eigenvalues, relative to their mean plus half the noise's largest
-    few_classes_variance: float = 1.5  # along a class mean, relative to the mean over all directions;
-    many_classes_variance: float = 4.0  # the means of many classes share the directions that whitening misses
+    direction_variance: float = 1.5  # along a class mean, relative to the mean over all directions
+    private_margin: float = 4.0  # the means of many classes share the directions that whitening misses
     count_margin: float = 5.0  # a class's noised count is half trusted at this many standard deviations
-    head_signal: float = 4.0  # the head gets the share at which a class's sum is this many times its noise,
-    min_head_share: float = 0.3  # but within these limits
+    head_signal: float = 9.0  # the head gets the share at which a class's sum is this many times its noise,
+    min_head_share: float = 0.2  # but within these limits
     max_head_share: float = 0.95
-    private_step: float = 65.0  # the most that a step changes a typical record's logit, over the learning rate
-    max_private_step: float = 100.0  # and its largest root mean square singular value, where the slope is tiny
+    private_step: float = 450.0  # a step's Frobenius norm at a slope of 1, over the learning rate
+    slope_power: float = 0.35  # it falls with this power of the slope; at 1, steep models hardly learn
+    max_private_step: float = 100.0  # its largest root mean square singular value, over the learning rate
     half_step_signal: float = 5.0  # the step halves when the sum of all steps is this many times its noise
 
 

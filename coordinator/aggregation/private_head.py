@@ -105,9 +105,9 @@ def _discriminant(
     trust = 1 / (1 + (recipe.count_margin * np.hypot(noise[1], 1e-9) / counts) ** 2)
     common = np.average(own, weights=1 - trust + 1e-9)
     means = offsets * ((trust * own + (1 - trust) * common) / lengths)[:, None]
-    variances = recipe.few_classes_variance, recipe.many_classes_variance
-    weight = means * width / np.interp(classes, (recipe.few_classes, recipe.many_classes), variances)
-    return weight, np.log(counts / counts.sum()) - np.sum(weight * (means / 2 + overall), axis=1)
+    weight, shares = means * width / recipe.direction_variance, counts / counts.sum()
+    damping = recipe.private_margin / max(recipe.private_margin, float(shares @ np.sum(weight * means, axis=1)))
+    return damping * weight, damping * (np.log(shares) - np.sum(weight * (means / 2 + overall), axis=1))
 
 
 def _per_target(
@@ -119,7 +119,7 @@ def _per_target(
     found, unknown = np.split(counts[:-1] / sums.TARGET_WEIGHT, 2)
     offsets = directions[: len(found)] / sums.TARGET_WEIGHT - np.outer(found, overall)
     offsets = _denoised(offsets, (noise[0] / sums.TARGET_WEIGHT) ** 2)
-    precision = width / recipe.few_classes_variance
+    precision = width / recipe.direction_variance
     if target is Target.NUMBER:
         weight = 2 * precision * offsets / total
         return weight, 2 * found / total - weight @ overall

@@ -19,13 +19,15 @@ from raflora.common.privacy.queries import HEAD_QUERIES, MAX_LOG_SLOPE, SLOPE_WE
 from raflora.common.recipe.rules import head_shares, head_signal, private_step, step_signal
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import Member
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation import private_head
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import Client, State
 from raflora.coordinator.manifest import Manifest
+
+_TAG_DILUTION = 4  # the words outside entities take up most of a record's clipped contribution
 
 
 @dataclass(frozen=True, eq=False)
@@ -46,7 +48,7 @@ def sum_request(manifest: Manifest, state: State, opened: OpenRound, whitening: 
         later = -(-opened.num_rounds // every) - opened.number // every if left and every else 0
         return SumRequest(Query.TEST, 1 / (later + 1))
     sites, query = [state.clients[each.client_id] for each in opened.assignments], Query(state.head_query)
-    signal = signal_of_head(_layer_of(manifest), *announced(sites))
+    signal = signal_of_head(_layer_of(manifest), manifest.model.task, *announced(sites))
     return SumRequest(query, head_shares(manifest.recipe, signal)[HEAD_QUERIES.index(query)], whitening)
 
 
@@ -57,9 +59,11 @@ def announced(sites: Sequence[Client]) -> tuple[int, float]:
     return sum(site.profile.num_examples for site in sites), _whole_variance(budgets)
 
 
-def signal_of_head(layer: OutputLayer, records: int, variance: float) -> float:
+def signal_of_head(layer: OutputLayer, task: str, records: int, variance: float) -> float:
     """Return the `head_signal` of an output layer. A number counts as two classes."""
-    return head_signal(records, max(2, layer.num_classes, layer.num_targets), layer.num_features, variance)
+    classes = max(2, layer.num_classes, layer.num_targets)
+    classes *= _TAG_DILUTION if task_spec(task).target is Target.TAGS else 1
+    return head_signal(records, classes, layer.num_features, variance)
 
 
 def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, total: Unmasked) -> tuple[Adapter, bytes]:

@@ -38,7 +38,7 @@ def size_warning(manifest: Manifest | None, state: State) -> str:
         return ""
     records, variance = announced(sites)
     if (layer := manifest.closed_form_layer) is not None:
-        is_enough = kept_gain(signal_of_head(layer, records, variance)) >= 0.5
+        is_enough = kept_gain(signal_of_head(layer, manifest.model.task, records, variance)) >= 0.5
     else:
         size = gradient_size(manifest.spec, manifest.adapter.global_rank)
         is_enough = step_signal(records, size, variance) >= manifest.recipe.half_step_signal

@@ -32,7 +32,9 @@ def share_of_whole(manifest: Manifest, state: State, query: Query) -> float:
     """Return the share of the whole budget that a worker spends on a sum if no attempt fails."""
     left, layer = 1.0, manifest.closed_form_layer
     if layer is not None:
-        shares = head_shares(manifest.recipe, signal_of_head(layer, *announced(state.enrolled_to_train)))
+        shares = head_shares(
+            manifest.recipe, signal_of_head(layer, manifest.model.task, *announced(state.enrolled_to_train))
+        )
         for each, share in zip(HEAD_QUERIES, shares, strict=True):
             if each is query:
                 return left * share
