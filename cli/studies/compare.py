@@ -88,7 +88,8 @@ def compare(
     and each arm's difference from --baseline, paired by seed.
 
     `raflora compare real` runs the built-in real-* experiments, on real sources, and summarizes the gap to pooled
-    training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits.
+    training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits,
+    and `raflora compare epsilon` for the epsilon-* experiments, on private federations.
     """
     if not experiments:
         raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")
@@ -142,7 +143,7 @@ def _summarize_benchmark(name: str, comparisons: Sequence[_Comparison], console:
         (RESULTS / name, RESULTS / name / PLOTS_FOLDER),
     )
     if name != POOLED_BENCHMARK:
-        return summarize_real(found, *places, console)
+        return summarize_real(found, *places, console, name)
     return summarize([gap for each in found for gap in gaps_of(*each)], *places, console)
 
 

@@ -35,23 +35,30 @@ def summarize(gaps: Sequence[Gap], folder: Path, plots: Path, console: Console) 
 
 
 def summarize_real(
-    comparisons: Sequence[tuple[ExperimentConfig, Results]], folder: Path, plots: Path, console: Console
+    comparisons: Sequence[tuple[ExperimentConfig, Results]],
+    folder: Path,
+    plots: Path,
+    console: Console,
+    name: str = "real",
 ) -> dict[str, Any]:
-    """Do the same for the benchmark on real sources."""
+    """Do the same for the benchmark on real sources, or for that on private federations."""
     rows = [row for experiment, results in comparisons for row in benchmark_rows(experiment, results)]
     table = open_table()
     for heading in ("data", "arm", "seeds", "score", "loss", "score / pooled", "loss / pooled", "CPU s", "MiB down"):
         table.add_column(heading, justify="left" if heading in ("data", "arm") else "right")
     for row in rows:
-        names = (Text(plain(name)) for name in (row["experiment"].removeprefix("real-"), row["arm"], str(row["seeds"])))
+        names = (
+            Text(plain(cell)) for cell in (row["experiment"].removeprefix(f"{name}-"), row["arm"], str(row["seeds"]))
+        )
         digits = {"loss": 3, "score_over_pooled": 2, "loss_over_pooled": 2, "cpu_seconds": 0, "download_mib": 0}
         table.add_row(*names, points(row["score"]), *(decimals(row[key], count) for key, count in digits.items()))
     rows = [{key: _rounded(value) if isinstance(value, float) else value for key, value in row.items()} for row in rows]
-    _write_csv(folder / "real.csv", rows)
-    write_png(curves_plot(comparisons), plots / "real-sources.png")
-    console.print(Text("\nReal sources: test scores in %, and test losses after calibration", style="bold"), table)
-    console.print(f"Summary: {folder / 'real.csv'}\nPlots:   {plots}", soft_wrap=True)
-    return {"summary": str(folder / "real.csv"), "pictures": str(plots), "rows": rows}
+    _write_csv(file := folder / f"{name}.csv", rows)
+    if name == "real":
+        write_png(curves_plot(comparisons), plots / "real-sources.png")
+    console.print(Text("\nTest scores in %, and test losses after calibration", style="bold"), table)
+    console.print(f"Summary: {file}\nPlots:   {plots}", soft_wrap=True)
+    return {"summary": str(file), "pictures": str(plots), "rows": rows}
 
 
 def _write_csv(path: Path, rows: Sequence[dict[str, Any]]) -> None:
