@@ -251,7 +251,8 @@ class PrivacyPolicy(Section):
     down to two significant digits, or exactly."""
     shared_noise: bool = False
     """In a private federation, add only a part of the noise and rely on the other sites for the rest. The model gets
-    better, but the guarantee then holds only if fewer than a third of the sites collude."""
+    better, but the guarantee then holds only if the coordinator follows the protocol and fewer than a third of the
+    sites in each sum collude with it."""
 
     @property
     def withholds_metrics(self) -> bool:

@@ -133,7 +133,8 @@ async def _confirmed(
         key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
     }
     welcome = await _fetch_welcome(with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)})))
-    if welcome.epsilon and joining.epsilon != 0 and not (inherited and _EPSILON not in settings):
+    has_declined = joining.epsilon == 0 or (inherited and _EPSILON not in settings)
+    if welcome.epsilon and not has_declined and not draft.evaluator:
         settings = {_EPSILON: str(welcome.epsilon), "policy.privacy.metrics": '"noised"'} | settings
     draft = _settings_of({"model.path": '"?"', **settings})
     effective = with_policy_file(draft)

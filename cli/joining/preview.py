@@ -104,7 +104,7 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
 def privacy_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
     """State the site's privacy budget and its unit, and what a private federation leaves to the site."""
     if (budget := config.policy.privacy) is None:
-        if welcome.epsilon:
+        if welcome.epsilon and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {welcome.epsilon:g}"
         return
     per_person = is_per_person(trainings_in(config.state_dir), config)
@@ -113,7 +113,7 @@ def privacy_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[st
     if welcome.epsilon:
         yield f"the federation proposes epsilon {welcome.epsilon:g} (for another budget: --epsilon N; 0 for none)"
         yield (
-            "this site adds only a part of the noise, so the guarantee holds if fewer than a third of the sites collude"
+            f"this site adds only a part of the noise, so the guarantee holds if {disclosure.SHARED_NOISE}"
             if budget.shared_noise
             else "this site adds the whole noise itself (for a better model, if you trust most other sites: --set "
             "policy.privacy.shared_noise=true)"

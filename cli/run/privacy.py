@@ -14,6 +14,7 @@ from raflora.cli.support.output import Format, open_table, print_screen
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
@@ -105,7 +106,7 @@ def _budget_summary(report: PrivacyReport) -> str:
         return "No differential privacy: policy.privacy is not set, and nothing was trained with DP-SGD."
     what = "release" if any(each.query for each in report.trainings) else "training run"
     alone = "no useful guarantee" if report.spent_alone is None else f"epsilon {report.spent_alone:.2f}"
-    shared = f"\nThat holds if fewer than a third of the sites collude. If no other site is honest: {alone}."
+    shared = f"\nThat holds if {SHARED_NOISE}. If no other site is honest: {alone}."
     return (
         f"{report.unit.capitalize()}-level differential privacy: "
         f"epsilon {report.spent:.2f} of {report.budget:g} is spent"

@@ -101,4 +101,4 @@ def target_rows(labels: Numbers, layer: OutputLayer, *, of_labels: bool) -> Numb
     if not layer.num_targets:
         return np.asarray(np.equal.outer(labels, np.arange(layer.num_classes)), np.float64)
     parts = (labels > 0, labels < 0) if of_labels else (np.clip(labels / 2, -1, 1), np.zeros_like(labels))
-    return np.pad(TARGET_WEIGHT * np.hstack(parts), ((0, 0), (0, 1)), constant_values=TOTAL_WEIGHT)
+    return np.pad(TARGET_WEIGHT * np.hstack(parts).astype(np.float64), ((0, 0), (0, 1)), constant_values=TOTAL_WEIGHT)

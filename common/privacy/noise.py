@@ -70,7 +70,7 @@ def honest_members(members: Sequence[Member], client_id: str) -> int:
     """Return how many members of an unmasked sum surely kept their noise secret, this one included.
 
     A sum is unmasked only with the vectors of more than two thirds. Fewer than a third may collude, or any one other
-    organization if it has more members.
+    organization if it has more members. A coordinator that tells members different lists can do more.
     """
     own = next(member.organisation for member in members if member.client_id == client_id)
     largest = max(Counter(member.organisation for member in members if member.organisation != own).values(), default=0)

@@ -114,7 +114,7 @@ def private_step(recipe: Recipe, learning_rate: float, signal: float, slope: flo
     without_noise = learning_rate * min(
         recipe.private_step / slope**recipe.slope_power, recipe.max_private_step * sqrt(directions)
     )
-    return without_noise / (1 + (recipe.half_step_signal / signal) ** 2)
+    return float(without_noise / (1 + (recipe.half_step_signal / signal) ** 2))
 
 
 def kept_gain(signal: float) -> float:

@@ -28,6 +28,7 @@ MASKING = (
     "for secure aggregation, public keys, encrypted shares of each round's secrets, and, as part of the sum, the share "
     "of values that were clipped"
 )
+SHARED_NOISE = "the coordinator follows the protocol and fewer than a third of the sites in each sum collude with it"
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
 
 

@@ -416,7 +416,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             manifest_digest=self._service.foundation.known_manifest.digest,
             num_rounds=state.known_rules.num_rounds,
             masked=None if task.masked is None else message_of(task.masked),
-            sum_request=task.sum_request and pb.SumRequest(**asdict(task.sum_request)),
+            sum_request=None if task.sum_request is None else pb.SumRequest(**asdict(task.sum_request)),
             max_change=0.0 if task.masked is None else self._service.config.aggregation.max_change or 0.0,
         )
 

@@ -93,9 +93,10 @@ def test_the_shares_spend_the_whole_budget_and_nothing_more(tmp_path):
     assert report_on(tmp_path, BUDGET).spent <= 8, "no test record is a training record"
 
 
-def test_another_split_shares_the_budget_of_the_training_records(tmp_path):
+@pytest.mark.parametrize("change", [{"holdout": 0.5}, {"label_column": "y"}, {"group_by": "path"}, {"test": "file"}])
+def test_another_split_shares_the_budget_of_the_training_records(tmp_path, change):
     first = pay(tmp_path, Query.GRADIENTS, 0.9)
-    assert pay(tmp_path, Query.TEST, 1.0, holdout=0.5).noise == pytest.approx(3 * first.noise, rel=0.05)
+    assert pay(tmp_path, Query.TEST, 1.0, **change).noise == pytest.approx(3 * first.noise, rel=0.05)
 
 
 def test_fewer_rounds_do_not_lower_the_noise(tmp_path):
@@ -140,6 +141,8 @@ def test_nobody_moves_another_person_across_the_split(tmp_path):
     assert whole == {f"{(int(name) + 50) % 200}" for name in whole}
     with_file = config.model_copy(update={"test": "file"})
     assert split_independently(rows[:10], rows[55:65], with_file, ["text"])[1] == rows[60:65]
+    without_groups = DataConfig(train="t", test="t")
+    assert split_independently(rows[:10], rows[5:15], without_groups, ["text"])[1] == rows[10:15]
     with pytest.raises(DataError, match="max_examples"):
         split_independently(rows, [], config.model_copy(update={"max_examples": 9}), ["text"])
 

@@ -22,8 +22,9 @@ from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.worker.assignment import Assignment
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
-from raflora.worker.guard.policy import PolicyRefused, check_rank
+from raflora.worker.guard.policy import PolicyRefused, check_rank, steps_of
 from raflora.worker.messages import Blob, Evaluation, MaskedTask, Progress, TaskKind, Update
+from raflora.worker.personalization import history
 from raflora.worker.privacy.disclosure import reported_examples
 from raflora.worker.privacy.ledger import LedgerEntry
 from raflora.worker.privacy.spending import Release
@@ -86,7 +87,12 @@ class _ClippedSum(Assignment):
         async with trainer.turn("collect", self._lease.seconds_left, self._lease.wait_for):
             self._lease.turn_to(Progress(f"summing {request.query}"))
             log.info("summing", round=task.round, what=request.query.value)
+            started = self._context.clock.now()
             await trainer.collect(collect, self._on_progress)
+        if task.kind is not TaskKind.STATISTICS:  # personalization repeats a round as one local epoch
+            steps = int(steps_of(task.plan, terms.num_examples)) if task.kind is TaskKind.TRAIN else 0
+            seconds = self._context.clock.now() - started
+            await asyncio.to_thread(history.record_task, self._context.config.state_dir, task, steps, seconds)
         self._context.meter.done(task)
         return await asyncio.to_thread(self._sum_path.read_bytes)
 
@@ -156,6 +162,7 @@ class NoisedSum(_ClippedSum):
         policy, me = self._context.config.policy.privacy, part.roster.member(part.client_id)
         if (me.noise, me.shares_noise) != (noise, bool(policy and policy.shared_noise)) or (policy and not planned):
             raise PolicyRefused(f"site policy: the roster of round {self._task.round} has another noise for this site")
+        part.check_sharers()  # the ledger must not hold the part of a roster that is refused
         variance, paid = noise_part(part.roster.members, me), None
         if planned:
             own_noise = variance**0.5 if me.shares_noise else 0.0
@@ -176,6 +183,9 @@ class NoisedEvaluation(_ClippedSum, SummedEvaluation):
     async def _evaluate(self) -> Evaluation:
         task, planned = self._task, await asyncio.to_thread(self._release.planned)
         assert task.masked is not None, "the policy check has passed"  # noqa: S101
+        part = self._participant(task.masked)
+        if await asyncio.to_thread(record.has_summed, self._context.config.state_dir, part.report_name, part.attempt):
+            raise PolicyRefused(f"site policy: the adapter of round {task.round} has already been evaluated here")
         exact = np.frombuffer(await self._collect(planned), "<f8")
         right, wrong = exact.reshape(-1, 2).sum(axis=0).tolist()
         log.info("evaluated", round=task.round, right=round(right, 1), wrong=round(wrong, 1))
@@ -183,7 +193,7 @@ class NoisedEvaluation(_ClippedSum, SummedEvaluation):
         variance = paid.noise**2 if paid else 0.0
         values = {scores.PART: (*with_noise(exact, variance, secrets.token_bytes(32)).tolist(), variance)}
         num_examples = reported_examples(self._context.config.policy, self._terms.num_test_examples)
-        keys = await asyncio.to_thread(self._participant(task.masked).offer_report, values)
+        keys = await asyncio.to_thread(part.offer_report, values)
         blob, mark = Blob(task.adapter.digest, 0), paid.mark if paid else ""
         await self._record_egress("evaluation", blob, num_examples, {}, egress.MASKED, training=mark, report=values)
         await self._record_egress("masking", Blob(digest_of(keys), len(keys)), 0, {}, task.masked.step.value)

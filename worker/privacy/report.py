@@ -43,7 +43,7 @@ class PrivacyReport:
     left: EgressSummary
     not_covered: tuple[str, ...]  # human-readable descriptions
     unit: str = "record"  # or "person"
-    shares_noise: bool = False  # `spent` then holds only if fewer than a third of the sites collude
+    shares_noise: bool = False  # `spent` then rests on the assumption in `disclosure.SHARED_NOISE`
     spent_alone: float | None = 0.0  # if no other site is honest; None: too large to mean anything
 
 

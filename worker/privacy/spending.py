@@ -2,11 +2,12 @@
 
 import math
 from dataclasses import dataclass, replace
+from hashlib import sha256
 
 import structlog
 
 from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.messages import Task
 from raflora.worker.privacy.accounting import compute_epsilon
@@ -36,8 +37,7 @@ class Release:
         config, task, query, share = self.config, self.task, self.request.query, self.request.share
         if (policy := config.policy.privacy) is None:
             return None
-        known, split = trainings_in(config.state_dir), f"holdout {config.data.holdout}"
-        split = split if config.data.test is None else "files"
+        known, split = trainings_in(config.state_dir), _split_of(config.data)
         bearing = bearing_on(known, split, is_test=query is Query.TEST)
         own = [
             each for each in bearing if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
@@ -71,7 +71,14 @@ class Release:
         return entry
 
     def _used_up(self, epsilon: float) -> PolicyRefused:
-        whose = "the test records' privacy budget" if self.request.query is Query.TEST else "the privacy budget"
-        return PolicyRefused(
-            f"site policy: round {self.task.round} gets no sum: {whose} is used up (epsilon {epsilon:g})"
-        )
+        number, is_test = self.task.round, self.request.query is Query.TEST
+        whose = "the test records' privacy budget" if is_test else "the privacy budget"
+        advice = f"; `raflora set rounds.num_rounds={number - 1}` ends the federation" * (number > 1 and not is_test)
+        return PolicyRefused(f"site policy: {whose} is used up (epsilon {epsilon:g}){advice}")
+
+
+def _split_of(data: DataConfig) -> str:
+    """Return a digest of the settings that decide who is in the test split (`split_independently`)."""
+    sources = ("holdout",) if data.test is None else ("train", "train_split", "test", "test_split", "subset")
+    deciding = [(key, value) for key, value in data if key.endswith("_column") or key in ("group_by", *sources)]
+    return sha256(repr(sorted(pair for pair in deciding if pair[1] is not None)).encode()).hexdigest()[:16]

@@ -112,6 +112,10 @@ class Participant:
         write_wide_vector(target, values, kept, self.roster, frozenset(self._sealed))
         return self._fixed(kept, target)
 
+    def check_sharers(self) -> None:
+        """Raise PolicyRefused if no vector may be masked for this roster and these sharers."""
+        agree_on_sharers(self._kept, self.roster, self._sealed)
+
     def _fixed(self, kept: Secrets, target: Path) -> Path:
         with target.open("rb") as file:
             digest = file_digest(file, "sha256").hexdigest()

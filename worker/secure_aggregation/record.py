@@ -96,8 +96,8 @@ def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Sec
 def has_summed(state_dir: Path, update: str, attempt: Attempt) -> bool:
     """Return whether an attempt other than this one has sent this update. Raises RecordDamaged."""
     known = read(state_dir)
-    sent = [*known.past, *([known.present] if known.present and known.present.vector else [])]
-    return any(each.update == update and each.attempt != attempt for each in sent)
+    latest = [PastSum(known.present.attempt, known.present.update)] if known.present and known.present.vector else []
+    return any(each.update == update and each.attempt != attempt for each in (*known.past, *latest))
 
 
 def _write(state_dir: Path, record: Record) -> None:

@@ -29,6 +29,11 @@ _VECTOR = "masked-report"
 class ReportParticipant(Participant):
     """This site's view of one step in the secure sum of an evaluation."""
 
+    @property
+    def report_name(self) -> str:
+        """What the record of sums calls this adapter's results."""
+        return f"evaluation/{self.task.adapter.digest}"
+
     def offer_report(self, values: Sums) -> bytes:
         """Store the values and return the offer. Raises PolicyRefused if they were already summed for this adapter."""
         tags = _read(self.state_dir / GROUPS).get(self.task.manifest_digest, {})
@@ -37,7 +42,7 @@ class ReportParticipant(Participant):
         names = sorted(filter(PART_NAME.fullmatch, values))[:MAX_PARTS]
         holdings = {name: (len(values[name]), tags.get(name, "") if name in FIXED else None) for name in names}
         plan = json.dumps(holdings, separators=(",", ":"))
-        offer = replace(self, holdings=plan).offer(f"evaluation/{self.task.adapter.digest}", 1)
+        offer = replace(self, holdings=plan).offer(self.report_name, 1)
         stored = {"plan": self.plan + plan, "values": values}
         write_durably(self.state_dir / _VALUES, json.dumps(stored).encode(), mode=0o600)
         return offer

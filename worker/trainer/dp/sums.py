@@ -6,10 +6,12 @@ No unit moves a sum by more than 1. The agent adds the noise.
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
 import numpy as np
+import structlog
 import torch
 
 from raflora.common.errors import InvalidRequest
@@ -20,7 +22,7 @@ from raflora.common.privacy.queries import MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, S
 from raflora.common.privacy.scores import num_rows
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.dp.dp_sgd import check_model, check_quantization
-from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
+from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
 from raflora.worker.trainer.dp.training import LEAST_TRIED, ClippedGradients
 from raflora.worker.trainer.measuring.head_statistics import features_as_logits
 from raflora.worker.trainer.measuring.record_scores import entities_in
@@ -34,7 +36,9 @@ from raflora.worker.trainer.training import Report
 
 SUM_BATCH = 32  # examples at a time, unless a site says otherwise
 Result = TypeVar("Result")
-_ByUnit = Callable[[Callable[[list[Example]], Any]], Iterator[Iterator[Any]]]
+_ByUnit = Callable[..., Iterator[Iterator[Any]]]
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
@@ -53,7 +57,9 @@ def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_
         units = sorted(units, key=lambda unit: len(summed.examples[unit[0]]["input_ids"]))
     order = [number for unit in units for number in unit]
 
-    def by_unit(compute: Callable[[list[Example]], Sequence[Result]]) -> Iterator[Iterator[Result]]:
+    def by_unit(
+        compute: Callable[[list[Example]], Sequence[Result]], batch_size: int = batch_size
+    ) -> Iterator[Iterator[Result]]:
         def results() -> Iterator[Result]:
             for step, start in enumerate(starts := range(0, len(order), batch_size), start=1):
                 report(step, len(starts), 0.0)
@@ -83,7 +89,11 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
     total = np.zeros(gradient_size(model.spec, model.rank))
     with head_frozen(model), example_gradients(model.live) as collected:
         work = ClippedGradients(model, summed.collator, collected, LEAST_TRIED)
-        work.try_out([summed.examples[unit[0]] for unit in summed.units[:LEAST_TRIED]])
+        try:
+            work.try_out([summed.examples[unit[0]] for unit in summed.units[:LEAST_TRIED]])
+        except NotPrivate:  # a refusal would tell the coordinator something about these records
+            log.warning("gradients are computed one example at a time", why="in a batch, they affect each other")
+            by_unit = partial(by_unit, batch_size=1)
         for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().numpy()):
             own, count = np.zeros(len(total) - 1), 0
             for row in rows:

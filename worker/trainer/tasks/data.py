@@ -217,6 +217,11 @@ def load_data(
     tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
     summary = summary_of(_split(rows, train, given), _split(test, tested, given))
     used = preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None
+    if is_independent and used is not None and used.image_range and config.image_range is None:
+        raise DataError(
+            "data.image_range: with a range that is measured, one image changes all others, which no noise covers; set "
+            "it to the range of your modality, such as [-1000, 1000] for CT"
+        )
     units = (units_of(some, prepared.sources, config) for some, prepared in ((rows, train), (test, tested)))
     return LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary, used, *units)
 

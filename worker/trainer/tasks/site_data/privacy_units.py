@@ -40,26 +40,31 @@ def split_independently(
     """Return the training and test splits, such that no unit is in both and none affects another's. Raises DataError.
 
     A hash of the group, or else of the record's content, holds it out. No seed enters, so the split is the same in
-    every federation. From a test file, the records of groups that are trained on are left out.
+    every federation. From a test file, the records and groups that are trained on are left out.
     """
     if config.max_examples is not None:
         raise DataError(
             "data.max_examples: in a sample, one record displaces another, which no noise covers; remove it"
         )
-    groups = groups_of(rows, config)
+    groups, names = groups_of(rows, config), sorted(columns)
+
+    def key_of(row: Row, group: str | None) -> bytes:
+        return repr(group or [row.values.get(name) for name in names]).encode(errors="backslashreplace")
+
     if config.test is not None:
-        trained = set(groups) - {None}
-        kept = [row for row, group in zip(test, groups_of(test, config), strict=True) if group not in trained]
+        # Two files of the same name in different folders are different records.
+        trained = {(group or row.folder, key_of(row, group)) for row, group in zip(rows, groups, strict=True)}
+        pairs = zip(test, groups_of(test, config), strict=True)
+        kept = [row for row, group in pairs if (group or row.folder, key_of(row, group)) not in trained]
         if len(kept) < len(test):
-            why = "their groups are in the training data, and would spend the privacy budget twice"
+            why = "they or their groups are in the training data, and would spend the privacy budget twice"
             log.warning("test records left out", left_out=len(test) - len(kept), of=len(test), why=why)
         return list(rows), kept
     if config.has_groups and None in groups:
         log.warning("records without a group", records=groups.count(None), of=len(rows), why="each is a separate group")
     splits: tuple[list[Row], list[Row]] = [], []
     for row, group in zip(rows, groups, strict=True):
-        key = repr(group or [row.values.get(name) for name in sorted(columns)]).encode(errors="backslashreplace")
-        splits[int.from_bytes(blake2b(key, digest_size=8).digest()) < config.holdout * 2**64].append(row)
+        splits[int.from_bytes(blake2b(key_of(row, group), digest_size=8).digest()) < config.holdout * 2**64].append(row)
     if not splits[0]:
         raise DataError(f"{config.train}: all {len(rows)} records were held out; add records, or set data.test")
     return splits
