@@ -114,7 +114,7 @@ nav:
   - Explanation:
       - Method: explanation/method.md
       - Closed-form head: explanation/closed-form-head.md
-      - Private federations: explanation/differential-privacy.md
+      - Private federations: explanation/private-federations.md
       - Results: explanation/results.md
       - Performance: explanation/performance.md
       - Comparison with other systems: explanation/comparison.md

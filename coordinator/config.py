@@ -345,7 +345,7 @@ class AggregationConfig(MethodConfig):
     epsilon: float | None = Field(default=None, gt=0, le=100)
     """Make this a private federation, and propose this privacy budget to each site that joins. Sites then send noised
     sums in place of head statistics, updates and metrics. Requires `secure_reports` and the method `core`.
-    `raflora init --epsilon` sets all of these."""
+    `raflora init FOLDER --epsilon 8` sets all of these."""
 
     processes: int = Field(default=0, ge=0, le=256)
     """Number of processes that aggregate modules in parallel. 0: use up to four threads of the coordinator process."""

@@ -14,6 +14,7 @@ from transformers import AutoModel, AutoTokenizer
 
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.common.recipe.versions import LATEST, recipe_named
 from raflora.coordinator.aggregation.closed_form_head import label_impurity, skew_factor, with_closed_form_head
 from raflora.worker.config import CoordinatorAddress, DataConfig, LaunchConfig, ModelConfig, WorkerConfig
 from raflora.worker.run import work
@@ -88,7 +89,11 @@ async def test_the_published_head_is_that_of_the_pooled_records(launch: LaunchCo
     counts = np.array([[11.0, 10.0, 0.0], [0.0, 11.0, 10.0]])
     skew = skew_factor(sum(map(label_impurity, counts)), counts.sum(axis=0))
     expected = with_closed_form_head(
-        Adapter(initial_adapter(SPEC, 1, seed=0).modules, {}), layer, pooled_statistics(model, published), skew
+        Adapter(initial_adapter(SPEC, 1, seed=0).modules, {}),
+        layer,
+        pooled_statistics(model, published),
+        skew,
+        recipe=recipe_named(LATEST),
     )
     assert expected is not None
     for name, tensor in expected.tensors.items():

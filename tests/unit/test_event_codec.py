@@ -16,7 +16,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "exchanges_statistics": True,
         "min_organisations": True,
         **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
-        **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports"), True),
+        **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},
     },
     "summed_data": True,
