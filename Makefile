@@ -28,6 +28,7 @@ $(INSTALLED): pyproject.toml constraints.txt
 	@$(PIP_INSTALL) torch
 	@echo "... transformers, PEFT and the rest ..."
 	@$(PIP_INSTALL) --editable '.[science,dicom,speech,quantized,evaluation,tracking,postgres,store]' --group dev
+	@$(PIP_INSTALL) --no-deps sacroml==2.0.1  # the reference for the leakage test's metrics, which need only scikit-learn
 	@$(BIN)/python -c 'import sys; sys.path.insert(0, "proto"); import generate; generate.install_generator()'
 	@echo "... compiling ..."
 	@$(BIN)/python -m compileall -q -j 0 $(VENV)/lib >/dev/null || true  # a few packages bring templates that are no Python

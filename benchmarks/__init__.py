@@ -16,6 +16,7 @@
     predict.py         predictions, compared with transformers.pipeline
     masked_sums.py     the cost of secure aggregation
     broken_site.py     the effect of update clipping on honest and faulty sites
+    leakage.py         what the default leaks on the real sources
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem
     *_picture.py       plots for the documentation                                   make picture
     page_tables.py     the layout of the generated tables on the performance page

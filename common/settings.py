@@ -5,6 +5,7 @@ Settings are read once at startup into frozen pydantic models. No other module r
 """
 
 import os
+import pwd
 import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
@@ -300,6 +301,15 @@ def grpc_proxy(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
     found = next((name for name in ("grpc_proxy", "https_proxy", "http_proxy") if name in environment), "")
     is_used = environment.get(found, "").startswith("http://")  # gRPC supports only HTTP proxies
     return found if is_used else "", environment.get("no_grpc_proxy", environment.get("no_proxy", ""))
+
+
+def login_name() -> str:
+    """Return the name of this process's user, or of the one who ran it with sudo."""
+    try:
+        name = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:  # in a container with an arbitrary user ID
+        name = str(os.getuid())
+    return f"{person} as {name}" if (person := os.environ.get("SUDO_USER")) else name
 
 
 def quiet_grpc_core() -> None:

@@ -1,19 +1,24 @@
 """The operator's changes to a running federation: validates new settings, and finds the kept adapters."""
 
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import asdict
+from hashlib import sha256
 from typing import Any, TypeVar
 
 from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest, UnknownBlob
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import encode
 from raflora.common.settings import Section
 from raflora.common.text.formatting import plain
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.federation.requests import ChangeTraining, RollBack
+from raflora.coordinator.federation.provenance import may_return_to
+from raflora.coordinator.federation.requests import ChangeTraining, Retrain, RollBack
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Transition
+from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import ADJUSTABLE, training_of
 from raflora.coordinator.settings_checks import check_secure_aggregation
@@ -68,7 +73,8 @@ def budget_warning(transition: Transition, request: ChangeTraining) -> str:
 def kept_rounds(state: State, keep_rounds: int) -> list[int]:
     """Return the rounds whose adapters are not deleted, in ascending order."""
     required, records = state.required_blobs, (state.initial, *state.history)
-    return [r.number for r in records if r and (r.number > state.round - keep_rounds or r.adapter_digest in required)]
+    kept = (r.number for r in records if r and (r.number > state.round - keep_rounds or r.adapter_digest in required))
+    return [number for number in kept if may_return_to(state, number)]
 
 
 async def roll_back(foundation: CoordinatorContext, number: int) -> Transition:
@@ -93,8 +99,38 @@ async def roll_back(foundation: CoordinatorContext, number: int) -> Transition:
             initial = training_of(foundation.known_manifest.training)
             return await foundation.engine.submit(RollBack(initial, number, tuple(sorted(wanted.intersection(kept)))))
     why = "has not been published" if number > state.round else "is no longer kept (store.keep_rounds)"
+    why = why if may_return_to(state, number) else "may hold data of a site that has been removed"
     others = f"the kept rounds are {', '.join(map(str, kept))}" if kept else "no round is kept yet"
     raise InvalidRequest(f"the adapter of round {number} {why}; {others}")
+
+
+@asynccontextmanager
+async def retraining_without(context: CoordinatorContext, clients: tuple[str, ...]) -> AsyncIterator[Retrain]:
+    """Yield the request to go on without these clients, and keep the adapters that it may choose meanwhile."""
+    state, kept = context.engine.state, []
+    start = await context.on_disk(_start_without_head, context, state)
+    with ExitStack() as pins:
+        pins.enter_context(context.pinned(sha256(start).hexdigest()))
+        digest = await context.in_store(context.blobs.put, start)
+        for number in filter(None, kept_rounds(state, context.config.store.keep_rounds)):
+            pins.enter_context(context.pinned(state.history[number - 1].adapter_digest))
+            with suppress(UnknownBlob, CorruptStore):
+                await context.in_store(context.blobs.verify, state.history[number - 1].adapter_digest)
+                kept.append(number)
+        yield Retrain(training_of(context.known_manifest.training), clients, tuple(kept), digest)
+
+
+def _start_without_head(context: CoordinatorContext, state: State) -> bytes:
+    """Return the initial adapter. That of a warm start keeps all but an output layer that was computed."""
+    manifest = context.known_manifest
+    start, layer = manifest.first_adapter(), manifest.closed_form_layer
+    if manifest.warm_start is not None and state.initial is not None:
+        warm = read_global_adapter(context.blobs, manifest, state.initial.adapter_digest)
+        was_computed = state.freezes_head or any(each.dropped_head for each in state.retrainings)
+        prefix = f"{layer.name}." if layer is not None and was_computed else ()
+        untrained = {name: tensor for name, tensor in start.tensors.items() if name.startswith(prefix)}
+        start = Adapter(warm.modules, {**warm.tensors, **untrained})
+    return encode(start)
 
 
 def _validated(name: str, section: Settings, values: Mapping[str, Any]) -> Settings:

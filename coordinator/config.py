@@ -535,6 +535,9 @@ class CoordinatorConfig(Section):
     """Log format: human-readable `text`, or `json` for programs."""
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     """Minimum severity of the messages that are logged."""
+    syslog: str = Field(default="", pattern=r"^(/.+|[A-Za-z0-9.:\[\]-]+:[0-9]{1,5})?$")
+    """Syslog server for operator actions, enrollments and denied calls: a socket such as `/dev/log`, or `HOST:PORT` for
+    UDP. Empty: none."""
     server: ServerConfig = ServerConfig()
     model: BaseModelConfig
     adapter: AdapterConfig

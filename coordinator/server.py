@@ -19,6 +19,7 @@ from grpc_reflection.v1alpha import reflection
 from raflora.common.errors import ConfigError, NotLeader, TooBusy, Unavailable
 from raflora.common.system.processes import most_connections
 from raflora.common.transport.channel import Keepalive, rotating_server_credentials, server_options
+from raflora.coordinator.actions import ActionLog
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.failover.leadership import Leadership
 from raflora.coordinator.failover.standby_server import LeaderCandidate, LeaderResources, unless_stopped
@@ -199,7 +200,7 @@ async def _serve(
 ) -> None:
     trackers = trackers_of(config)
     gate, issuer = service.security.gate, service.security.issuer
-    access = AccessInterceptor(gate)
+    access, actions = AccessInterceptor(gate), ActionLog(config)
     confirm = None if service.place is None else service.place.confirm
     server = grpc.aio.server(
         interceptors=[ErrorInterceptor(service.engine.end_with, confirm), access],
@@ -207,8 +208,8 @@ async def _serve(
     )
     served = SERVICES if issuer is None else (*SERVICES, IDENTITY_SERVICE)
     streams.add_to_server(FederationServicer(service), server)
-    status_pb2_grpc.add_StatusServiceServicer_to_server(StatusServicer(service), server)
-    admin_pb2_grpc.add_AdminServiceServicer_to_server(AdminServicer(service), server)
+    status_pb2_grpc.add_StatusServiceServicer_to_server(StatusServicer(service, actions), server)
+    admin_pb2_grpc.add_AdminServiceServicer_to_server(AdminServicer(service, actions), server)
     if issuer is not None:
         identity = IdentityServicer(issuer, lambda: service.engine.now)
         identity_pb2_grpc.add_IdentityServiceServicer_to_server(identity, server)
@@ -220,7 +221,7 @@ async def _serve(
     stopping = given.stopping or _stop_on_signals()
     async with asyncio.TaskGroup() as group:
         running = [group.create_task(service.run()), group.create_task(log_progress(service))]
-        running.append(group.create_task(access.watch()))
+        running += [group.create_task(access.watch()), group.create_task(actions.forward())]
         if service.place is not None:
             running.append(group.create_task(service.place.watch()))
         running.append(group.create_task(track(service, trackers)))

@@ -23,7 +23,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SumRequest
 from raflora.common.text.formatting import plain
 from raflora.common.transport.transfer import check_digest
-from raflora.coordinator.adjustments import STEP_SETTINGS
+from raflora.coordinator.adjustments import STEP_SETTINGS, kept_rounds
 from raflora.coordinator.aggregation.forecast import CollapseForecast, forecast_collapse
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
@@ -364,10 +364,10 @@ class CoordinatorService:
         cohort = max(rounds.min_clients, part_of(rounds.fraction, len(clients)))
         return forecast_collapse([(c.rank, c.profile.num_examples) for c in clients], cohort)
 
-    async def published_slice(self, rank: int, *, best: bool = False) -> PublishedSlice:
-        """Return the latest or the best adapter, truncated to `rank` (0 for the global rank).
+    async def published_slice(self, rank: int, *, best: bool = False, round: int = 0) -> PublishedSlice:
+        """Return the latest, the best or a kept round's adapter, truncated to `rank` (0 for the global rank).
 
-        Raises NothingPublished, NoBestAdapter or WrongRank.
+        Raises NothingPublished, NoBestAdapter, InvalidRequest or WrongRank.
         """
         manifest, state = self.foundation.known_manifest, self.engine.state
         if state.round == 0 and manifest.warm_start is None:
@@ -377,6 +377,11 @@ class CoordinatorService:
         digest, number = state.adapter_digest, state.adapter_round
         if best and state.best is not None:
             digest, number = state.best.adapter_digest, state.best.round
+        if round:
+            if round not in (kept := kept_rounds(state, self.config.store.keep_rounds)):
+                listed = ", ".join(map(str, filter(None, kept)))
+                raise InvalidRequest(f"round {round} is not among the kept rounds, {listed} (store.keep_rounds)")
+            digest, number = state.history[round - 1].adapter_digest, round
         rank = rank or manifest.adapter.global_rank
         return PublishedSlice(await self.foundation.slices.to_keep(digest, rank), rank, number)
 

@@ -6,7 +6,7 @@ The agent communicates with the coordinator and with the trainer process. It nev
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 
 import structlog
@@ -44,11 +44,14 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import WireDtype
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
 from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.system.file_stamp import NO_FILE, FileStamp, file_stamp_of
 from raflora.common.version import is_older, software_version
 from raflora.worker.assignment import NOTHING_TO_EVALUATE, Assignment
+from raflora.worker.audit.assignment import LeakageAssignment
 from raflora.worker.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.drift_store import delete_drift_files
 from raflora.worker.guard import egress, policy, validation
@@ -66,6 +69,7 @@ from raflora.worker.messages import HandshakeResult, JoinDetails, JoinResult, Ra
 from raflora.worker.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.privacy.assignments import NoisedEvaluation, NoisedSum, check_private_site
 from raflora.worker.privacy.disclosure import claim_of, reported_examples, reported_speed
+from raflora.worker.privacy.ledger import unit_of
 from raflora.worker.profiling.measurement import ResolvedConfig, apply_probe
 from raflora.worker.report_assignment import SummedEvaluation
 from raflora.worker.result_cache import compute_data_stamp
@@ -122,6 +126,10 @@ _WORKER_LEVEL_ERRORS: tuple[type[RafloraError], ...] = (*FATAL_ERRORS, UnknownCl
 log = structlog.get_logger()
 
 
+class _OptOutsChanged(Exception):
+    """The loaded data may hold a person who has opted out since."""
+
+
 class Agent:
     """The main loop of one worker in one federation."""
 
@@ -130,6 +138,7 @@ class Agent:
         self._federation = ""
         self._last_status = ""
         self._data_stamp = ""
+        self._opt_outs = NO_FILE  # the stamp of `data.opt_out` before the data was loaded
         self._shared_refusal: RafloraError | None = None  # a refusal whose full message goes to the operator
         self._egress_count = egress.EgressCount(means.config.state_dir)
         self._personalization = PersonalizationScheduler(means)
@@ -160,6 +169,9 @@ class Agent:
             try:
                 await self._serve(terms)
                 return
+            except _OptOutsChanged:
+                log.info("the list of opt-outs has changed; loading the data again")
+                await self._context.trainer.stop()
             except UnknownClient as error:
                 # The coordinator lost its state, or an operator reset it.
                 rejoins += 1
@@ -193,11 +205,15 @@ class Agent:
         log.info("loading", base_model=model.base_model, task=model.task, coordinator=welcome.software_version)
         if is_older(welcome.software_version, than=software_version()):
             log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
+        self._opt_outs = self._opt_out_stamp()
         before = await asyncio.to_thread(compute_data_stamp, config, model.task)
         named = config.model_copy(update={"name": self._context.client.client_id})  # for the trainer's log
         loaded = await self._load_in_trainer(Load(named.model_dump_json(), order, welcome.federation))
         # Data that changed while it was being read gets no stamp, so no cached result can match it.
         self._data_stamp = before if before == await asyncio.to_thread(compute_data_stamp, config, model.task) else ""
+        if loaded.opt_outs:
+            log.info(loaded.opt_outs)
+            await record_egress(self._context, egress.EgressEntry(egress.OPT_OUT, words=loaded.opt_outs))
         digest, examples = loaded.base_model_digest, loaded.num_examples
         await self._refuse_unless(lambda: policy.check_base_model(config.policy, digest, "model.path"))
         what = "test" if config.evaluator else "training"
@@ -305,6 +321,9 @@ class Agent:
                 log.info(str(error), for_good=error.for_good)
                 await (self.leave() if error.for_good else self._report_exit(error))
                 return
+            has_begun = any(task.masked and task.masked.step is not MaskedStep.WORK for task in polled.tasks)
+            if not has_begun and self._opt_out_stamp() != self._opt_outs:
+                raise _OptOutsChanged  # the next poll brings any task again
             for task in polled.tasks:
                 # A revoked task counts as a failure, so that assigning and revoking at once cannot cause a busy loop.
                 failures = 0 if await self._run_task(task, terms) else failures + 1
@@ -320,6 +339,10 @@ class Agent:
             elif not polled.tasks:
                 self._log_status(polled.status_sentence)
                 await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - polled_at)))
+
+    def _opt_out_stamp(self) -> FileStamp:
+        file = self._context.config.data.opt_out
+        return file_stamp_of(file and file.expanduser())
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
@@ -409,6 +432,8 @@ class Agent:
 
 
 def _assignment_for(task: Task, terms: JoinTerms) -> type[Assignment]:
+    if task.kind is TaskKind.EVALUATE and task.evaluation.method == LEAKAGE:
+        return LeakageAssignment
     if task.kind is TaskKind.EVALUATE:
         return Assignment if not terms.is_summing else NoisedEvaluation if terms.has_noised_sums else SummedEvaluation
     return (
@@ -424,6 +449,7 @@ def _profile_of(
     settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends_statistics: bool, of_sums: bool = False
 ) -> RankProfile:
     config = settled.config
+    claim = None if config.evaluator else claim_of(config.policy, loaded.num_examples, of_sums=of_sums)
     return RankProfile(
         max_rank=max_rank,
         device=loaded.device,
@@ -433,7 +459,7 @@ def _profile_of(
         measured=settled.measured,
         evaluates_only=config.evaluator,
         num_eval_examples=reported_examples(config.policy, loaded.num_test_examples),
-        privacy=None if config.evaluator else claim_of(config.policy, loaded.num_examples, of_sums=of_sums),
+        privacy=claim and replace(claim, unit=unit_of(config)),
         sends_statistics=sends_statistics,
     )
 
@@ -449,6 +475,7 @@ def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
         more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
     more += "".join(f"; {what} {digest}" for what, digest in enrolment.reading.items())
     more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
+    more += f" per {profile.privacy.unit}" if profile.privacy and profile.privacy.unit else ""
     if (measured := profile.measured) is not None:
         more += (
             f"; measured {measured.base_bytes} bytes plus {measured.bytes_per_rank} per rank at micro-batch "

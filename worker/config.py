@@ -121,6 +121,9 @@ class DataConfig(Section):
     group_by: Literal["path", "dicom", "none"] | None = None
     """Groups of images or recordings without a `group_column`. `path`: the patient that a folder or file name gives.
     `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
+    opt_out: Path | None = None
+    """Text or CSV file with the group IDs of persons who opted out, one per line. Their records are left out of both
+    splits, and a running worker applies a change before its next task. Unset: nobody is left out."""
     subset: str | None = None
     """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
     train_split: str = "train"
@@ -486,6 +489,8 @@ class WorkerConfig(Section):
 
     @model_validator(mode="after")
     def _check_required_data(self) -> "WorkerConfig":
+        if self.data.opt_out is not None and self.trainer.script:
+            raise ValueError("data.opt_out: a custom training script reads its own data, and must leave persons out")
         if self.trainer.script:
             return self
         if self.evaluator and not self.data.test:

@@ -140,6 +140,7 @@ class PrivacyClaim:
     epsilon: float
     delta: float
     shares_noise: bool = False
+    unit: str = ""  # "person" or "record"; empty: not known
 
 
 @dataclass(frozen=True)

@@ -127,12 +127,12 @@ class Evaluate:
 
 @dataclass(frozen=True)
 class Collect:
-    """Request: compute the head statistics of the training data, or a noised sum's exact values, and write them."""
+    """Request: write the head statistics, a noised sum's exact values, or the measurements of a leakage test."""
 
     given: Evaluate  # location of the slice, which holds the frozen layers of the head
     statistics_path: str
     min_records: int  # a class with fewer records is left out
-    query: str = ""  # of a noised sum, whose whitening is in `statistics_path`.whitening; empty: head statistics
+    query: str = ""  # "leakage", or a noised sum, whose whitening is in `statistics_path`.whitening; empty: statistics
     per_person: bool = False  # as in Privacy
 
 
@@ -187,6 +187,7 @@ class Loaded:
     class_counts: tuple[int, ...] = ()  # training records by class index, for personalization; they stay at the site
     summary: DataSummary | None = None  # before the site policy is applied
     preprocessing: Preprocessing | None = None  # None with a custom training script or precomputed features
+    opt_outs: str = ""  # the persons who are left out, counted in words
 
 
 @dataclass(frozen=True)

@@ -10,12 +10,17 @@ from typing import Annotated, Literal
 from cyclopts import App, Parameter
 from cyclopts.types import PositiveFloat
 from rich.table import Table
+from rich.text import Text
 
 from raflora.cli.admin.authority import ACCESS_DAYS, DEFAULT_FOLDER, AuthorityFolder, open_authority
+from raflora.cli.support.errors import Failed
+from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format, print_screen
+from raflora.common.auth.chained_log import lines_of
 from raflora.common.auth.identity import Role
+from raflora.coordinator.actions import ACTIONS_FILE
 
-app = App(name="access", help="Manage observers and operators: add, list, revoke.")
+app = App(name="access", help="Manage observers and operators: add, list, revoke, log.")
 
 
 @app.command
@@ -38,7 +43,8 @@ def add(
     NAME then connects with `raflora status --identity OUT_FOLDER`. The folder contains a private key: send it as you
     would a password, and do not keep a copy.
     """
-    open_authority(folder).write_identity(name, Role(role), days, out_folder, again=again)
+    (access := open_authority(folder)).write_identity(name, Role(role), days, out_folder, again=again)
+    access.record(f"access add {name} --role {role}")
     if format == "json":
         print(json.dumps({"name": name, "role": role, "identity": str(out_folder)}, indent=2))
     else:
@@ -66,5 +72,30 @@ def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
 
     A running coordinator cancels the open calls of NAME.
     """
-    person = open_authority(folder).issuer.registry.revoke_person(name)
+    person = (access := open_authority(folder)).issuer.registry.revoke_person(name)
+    access.record(f"access revoke {name}")
     print(f"{person.role} {name} is revoked")
+
+
+@app.command
+def log(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "table") -> None:
+    """List the operators' actions and the exports, with who made them.
+
+    Without the built-in certificate authority, FOLDER is the coordinator's state_dir. The exit code is 1 if the log's
+    hash chain is broken.
+    """
+    file = (folder if (folder / ACTIONS_FILE).exists() else open_authority(folder).folder) / ACTIONS_FILE
+    lines, columns = (
+        list(lines_of(file.read_bytes() if file.exists() else b"")),
+        ("time", "person", "action", "outcome"),
+    )
+    actions = [{name: str(line.entry.get(name, "")) for name in columns} for line in lines if line.entry]
+    table = Table(*columns)
+    for action in actions:
+        table.add_row(*(Text(plain(cell)) for cell in action.values()))
+    if format == "json":
+        print(json.dumps({"actions": actions}, indent=2))
+    else:
+        print_screen(table if actions else "no action is recorded yet")
+    if broken := next((line for line in lines if line.problem), None):
+        raise Failed(f"{file}: line {broken.number} {broken.problem}")

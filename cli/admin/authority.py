@@ -15,8 +15,10 @@ from raflora.common.auth.certificates import MALFORMED, digest_of_key, new_key, 
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE, AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
 from raflora.common.errors import ConfigError, NotAuthenticated
+from raflora.common.settings import login_name
 from raflora.common.system.durable import rename_durably
 from raflora.common.text.timestamps import DAY_SECONDS
+from raflora.coordinator.actions import record_action
 from raflora.coordinator.config import IdentityConfig
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE as AUTHORITY_CERTIFICATE
 from raflora.coordinator.identity.authority import load_authority
@@ -43,6 +45,10 @@ class AuthorityAccess:
         """The coordinator's HOST:PORT addresses given to `raflora init`, separated by commas."""
         path = self.folder / ADDRESS_FILE
         return path.read_text(encoding="utf-8").strip() if path.exists() else ""
+
+    def record(self, action: str) -> None:
+        """Record an action of this machine's user in the action log."""
+        record_action(self.folder, f"user {login_name()}", action)
 
     def write_identity(self, name: str, role: Role, days: float, out: Path, *, again: bool = False) -> None:
         """Create a person's identity folder. Raises ConfigError if `out` has an identity or the name is taken."""

@@ -9,6 +9,7 @@ from cyclopts import Parameter
 
 from raflora.cli.admin.authority import operator_folder
 from raflora.cli.support.connection import Connection
+from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_json
 from raflora.cli.watching.clients import list_clients
@@ -21,6 +22,9 @@ async def remove(
     /,
     *,
     preview: Annotated[bool, Parameter(help="Show what would be deleted and kept, without changing anything.")] = False,
+    retrain: Annotated[
+        bool, Parameter(help="Go on from the latest adapter and head that hold nothing of the site, or from the start.")
+    ] = False,
     folder: Annotated[
         Path | None, Parameter(help="Folder created by `raflora init`. Short for --identity FOLDER/operator.")
     ] = None,
@@ -35,7 +39,7 @@ async def remove(
     if folder is not None and connection.identity is None:
         connection = replace(connection, identity=operator_folder(folder))
     withdrawn = {c.client_id for c in (await list_clients(connection)).clients if c.membership == "withdrawn"}
-    request = admin_pb2.RemoveSiteRequest(site=name, preview=preview)
+    request = admin_pb2.RemoveSiteRequest(site=name, preview=preview, retrain=retrain)
     async with reach(connection) as channel:
         stub = admin_pb2_grpc.AdminServiceStub(channel)
         removed = await stub.RemoveSite(request, timeout=connection.timeout_seconds)
@@ -43,7 +47,11 @@ async def remove(
         print_json(removed)
         return
     site = plain(removed.site)
-    if not removed.had_identity and withdrawn.issuperset(client.client_id for client in removed.clients):
+    if retrain and removed.clients and not removed.retraining:
+        raise Failed(
+            f"site {site} was removed, but the coordinator does not know --retrain; upgrade it and repeat this"
+        )
+    if not retrain and not removed.had_identity and withdrawn.issuperset(one.client_id for one in removed.clients):
         print(f"site {site} was already removed; there is nothing more to delete")
         return
     print(f"site {site} would be removed; nothing was changed" if preview else f"site {site} was removed")
@@ -60,16 +68,20 @@ def report_of(removed: admin_pb2.RemoveSiteResponse) -> Iterator[str]:
         deleted.append(f"its update for round {removed.dropped_round}")
     yield f"deleted: {', '.join(deleted) or 'nothing was left to delete'}"
     rounds = [number for client in removed.clients for number in client.rounds]
-    if not rounds:
+    is_in_head = any(client.is_in_head for client in removed.clients)
+    if removed.retraining:
+        yield "kept: its name in the journal, and its data in earlier exports, backups and personalized adapters"
+        yield from map(plain, removed.retraining.splitlines())
+        return
+    if not rounds and not is_in_head:
         yield "kept: its name in the journal and the log; it contributed to no adapter"
         return
-    first = min(rounds)
-    yield (
-        f"kept: its contribution to every adapter since round {first} ({counted(len(rounds), 'update')}), including "
-        "all copies; training cannot be undone"
-    )
+    if rounds:
+        yield (
+            f"kept: its contribution to every adapter since round {min(rounds)} ({counted(len(rounds), 'update')}), "
+            "including all copies"
+        )
+    if is_in_head:
+        yield "kept: its statistics in the closed-form head, even after `raflora rollback 0`"
     yield "kept: its name and the records of its rounds, in the journal and in backups"
-    yield (
-        f"to train without it: restore a backup from before round {first} was published, if you have one, "
-        "or start a new federation (raflora docs access-control)"
-    )
+    yield f"to train without it: raflora site remove {plain(removed.site)} --retrain"

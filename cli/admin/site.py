@@ -61,6 +61,7 @@ def add(
         return
     address = coordinator or addresses_of(access.address)[0]  # older workers accept only a single address
     site, token = access.issuer.invite(name, workers=workers, days=days, again=again or if_missing, address=address)
+    access.record(f"site add {name} --workers {workers}")
     if out is not None:
         sweep_parts(out.parent, of=out.name)
         write_durably(out, f"{token.text}\n".encode(), mode=0o600)
@@ -104,7 +105,8 @@ def revoke(name: str, /, *, folder: AuthorityFolder = DEFAULT_FOLDER) -> None:
     A running coordinator cancels the workers' open calls. Their contributions to finished rounds remain. To invite the
     site again, run `raflora site add NAME --folder FOLDER`.
     """
-    site = open_authority(folder).issuer.registry.revoke_site(name)
+    site = (access := open_authority(folder)).issuer.registry.revoke_site(name)
+    access.record(f"site revoke {name}")
     print(f"site {name} is revoked, with {counted(len(site.keys), 'worker')}")
 
 

@@ -14,6 +14,7 @@ from raflora.cli.reports.metrics_text import MetricsText, baseline_verdict, text
 from raflora.cli.results.loading import ModelLocation, loading_lines
 from raflora.cli.results.origin import Level, Origin
 from raflora.cli.results.preprocessing import describe_preprocessing, preprocessing_warnings
+from raflora.cli.results.privacy_section import privacy_facts, privacy_tables
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
 from raflora.common.tasks import Target, task_spec
@@ -57,6 +58,7 @@ def card_of(origin: Origin, edition: ExportDetails) -> str:
         *_facts(origin, edition),
         *_evaluation(origin),
         *_clients(origin),
+        *_privacy(origin),
         "## License",
         "",
         "No license is specified. Before publishing, choose one that is compatible with the licenses of the base model "
@@ -124,7 +126,6 @@ def _loading(origin: Origin, edition: ExportDetails) -> Iterator[str]:
 
 def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     yield from ("## Model details", "", "| | |", "|---|---|")
-    protection, unknown = origin.protection, "not recorded"
     facts = {
         "Base model": escaped(origin.base_model),
         "Base model weights (SHA-256, as printed by `raflora spec`)": f"`{plain(origin.base_model_digest)}`",
@@ -133,8 +134,6 @@ def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
             task_spec(origin.task).target, "Labels"
         ): _listed(origin.labels),
         "Aggregation method": escaped(origin.method),
-        "Secure aggregation": protection.aggregation_in_words if protection else unknown,
-        "Differential privacy": protection.budgets_in_words if protection else unknown,
         "Round": f"{origin.round} of {origin.num_rounds}",
         "Warm start from adapter (SHA-256)": _digest(origin.initial_adapter_digest),
         "Changes during training": ". ".join(escaped(one[:1].upper() + one[1:]) for one in origin.changes),
@@ -232,6 +231,18 @@ def _clients(origin: Origin) -> Iterator[str]:
             yield _row(escaped(one.client_id), one.lora_rank, one.num_examples, one.updates)
         more = len(origin.contributors) - _MAX_LISTED
         yield from ("", f"{more} more are not shown.", "") if more > 0 else ("",)
+
+
+def _privacy(origin: Origin) -> Iterator[str]:
+    yield from ("## Privacy", "", "| | |", "|---|---|")
+    yield from (
+        _row(name, escaped(words.replace("`", "")).replace("\\: ", ": "))
+        for name, words in privacy_facts(origin).items()
+    )
+    yield ""
+    for columns, *rows in privacy_tables(origin):
+        yield from (*_head(*columns), *(_row(*map(_cell, row)) for row in rows[:_MAX_LISTED]), "")
+        yield from (f"raflora.json lists {len(rows) - _MAX_LISTED} more.", "") if len(rows) > _MAX_LISTED else ()
 
 
 def _rank_of(edition: ExportDetails) -> str:

@@ -33,12 +33,18 @@ class Download:
     path: Path
 
 
-async def fetch_adapter(connection: Connection, rank: int, *, beside: Path, best: bool = False) -> Download:
-    """Download the latest or best adapter, truncated to `rank` (0 for all ranks), to a hidden file next to `beside`.
+async def fetch_adapter(
+    connection: Connection, rank: int, *, beside: Path, best: bool = False, round: int = 0
+) -> Download:
+    """Download the latest, best or a round's adapter, truncated to `rank` (0: all), to a hidden file next to `beside`.
 
     Raises Unavailable, CorruptTransfer, Failed, or the coordinator's error (NothingPublished, WrongRank).
     """
-    header = await _fetch_header(connection, rank, best=best)
+    header = await _fetch_header(connection, status_pb2.FetchAdapterRequest(lora_rank=rank, best=best, round=round))
+    if round not in (0, header.round):
+        raise Failed(
+            f"--round: coordinator {connection.address} hands out only its latest and best adapter; upgrade it"
+        )
     check_digest(header.digest, whose="published adapter")
     whole = beside.with_name(f".{beside.name}.{header.digest}")
     expected = ExpectedBlob(header.digest, header.size_bytes, whose="published adapter")
@@ -46,7 +52,9 @@ async def fetch_adapter(connection: Connection, rank: int, *, beside: Path, best
     while True:
         part = PartFile(whole.with_name(whole.name + ".part"), expected)
         start = part.committed_bytes
-        request = status_pb2.FetchAdapterRequest(lora_rank=rank, digest=header.digest, offset=start, best=best)
+        request = status_pb2.FetchAdapterRequest(
+            lora_rank=rank, digest=header.digest, offset=start, best=best, round=round
+        )
         try:
             await _fill(part, connection, request)
             part.finish(whole)
@@ -74,9 +82,8 @@ def read_adapter(download: Download) -> Adapter:
         raise Failed(f"the adapter from the coordinator does not match its header: {error}") from None
 
 
-async def _fetch_header(connection: Connection, rank: int, *, best: bool) -> status_pb2.AdapterHeader:
+async def _fetch_header(connection: Connection, request: status_pb2.FetchAdapterRequest) -> status_pb2.AdapterHeader:
     """Fetch only the adapter's header. The data is requested in a separate call, which can be retried."""
-    request = status_pb2.FetchAdapterRequest(lora_rank=rank, best=best)
     async with reach(connection) as channel, aclosing(_parts(channel, connection, request)) as parts:
         async for part in parts:
             if part.HasField("header"):

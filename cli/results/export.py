@@ -34,6 +34,7 @@ from raflora.cli.results.loading import (
 )
 from raflora.cli.results.origin import RECORD_FILE, Origin, PromptFormat, origin_of, read_origin, write_origin
 from raflora.cli.results.preprocessing import preprocessing_warnings, write_into_merged
+from raflora.cli.results.privacy_section import privacy_warnings
 from raflora.cli.results.report import ExportResult, Usage, as_json, lines_of
 from raflora.cli.results.vllm import (
     ACCEPTED_RANKS,
@@ -102,6 +103,8 @@ class ExportOptions:
     """List the clients by name in the model card. By default they are only counted."""
     worker: Path | None = None
     """A site's worker.toml, for a language model's prompt format if the sites did not report it or differ in it."""
+    round: UInt32 = 0
+    """Export this round's adapter, one of the kept rounds that `raflora status` lists. 0 exports the latest."""
 
 
 @Parameter(name="*")
@@ -195,6 +198,8 @@ def _check_flags(
     """Validate the options before any network request. Raises ConfigError or Failed."""
     if best and from_ is not None:
         raise ConfigError("--best needs a coordinator, so it cannot be combined with --from")
+    if form.round and (best or from_ is not None):
+        raise ConfigError("--round cannot be combined with --best or --from")
     if form.merged and base.model is None:
         raise ConfigError("--merged needs --model BASE, the folder or hub id of the base model")
     if form.merged and form.pad_to:
@@ -228,7 +233,7 @@ def _check_form(form: ExportOptions, origin: Origin) -> None:
 
 
 async def _from_coordinator(connection: Connection, form: ExportOptions, *, best: bool, beside: Path) -> LoadedAdapter:
-    download = await fetch_adapter(connection, form.rank, beside=beside, best=best)
+    download = await fetch_adapter(connection, form.rank, beside=beside, best=best, round=form.round)
     try:
         adapter = read_adapter(download)
     except AdapterMismatch as error:
@@ -361,6 +366,7 @@ def _usage(folder: Path, origin: Origin, edition: ExportDetails, form: ExportOpt
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
     unknown += tuple(preprocessing_warnings(origin))
     unknown += () if origin.is_evaluated else ("warning: never evaluated: nothing shows that this adapter works",)
+    unknown += tuple(privacy_warnings(origin))
     if form.for_ != "vllm":
         return Usage(load, warnings=unknown)
     if form.merged:

@@ -5,7 +5,7 @@ contains site names only on request.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,8 +13,9 @@ from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest
+from raflora.common.reports.leakage import Findings, findings_from
 from raflora.common.reports.preprocessing import CHAT, Preprocessing, check_preprocessing, preprocessing_from
-from raflora.common.reports.protection import Protection
+from raflora.common.reports.protection import PrivacyRecord, Protection, SiteRecord
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.v1 import federation_pb2, status_pb2
@@ -24,7 +25,8 @@ if TYPE_CHECKING:
     from raflora.coordinator.global_adapter.publishing import PublishedAdapter
 
 RECORD_FILE = "raflora.json"
-_MAX_RECORD_BYTES = 16 << 20
+_MAX_RECORD_BYTES = 256 << 20
+UPDATE_DIGITS = 16  # of each update's SHA-256
 
 
 @dataclass(frozen=True)
@@ -86,6 +88,16 @@ class PromptFormat:
 
 
 @dataclass(frozen=True)
+class PrivacySection:
+    """The evidence on an adapter's privacy, beside its `Protection`."""
+
+    sites: tuple[SiteRecord, ...]  # numbered, unless names were requested
+    leakage: Findings | None  # None: not tested
+    asked_of_sites: tuple[str, ...] = ()
+    updates: tuple[Mapping[int, str], ...] | None = None  # each site's digests by round; None: not recorded
+
+
+@dataclass(frozen=True)
 class Origin:
     """The provenance record of an exported folder."""
 
@@ -118,6 +130,7 @@ class Origin:
     protection: Protection | None = None  # None if it is not recorded
     chat_template: str = ""  # which replaces the base model's; the folder also holds it as chat_template.jinja
     temperature: float | None = None  # by which the output layer's weight and bias are divided; None: not calibrated
+    privacy: PrivacySection | None = None  # None if it is not recorded
 
     @property
     def is_evaluated(self) -> bool:
@@ -181,10 +194,23 @@ def origin_of(
         protection=_protection(header.protection) if header.HasField("protection") else None,
         chat_template=header.chat_template,
         temperature=header.temperature or None,
+        privacy=_privacy_of(header, status, until, with_names=with_client_names),
     )
 
 
-def origin_of_published(published: "PublishedAdapter") -> Origin:
+def privacy_section(record: PrivacyRecord, asked: Sequence[str] = (), *, with_names: bool = False) -> PrivacySection:
+    """Return an export's form of the coordinator's record."""
+    numbered = (replace(site, client_id=f"site {n}") for n, site in enumerate(record.sites, start=1))
+    return PrivacySection(record.sites if with_names else tuple(numbered), findings_from(record.leakage), tuple(asked))
+
+
+def record_from(message: status_pb2.PrivacyRecord) -> PrivacyRecord:
+    """Decode the coordinator's record."""
+    sites = (SiteRecord(**{key.name: value for key, value in site.ListFields()}) for site in message.sites)
+    return PrivacyRecord(tuple(sites), tuple(message.leakage))
+
+
+def origin_of_published(published: "PublishedAdapter", asked_of_sites: Sequence[str] = ()) -> Origin:
     """Build the record for an export by the coordinator itself, which includes no clients or evaluations."""
     manifest = published.manifest
     return Origin(
@@ -210,6 +236,7 @@ def origin_of_published(published: "PublishedAdapter") -> Origin:
         protection=published.protection,
         chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
         temperature=published.temperature,
+        privacy=published.privacy and privacy_section(published.privacy, asked_of_sites),
     )
 
 
@@ -245,6 +272,23 @@ def read_origin(folder: Path) -> Origin:
 def _first_problem(error: ValidationError) -> str:
     problem = error.errors(include_url=False, include_input=False)[0]
     return ": ".join([".".join(str(part) for part in problem["loc"]) or "the file", problem["msg"]])
+
+
+def _privacy_of(
+    header: status_pb2.AdapterHeader,
+    status: status_pb2.FederationStatus,
+    rounds: Sequence[status_pb2.RoundSummary],
+    *,
+    with_names: bool,
+) -> PrivacySection | None:
+    if not header.HasField("privacy"):
+        return None
+    updates: dict[str, dict[int, str]] = {site.client_id: {} for site in header.privacy.sites}
+    for summary in rounds:
+        for one in summary.contributions:
+            updates.setdefault(one.client_id, {})[summary.round] = one.digest[:UPDATE_DIGITS]
+    section = privacy_section(record_from(header.privacy), status.sent_by_sites, with_names=with_names)
+    return replace(section, updates=tuple(updates.values()))
 
 
 def _contributors(rounds: Sequence[status_pb2.RoundSummary]) -> tuple[Contributor, ...]:

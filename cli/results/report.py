@@ -7,6 +7,7 @@ from typing import Any
 
 from raflora.cli.results.card import ExportDetails
 from raflora.cli.results.origin import Origin
+from raflora.cli.results.privacy_section import privacy_facts, privacy_tables
 from raflora.cli.support.formatting import plain
 from raflora.common.text.formatting import human_bytes
 
@@ -68,6 +69,7 @@ def as_json(made: ExportResult) -> dict[str, Any]:
         "load": list(made.use.load),
         "serve": list(made.use.serve),
         "warnings": list(made.use.warnings),
+        "privacy": {"facts": privacy_facts(origin), "tables": privacy_tables(origin)},
     }
 
 

@@ -4,6 +4,7 @@ import asyncio
 import os
 import signal
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
@@ -27,6 +28,7 @@ from raflora.common.system.processes import raise_limit
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
+from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.stores.leader_lock import wait_for_server
 from raflora.worker.peft_format import write_peft_folder
 
@@ -58,11 +60,12 @@ async def coordinator(
     raise_limit()
     set_up_logs(settings.log_format, settings.log_level, role="coordinator", federation=settings.name)
     folder, is_restarted = settings.export_dir, take_restart_marker()
+    asked = sent_by_sites(settings) if folder else []
     try:
         await run_coordinator(
             settings,
-            on_published=partial(_export, folder) if folder else None,
-            on_best=partial(_export, folder / _BEST_FOLDER) if folder else None,
+            on_published=partial(_export, folder, asked=asked) if folder else None,
+            on_best=partial(_export, folder / _BEST_FOLDER, asked=asked) if folder else None,
             read_adapter=read_initial_adapter,
         )
     except (NotLeader, TooBusy, Unavailable) as error:
@@ -81,7 +84,7 @@ def restart_process() -> NoReturn:
     os.execve(sys.executable, sys.orig_argv, environment_for_restart())  # noqa: S606 - our own command line
 
 
-def _export(folder: Path, published: "PublishedAdapter") -> None:
+def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = ()) -> None:
     """Write an adapter as a standard PEFT folder, replacing the previous one. `raflora export --from` can read it."""
     manifest, rank = published.manifest, published.adapter.rank
     # The sites train and evaluate with values in the wire dtype, and `raflora export` receives them. The rounding is
@@ -99,4 +102,4 @@ def _export(folder: Path, published: "PublishedAdapter") -> None:
         task=manifest.model.task,
         modules_to_save=manifest.adapter.modules_to_save,
     )
-    write_origin(folder, origin_of_published(published))
+    write_origin(folder, origin_of_published(published, asked))

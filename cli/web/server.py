@@ -209,7 +209,7 @@ class _Handler(BaseHTTPRequestHandler):
             export = self.server.adapters.export(digest, status.federation, best=best, is_evaluated=is_evaluated)
         except ExportFailed as error:
             return self._send_text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
-        body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings")}
+        body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings", "privacy")}
         body |= {"digest": export.digest, "name": export.name, "size": export.path.stat().st_size, "load": export.load}
         self._send(HTTPStatus.OK, json.dumps(body).encode(), {"Content-Type": "application/json"})
 

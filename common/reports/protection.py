@@ -30,3 +30,26 @@ class Protection:
             f"{self.num_private_sites} of {self.num_sites} sites claimed a privacy budget, with epsilon "
             f"up to {self.max_epsilon:g} and delta up to {self.max_delta:.2g}, which the coordinator cannot verify"
         )
+
+
+@dataclass(frozen=True)
+class SiteRecord:
+    """What an adapter holds of one site (raflora.v1.SiteRecord)."""
+
+    client_id: str
+    updates: int = 0
+    is_in_head: bool = False  # its head statistics
+    has_withdrawn: bool = False
+    is_tested: bool = False  # for leakage
+    epsilon: float | None = None  # this field and the rest are as the site claims them
+    delta: float | None = None
+    unit: str = ""
+    shares_noise: bool = False
+
+
+@dataclass(frozen=True)
+class PrivacyRecord:
+    """The sites behind an adapter, and its leakage test (raflora.v1.PrivacyRecord)."""
+
+    sites: tuple[SiteRecord, ...] = ()
+    leakage: tuple[float, ...] = ()  # the sum of the tested sites' `leakage_vector`; empty: not tested

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.reports import leakage
 from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.sums import Sums
@@ -107,7 +108,19 @@ CALIBRATION = Quantity(
     size=1 + len(TEMPERATURES),
     bound=1e9,
 )
-QUANTITIES = {one.name: one for one in (HEAD_STATISTICS, CLASS_COUNTS, DATA_SUMMARY, CALIBRATION)}
+LEAKAGE_COUNTS = Quantity(
+    name=leakage.LEAKAGE,
+    mark="; offers a leakage test",
+    words=lambda _: (
+        "if the operator asks for a leakage test: how many training and test records fall into each rank of the "
+        "model's confidence, and how many texts it continues verbatim"
+    ),
+    switch="Whether to send the histograms of a leakage test, if the operator asks for one.",
+    is_fixed=True,  # its totals
+    size=leakage.SIZE,
+    bound=1e9,
+)
+QUANTITIES = {one.name: one for one in (HEAD_STATISTICS, CLASS_COUNTS, DATA_SUMMARY, CALIBRATION, LEAKAGE_COUNTS)}
 
 
 def checked_sums(sums: Mapping[str, Sequence[float]], num_examples: int, wanted: Collection[str]) -> Sums:

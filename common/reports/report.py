@@ -122,7 +122,7 @@ def _class_metrics(counts: ClassCounts, index: int, support: int, predicted: int
     num_positive, num_negative = (sum(count for _, _, count in side) for side in (positives, negatives))
     if counts.of_entities:
         metrics["specificity"] = wilson(max(0, num_negative - counts.false_words.get(index, 0)), num_negative)
-    metrics["auroc"] = _auroc(curves.auroc, num_positive, num_negative)
+    metrics["auroc"] = auroc_estimate(curves.auroc, num_positive, num_negative)
     metrics["pr_auc"] = replace(wilson(curves.pr_auc * num_positive, num_positive), value=curves.pr_auc)
     return ClassMetrics(support, predicted, metrics, curves.roc, curves.pr)
 
@@ -134,7 +134,7 @@ def _f1(right: int, support_and_predicted: int) -> Estimate:
     return Estimate(2 * right / support_and_predicted, low, high)
 
 
-def _auroc(area: float, num_positive: int, num_negative: int) -> Estimate:
+def auroc_estimate(area: float, num_positive: float, num_negative: float) -> Estimate:
     """Return a Wilson interval for the number of trials that has the variance of Hanley and McNeil (1982)."""
     inflation = 1 + (num_positive - 1) * (1 - area) / (2 - area) + (num_negative - 1) * area / (1 + area)
     trials = num_positive * num_negative / inflation

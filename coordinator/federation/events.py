@@ -9,8 +9,14 @@ from typing import TypeAlias, assert_never
 
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.gains import GainReported
-from raflora.coordinator.federation.head import Head
-from raflora.coordinator.federation.leaving import ClientLost, with_membership, withdrawn, without_identity
+from raflora.coordinator.federation.head import Head, Retraining
+from raflora.coordinator.federation.leaving import (
+    ClientLost,
+    with_membership,
+    with_retraining,
+    withdrawn,
+    without_identity,
+)
 from raflora.coordinator.federation.pooling import EvaluationClosed, without_old_reports
 from raflora.coordinator.federation.ranks import SET_BY_OPERATOR
 from raflora.coordinator.federation.rounds import (
@@ -251,6 +257,12 @@ class RolledBack:
     at: float
     is_pausing: bool = False
     kept: tuple[int, ...] = ()  # rounds whose adapters are stored, in addition to `State.required_blobs`
+    retraining: Retraining | None = None
+
+
+@dataclass(frozen=True)
+class AuditRequested:
+    """The operator asked for a leakage test at all sites."""
 
 
 @dataclass(frozen=True)
@@ -292,6 +304,7 @@ Event: TypeAlias = (
     | TrainingChanged
     | RolledBack
     | InvitedAwaited
+    | AuditRequested
 )
 
 
@@ -356,6 +369,7 @@ _CourseEvent: TypeAlias = (
     | PauseSet
     | TrainingChanged
     | RolledBack
+    | AuditRequested
 )
 
 
@@ -376,6 +390,8 @@ def _evolve_course(state: State, event: _CourseEvent) -> State:
             return replace(state, invited=invited)
         case TrainingChanged(change):
             return _changed(state, change)
+        case AuditRequested():
+            return replace(state, wants_audit=True)
         case RolledBack():
             return _rolled_back(state, event)
         case _:
@@ -434,6 +450,8 @@ def _opened(state: State, event: RoundOpened) -> State:
         num_rounds=state.known_rules.num_rounds,
         training=state.training,
     )
+    if opened.is_audit:
+        return replace(state, open=opened, phase=Phase.EVALUATING, wants_audit=False)
     is_accepted = event.kind is not Kind.TRAIN or event.cohort == state.accepted_members
     state = replace(state, invited=None, accepted_members=state.accepted_members if is_accepted else ())
     if event.kind is Kind.STATISTICS:
@@ -524,6 +542,8 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
 
 
 def _evaluated(state: State, event: EvaluationClosed) -> State:
+    if state.open is not None and state.open.is_audit:
+        return _without_round(replace(state, audits=(*state.audits, event.audit_in(state))))
     latest, rules, secure = state.record_of(state.round), state.known_rules, event.secure or SecureSum()
     assert latest is not None, "an evaluation closed, but there is no adapter"  # noqa: S101
     record = replace(latest, evaluations=event.evaluations_in(state), evaluated_at=event.evaluated_at)
@@ -549,6 +569,7 @@ def _rolled_back(state: State, event: RolledBack) -> State:
     if state.open is not None and state.open.kind is Kind.EVALUATE:
         ended = SecureSum("there is no secure sum: a rollback ended it") if state.open.roster_size else None
         state = _evaluated(state, EvaluationClosed(event.at, secure=ended))
+    state = with_retraining(state, event.retraining) if event.retraining else state
     before, state = state.adapter_round, _changed(state, event.change)
     target, kept = state.record_of(state.adapter_round), state.lineage_of(state.adapter_round)
     if target is not None and target.number != before:

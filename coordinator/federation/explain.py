@@ -22,6 +22,8 @@ def explain(state: State, now: float) -> str:
         return _between_rounds(state, now)
     if state.exchange is not None:
         return _in_exchange(state, state.exchange, now)
+    if state.open.is_audit:
+        return _in_audit(state, state.open, now)
     if state.open.kind is Kind.EVALUATE and state.open.step is not MaskedStep.WORK:
         return f"evaluating round {state.open.number}: summing the results securely{_waiting_for(state, state.open)}"
     if state.phase is Phase.AGGREGATING:
@@ -119,6 +121,15 @@ def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
     left = _format_duration(max(0.0, opened.deadline_at - now))
     done = f"{opened.tally.done} of {len(opened.assignments)} sites"
     return f"{doing} {before}: {done}, at most {left} more{_waiting_for(state, opened)}"
+
+
+def _in_audit(state: State, opened: OpenRound, now: float) -> str:
+    missing = [a.client_id for a in opened.assignments if not a.is_done and not a.is_failed]
+    waiting = f"; waiting for the workers of {_named(missing)}, which their sites start again if they have exited"
+    return (
+        f"testing round {state.adapter_round} for leakage: {opened.tally.done} of {len(opened.assignments)} sites, at "
+        f"most {_format_duration(max(0.0, opened.deadline_at - now))} more{waiting * bool(missing)}"
+    )
 
 
 def _waiting_for(state: State, opened: OpenRound) -> str:

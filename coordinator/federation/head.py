@@ -18,6 +18,16 @@ class Asked:
 
 
 @dataclass(frozen=True)
+class Retraining:
+    """A rollback that leaves a removed site's data behind. No later rollback returns to an adapter that holds them."""
+
+    after_round: int
+    to_round: int
+    start_digest: str = ""  # for round 0, the initial adapter without a computed head
+    dropped_head: Mapping[str, int] = field(default_factory=dict)  # its `Head.since`; empty: the head is kept
+
+
+@dataclass(frozen=True)
 class Head:
     """The outcome of all exchanges of head statistics so far. It outlasts any change in a client's membership."""
 
@@ -36,6 +46,11 @@ class Head:
     ended_at: float = 0.0  # of the latest exchange
     is_outdated: bool = False  # a rollback restored an adapter whose head may lack some of the counted statistics
     answered: tuple[str, ...] = ()  # a private head's sums so far; `statistics_digest` then names their whitening
+
+    @property
+    def since(self) -> Mapping[str, int]:
+        """For each counted client, the last round whose adapter lacks its statistics."""
+        return {name: self.asked.get(name, Asked()).after_round for name in self.counted}
 
     def back_at(self, number: int) -> "Head":
         """Return a copy for the time after a rollback to this round. The sum keeps all statistics."""

@@ -2,10 +2,12 @@
 
 from dataclasses import dataclass, replace
 
+from raflora.coordinator.federation.head import Head, Retraining
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
 
 NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
+SECOND_SUM = "a second secure sum of head statistics would reveal those of the removed site"
 
 
 @dataclass(frozen=True)
@@ -57,6 +59,20 @@ def withdrawn(state: State, client_id: str) -> State:
     history = tuple(_without_name(record, client_id) for record in state.history)
     initial = state.initial and _without_name(state.initial, client_id)
     return _without_assignment(replace(state.with_client(kept), history=history, initial=initial), client_id)
+
+
+def with_retraining(state: State, retraining: Retraining) -> State:
+    """Forget the head and the initial adapter as far as they hold a removed site's data. The rollback follows."""
+    head = state.head
+    if head is not None and retraining.dropped_head:
+        is_secure = state.known_rules.masks_updates
+        head = Head(exchanges=head.exchanges, is_trained=is_secure, failure=SECOND_SUM * is_secure)
+    elif head is not None and retraining.start_digest:  # as if it were late, so that it is computed again
+        head = replace(head, after_round=max(1, head.after_round)).back_at(0)
+    state = replace(state, head=head, retrainings=(*state.retrainings, retraining))
+    if digest := retraining.start_digest:
+        state = replace(state, adapter_digest=digest, initial=RoundRecord(0, 0, digest, 0.0, 0.0, 0.0, ()), best=None)
+    return state
 
 
 def _without_name(record: RoundRecord, client_id: str) -> RoundRecord:

@@ -10,11 +10,12 @@ from dataclasses import asdict, dataclass, field, replace
 from math import fsum
 
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
+from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.report import class_coverage, report_of
 from raflora.common.reports.sums import Sums, add_sums, combined_metrics
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.leaving import NO_NAME
-from raflora.coordinator.federation.rounds import Assignment, Evaluation, Kind, Pooled, RoundRecord, SecureSum
+from raflora.coordinator.federation.rounds import Assignment, Audit, Evaluation, Kind, Pooled, RoundRecord, SecureSum
 from raflora.coordinator.federation.state import Membership, State
 
 MAX_ROUND_BYTES = 2 << 20  # of all clients' counts, which bounds the journal and the time to close an evaluation
@@ -39,6 +40,14 @@ class EvaluationClosed:
         copies = copies_in(state)
         sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
         return cls(now, pooled_in(state, copies, totals), copies, sums, secure)
+
+    def audit_in(self, state: State) -> Audit:
+        """Return the outcome of the open leakage test."""
+        secure = self.secure or SecureSum()
+        clear = (one.client_id for one, result in _evaluated(state) if LEAKAGE in result.sums)
+        tested = sorted({*clear, *secure.counted} - set(self.copies).difference(secure.counted))
+        values = tuple(self.sums.get(LEAKAGE, ()))
+        return Audit(state.adapter_round, tuple(tested) if values else (), values, secure.withheld)
 
     def evaluations_in(self, state: State) -> tuple[tuple[str, int, Evaluation], ...]:
         """Return the open round's evaluations as its record keeps them."""

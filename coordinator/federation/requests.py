@@ -1,6 +1,6 @@
 """The requests that the state machine accepts, and the decisions that it makes on them in step.py.
 
-Workers send the first eight requests, operators the next ten, and the service itself the rest.
+Workers send the first eight requests, operators the next twelve, and the service itself the rest.
 """
 
 import re
@@ -212,6 +212,23 @@ class RollBack:
 
 
 @dataclass(frozen=True)
+class Retrain:
+    """A request to go on from the latest adapter and head that hold nothing of these clients."""
+
+    initial: Training  # the settings in the manifest
+    clients: tuple[str, ...]
+    kept: tuple[int, ...]  # the rounds whose adapters the caller keeps
+    start_digest: str  # the initial adapter without a computed head, which the caller keeps too
+
+
+@dataclass(frozen=True)
+class RequestAudit:
+    """A request for a leakage test at all sites."""
+
+    again: bool = False  # even if the global adapter has a result
+
+
+@dataclass(frozen=True)
 class Initialize:
     """A request to initialize the federation, once its manifest and initial adapter are durable."""
 
@@ -299,6 +316,8 @@ Request: TypeAlias = (
     | SetRank
     | ChangeTraining
     | RollBack
+    | Retrain
+    | RequestAudit
     | Initialize
     | ChangeRules
     | NoteSilence

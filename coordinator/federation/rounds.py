@@ -15,6 +15,7 @@ from raflora.coordinator.federation.schedule import Training
 Cohort: TypeAlias = tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
 
 EXCHANGE = 0  # the round number of every exchange of head statistics; training rounds count from 1
+FIRST_AUDIT = 1_000_001  # the attempts of leakage tests count from here, so that none shares a secure sum's name
 
 
 class Kind(StrEnum):
@@ -60,7 +61,7 @@ class SecureSum:
     """What became of the secure sum of an evaluation, apart from its totals."""
 
     withheld: str = ""  # what is missing from it, and why
-    counted: tuple[str, ...] = ()  # the clients whose class counts are in it
+    counted: tuple[str, ...] = ()  # the clients whose class counts, or histograms of a leakage test, are in it
     data: DataSummary | None = None  # the total of the data summaries
 
 
@@ -169,6 +170,11 @@ class OpenRound:
     num_rounds: int = 0  # at opening, for the learning rate schedule; 0 (older journals): the initial value
     training: Training | None = None  # at opening; None: the settings in the manifest
 
+    @property
+    def is_audit(self) -> bool:
+        """Whether this is a leakage test: an evaluation of which only one sum is kept."""
+        return self.kind is Kind.EVALUATE and self.attempt >= FIRST_AUDIT
+
     def assignment_of(self, client_id: str) -> Assignment | None:
         """Return the client's assignment, if it has one."""
         place = self._places.get(client_id)
@@ -264,6 +270,16 @@ class RoundRecord:
     def pooled_of(self, *, is_central: bool) -> Pooled | None:
         """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""
         return next((one for one in self.pooled if one.is_central == is_central), None)
+
+
+@dataclass(frozen=True)
+class Audit:
+    """A finished leakage test."""
+
+    round: int  # of the adapter that was tested
+    tested: tuple[str, ...]  # the clients whose histograms are in `values`
+    values: tuple[float, ...]
+    withheld: str = ""  # as in SecureSum
 
 
 @dataclass(frozen=True)

@@ -17,9 +17,10 @@ from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.coordinator.federation.gains import Gain
-from raflora.coordinator.federation.head import Head
+from raflora.coordinator.federation.head import Head, Retraining
 from raflora.coordinator.federation.rounds import (
     Assignment,
+    Audit,
     Best,
     Cohort,
     Kind,
@@ -158,6 +159,7 @@ class PrivacyClaim:
     epsilon: float
     delta: float
     shares_noise: bool = False
+    unit: str = ""  # "person" or "record"; empty: not reported
 
 
 @dataclass(frozen=True)
@@ -253,6 +255,9 @@ class State:
     invited: Invited | None = None  # None once the first task has been assigned
     accepted_members: Cohort = ()  # those for which the federation has just paused; see repeated_sums.py
     summed_data: DataSummary | None = None  # the latest secure sum of the data summaries
+    wants_audit: bool = False  # a leakage test opens once the federation has finished or is paused
+    audits: tuple[Audit, ...] = ()
+    retrainings: tuple[Retraining, ...] = ()
 
     @property
     def known_rules(self) -> Rules:

@@ -58,7 +58,9 @@ from raflora.coordinator.federation.requests import (
     PublishSums,
     ReportGain,
     Request,
+    RequestAudit,
     Resume,
+    Retrain,
     Revoke,
     RollBack,
     SetRank,
@@ -70,7 +72,7 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound, kind_of_upload
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
-from raflora.coordinator.federation.transitions import changes, operating
+from raflora.coordinator.federation.transitions import audits, changes, operating
 from raflora.coordinator.federation.transitions.divergence import is_rate_high
 from raflora.coordinator.federation.transitions.due import due
 from raflora.coordinator.federation.transitions.evaluations import publish_sums
@@ -369,6 +371,8 @@ _DECISIONS: Mapping[type[Request], Callable[[State, Any, float], Decision]] = {
     SetRank: operating.set_rank,
     ChangeTraining: changes.change_training,
     RollBack: changes.roll_back,
+    Retrain: changes.retrain,
+    RequestAudit: audits.request_audit,
     Initialize: _initialize,
     ChangeRules: changes.change_rules,
     NoteInvited: note_invited,

@@ -14,10 +14,11 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import output_layer_of
 from raflora.common.reports.calibration import fitted_temperature
 from raflora.common.reports.preprocessing import Preprocessing
-from raflora.common.reports.protection import Protection
+from raflora.common.reports.protection import PrivacyRecord, Protection
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
+from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishSums
 from raflora.coordinator.federation.rounds import SecureSum
 from raflora.coordinator.federation.schedule import Change
@@ -50,6 +51,7 @@ class PublishedAdapter:
     changes: tuple[Change, ...] = ()
     protection: Protection | None = None
     temperature: float | None = None  # for the export to apply; `adapter` does not include it
+    privacy: PrivacyRecord | None = None
 
 
 def temperature_of(manifest: Manifest, state: State, number: int) -> float | None:
@@ -298,6 +300,7 @@ class Publisher:
                 state.changes,
                 protection,
                 temperature_of(manifest, state, number),
+                privacy_record(state, number),
             )
             await foundation.on_disk(export, published)
             reach("adapter.exported")

@@ -24,6 +24,7 @@ class RetainedContributions:
     client_id: str
     rounds: tuple[int, ...]  # rounds whose adapter includes an update from the client
     evaluations: tuple[int, ...]  # rounds whose mean includes an evaluation from the client
+    is_in_head: bool = False  # its statistics are in the closed-form head
 
 
 @dataclass(frozen=True)
@@ -75,7 +76,8 @@ def _remains(state: State, client_id: str) -> RetainedContributions:
     inside = [r.number for r in state.history if any(c.client_id == client_id for c in r.contributions)]
     measured = [r.number for r in state.history if any(name == client_id for name, _, _ in r.evaluations)]
     coming = [_number_of_open(state)] if _is_in_masked_sum(state) and client_id in _sent(state) else []
-    return RetainedContributions(client_id, (*inside, *coming), tuple(measured))
+    is_in_head = state.head is not None and client_id in state.head.counted
+    return RetainedContributions(client_id, (*inside, *coming), tuple(measured), is_in_head)
 
 
 def _sent(state: State) -> frozenset[str]:

@@ -6,6 +6,7 @@ from raflora.common.lora.statistics_file import StatisticsLayout, decode_statist
 from raflora.common.privacy.scores import PART, noised_metrics
 from raflora.common.reports.counts import ClassCounts, class_names, encode_counts
 from raflora.common.reports.data_summary import DataSummary, check_summary
+from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, QUANTITIES, checked_sums
 from raflora.common.reports.sums import Sums
 from raflora.common.reports.vectors import counts_from, metrics_from, scale_of, summary_from_sums
@@ -32,14 +33,16 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
     words = wide_totals(inputs, [part.size for part in roster.parts])
     sums = {roster.parts[place].name: tuple(from_wide_words(one).tolist()) for place, one in words.items()}
     num_examples, metrics = metrics_from(sums, scale_of(model.task, model.labels))
-    if PART in sums:
-        members = next(part.members for part in roster.parts if part.name == PART).intersection(inputs.vectors)
+    counts, counted = None, list[str]()
+    for only in sums.keys() & {PART, LEAKAGE}:  # either comes without metrics
+        members = next(part.members for part in roster.parts if part.name == only).intersection(inputs.vectors)
         tested = (each.evaluation for each in command.masked.assignments if each.client_id in members)
         num_examples = sum(each.num_examples for each in tested if each)
+        counted = sorted(members) if only == LEAKAGE else []
+    if PART in sums:
         metrics = noised_metrics(sums[PART], model.task, model.labels)
     further = {name: sums[name] for name, one in QUANTITIES.items() if one.size and name in sums}
     totals = [Evaluation(num_examples, metrics, sums=checked_sums(further, num_examples, further))]
-    counts, counted = None, list[str]()
     withheld = [roster.withheld(inputs.vectors)]
     if CLASS_COUNTS.name in sums:
         num_counted, counts = counts_from(sums[CLASS_COUNTS.name], num_classes, model.task)

@@ -1,56 +1,103 @@
 """AdminService: the operator's commands. Responses describe the resulting state of the federation."""
 
-from typing import Any, TypeAlias
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict
+from functools import wraps
+from typing import Any, TypeAlias, TypeVar, cast
 
 import grpc.aio
 import structlog
+from google.protobuf.text_format import MessageToString
 
+from raflora.common.errors import RafloraError
 from raflora.common.text.formatting import plain
-from raflora.coordinator.adjustments import budget_warning, change_request, roll_back
+from raflora.coordinator.actions import ActionLog
+from raflora.coordinator.adjustments import budget_warning, change_request, retraining_without, roll_back
 from raflora.coordinator.federation.events import RolledBack, TrainingChanged
-from raflora.coordinator.federation.requests import AbortRound, CloseRound, Evict, Pause, Request, Resume, SetRank
+from raflora.coordinator.federation.leaving import SECOND_SUM
+from raflora.coordinator.federation.provenance import privacy_record
+from raflora.coordinator.federation.requests import (
+    AbortRound,
+    CloseRound,
+    Evict,
+    Pause,
+    Request,
+    RequestAudit,
+    Resume,
+    SetRank,
+)
 from raflora.coordinator.federation.step import Transition
+from raflora.coordinator.federation.transitions.changes import retrain
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
 from raflora.coordinator.servicers.training_view import change_message, training_settings
 from raflora.v1 import admin_pb2 as pb
-from raflora.v1 import admin_pb2_grpc
+from raflora.v1 import admin_pb2_grpc, status_pb2
 
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
+_Method = TypeVar("_Method", bound=Callable[..., Awaitable[Any]])
 log = structlog.get_logger()
+
+
+def _recorded(method: _Method) -> _Method:
+    """Record a call and its outcome in the action log, before it is answered."""
+
+    @wraps(method)
+    async def recorded(self: "AdminServicer", request: Any, context: _Context) -> Any:
+        outcome = "interrupted"
+        try:
+            response, outcome = await method(self, request, context), "done"
+            return response
+        except RafloraError as error:
+            outcome = f"refused: {error}"
+            raise
+        finally:
+            await self.actions.record(
+                f"{method.__name__} {MessageToString(request, as_one_line=True)}".strip(), outcome
+            )
+
+    return cast(_Method, recorded)
 
 
 class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     """See proto/raflora/v1/admin.proto."""
 
-    def __init__(self, service: CoordinatorService) -> None:
+    def __init__(self, service: CoordinatorService, actions: ActionLog | None = None) -> None:
         self._service = service
+        self.actions = actions or ActionLog(service.config)
 
+    @_recorded
     async def Pause(self, request: pb.PauseRequest, context: _Context) -> pb.PauseResponse:
         """Stop opening new rounds."""
         return pb.PauseResponse(explanation=await self._execute(Pause()))
 
+    @_recorded
     async def Resume(self, request: pb.ResumeRequest, context: _Context) -> pb.ResumeResponse:
         """Resume opening rounds."""
         return pb.ResumeResponse(explanation=await self._execute(Resume()))
 
+    @_recorded
     async def CloseRound(self, request: pb.CloseRoundRequest, context: _Context) -> pb.CloseRoundResponse:
         """Close the round with the results received so far."""
         return pb.CloseRoundResponse(explanation=await self._execute(CloseRound(request.round)))
 
+    @_recorded
     async def AbortRound(self, request: pb.AbortRoundRequest, context: _Context) -> pb.AbortRoundResponse:
         """Discard the round's results."""
         return pb.AbortRoundResponse(explanation=await self._execute(AbortRound(request.round)))
 
+    @_recorded
     async def EvictClient(self, request: pb.EvictClientRequest, context: _Context) -> pb.EvictClientResponse:
         """Evict a client."""
         command = Evict(request.client_id, plain(request.reason, MAX_FAILURE_CHARS) or "no reason given")
         return pb.EvictClientResponse(explanation=await self._execute(command))
 
+    @_recorded
     async def SetClientRank(self, request: pb.SetClientRankRequest, context: _Context) -> pb.SetClientRankResponse:
         """Set a client's rank."""
         command = SetRank(request.client_id, request.lora_rank)
         return pb.SetClientRankResponse(explanation=await self._execute(command))
 
+    @_recorded
     async def SetTraining(self, request: pb.SetTrainingRequest, context: _Context) -> pb.SetTrainingResponse:
         """Change training settings from the next round on."""
         service = self._service
@@ -59,23 +106,66 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         transition = await service.engine.submit(command)
         return pb.SetTrainingResponse(**self._after_change(transition), warning=budget_warning(transition, command))
 
+    @_recorded
     async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:
         """Go on from the adapter of an earlier round."""
-        return pb.RollBackResponse(**self._after_change(await roll_back(self._service.foundation, request.round)))
+        transition = await roll_back(self._service.foundation, request.round)
+        sites, answer = privacy_record(transition.state, request.round).sites, self._after_change(transition)
+        for site in [site for site in sites if site.has_withdrawn and (site.updates or site.is_in_head)][:1]:
+            answer["explanation"] += (
+                f"; this adapter holds data of {site.client_id}: see `raflora site remove --retrain`"
+            )
+        return pb.RollBackResponse(**answer)
 
+    @_recorded
     async def RemoveSite(self, request: pb.RemoveSiteRequest, context: _Context) -> pb.RemoveSiteResponse:
         """Remove a site permanently, or preview the removal."""
-        removal = self._service.removal
-        removed = await (removal.preview(request.site) if request.preview else removal.remove(request.site))
+        removal, retraining = self._service.removal, ""
+        removed = await removal.preview(request.site)
+        if request.retrain and removed.clients:
+            retraining = await self._retrain(request, tuple(one.client_id for one in removed.clients))
+        elif not request.preview:
+            removed = await removal.remove(request.site)
         return pb.RemoveSiteResponse(
             site=removed.site,
-            clients=[
-                pb.RemovedClient(client_id=one.client_id, rounds=one.rounds, evaluations=one.evaluations)
-                for one in removed.clients
-            ],
+            clients=[pb.RemovedClient(**asdict(one)) for one in removed.clients],
+            retraining=retraining,
             had_identity=removed.had_identity,
             dropped_round=removed.dropped_round,
         )
+
+    @_recorded
+    async def AuditSites(self, request: pb.AuditSitesRequest, context: _Context) -> pb.AuditSitesResponse:
+        """Request a leakage test at all sites, or return its result."""
+        explanation, state = await self._execute(RequestAudit(request.again)), self._service.engine.state
+        is_open = state.open is not None and state.open.is_audit
+        if state.wants_audit:
+            explanation = "the sites will test the adapter once training has finished, or after `raflora pause`"
+        elif not is_open:
+            explanation = state.audits[-1].withheld
+        return pb.AuditSitesResponse(
+            explanation=explanation,
+            is_pending=state.wants_audit or is_open,
+            round=state.adapter_round,
+            privacy=status_pb2.PrivacyRecord(**asdict(privacy_record(state, state.adapter_round))),
+        )
+
+    async def _retrain(self, request: pb.RemoveSiteRequest, clients: tuple[str, ...]) -> str:
+        """Remove a site and go on without its data. A refusal comes before anything is changed."""
+        service, engine = self._service, self._service.engine
+        async with retraining_without(service.foundation, clients) as command:
+            _, events = retrain(engine.state, command, engine.now)
+            if not request.preview:
+                await service.removal.remove(request.site)
+                events = (await engine.submit(command)).events
+        if not (found := [event for event in events if isinstance(event, RolledBack) and event.retraining]):
+            return "the global adapter and its head hold nothing of this site"
+        sentences = [found[0].change.sentence]
+        if found[0].retraining and found[0].retraining.dropped_head:
+            is_secure, again = engine.state.known_rules.masks_updates, "computed again from the other sites' statistics"
+            trained = f"trained with the adapter, because {SECOND_SUM}"
+            sentences.append(f"the head is {trained if is_secure else again}")
+        return "\n".join(sentences if request.preview else [*sentences, service.explanation()])
 
     async def _execute(self, request: Request) -> str:
         self._service.foundation.known_manifest  # noqa: B018 - raises if the federation is not initialized

@@ -19,6 +19,7 @@ from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
+from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.reports.quantities import checked_sums
 from raflora.common.secure_aggregation.roster import MaskedStep
@@ -33,7 +34,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
-from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
+from raflora.coordinator.federation.rounds import FIRST_AUDIT, Evaluation, Kind, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
@@ -384,8 +385,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         check_summary(summary, len(class_names(model.task, model.labels)))
         return summary
 
-    def _evaluation(self) -> pb.EvaluationPlan:
+    def _evaluation(self, task: Task) -> pb.EvaluationPlan:
         wanted = self._service.config.evaluation
+        if task.attempt >= FIRST_AUDIT:
+            return pb.EvaluationPlan(method=LEAKAGE, match=wanted.match)
         return pb.EvaluationPlan(
             method=wanted.method,
             max_new_tokens=wanted.max_new_tokens if wanted.method == "generation" else 0,
@@ -408,7 +411,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             adapter=_reference(task.slice),
             remainder=None if task.remainder is None else _reference(task.remainder),
             plan=pb.TrainingPlan(**{name.lower(): value for name, value in asdict(task.plan).items()}),
-            evaluation=self._evaluation(),
+            evaluation=self._evaluation(task),
             deadline_seconds=task.deadline_seconds,
             steps_changed=task.steps_changed,
             rank_reason=task.rank_reason,
@@ -476,7 +479,8 @@ def _claim(profile: pb.RankProfile) -> PrivacyClaim | None:
             f"profile.privacy: epsilon {claim.epsilon:g} and delta {claim.delta:g}; expected a finite epsilon above 0 "
             "and a delta between 0 and 1"
         )
-    return PrivacyClaim(claim.epsilon, claim.delta, claim.shares_noise)
+    unit = claim.unit if claim.unit in ("person", "record") else ""
+    return PrivacyClaim(claim.epsilon, claim.delta, claim.shares_noise, unit)
 
 
 def _measured(profile: pb.RankProfile) -> MeasuredMemory | None:

@@ -10,6 +10,7 @@ import structlog
 from raflora.common.auth.certificates import Certificate
 from raflora.common.errors import NotAuthenticated
 from raflora.common.system.failpoints import reach
+from raflora.coordinator.actions import SECURITY
 from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.log_throttle import LogThrottle
@@ -38,6 +39,7 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
         )
         if self._log_throttle.unsaid(client_id, self._clock()) >= 0:
             log.info("worker let in", client=client_id)
+            SECURITY.info("enrolled worker %s", client_id)
         reach("identity.answering")
         return pb.EnrolResponse(
             certificate=certificate, authority=self._issuer.authority.certificate, client_id=client_id

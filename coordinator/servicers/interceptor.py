@@ -25,6 +25,7 @@ from raflora.common.errors import (
 from raflora.common.system.durable import shortage_of
 from raflora.common.text.formatting import plain
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
+from raflora.coordinator.actions import SECURITY
 from raflora.coordinator.identity.caller import presented_subject
 from raflora.coordinator.log_throttle import LogThrottle
 
@@ -149,6 +150,7 @@ def _log_rejection(error: RafloraError, method: str, who: str) -> None:
         return
     message = plain(str(error), MAX_MESSAGE_CHARS)
     if isinstance(error, _ACCESS_DENIED):
+        SECURITY.warning("denied %s to %s: %s", method, who, message)
         log.warning("shut out", method=method, reason=error.reason, message=message, unsaid=suppressed)
     else:
         log.info("refused", method=method, reason=error.reason, message=message, unsaid=suppressed)

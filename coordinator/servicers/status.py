@@ -10,8 +10,12 @@ import grpc.aio
 from raflora.common.errors import InvalidRequest, UnknownBlob
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
+from raflora.coordinator.actions import ActionLog
+from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.global_adapter.publishing import protection_of, temperature_of
+from raflora.coordinator.identity.caller import presented_subject
+from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
@@ -29,8 +33,10 @@ _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 class StatusServicer(status_pb2_grpc.StatusServiceServicer):
     """See proto/raflora/v1/status.proto."""
 
-    def __init__(self, service: CoordinatorService) -> None:
+    def __init__(self, service: CoordinatorService, actions: ActionLog | None = None) -> None:
         self._service = service
+        self._actions = actions or ActionLog(service.config)
+        self._downloads = LogThrottle()  # one export makes several calls
         self._status = SharedStatus(service)
 
     async def GetStatus(self, request: pb.GetStatusRequest, context: _Context) -> pb.GetStatusResponse:
@@ -76,10 +82,12 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         self, request: pb.FetchAdapterRequest, context: _Context
     ) -> AsyncIterator[pb.FetchAdapterResponse]:
         """Stream a published adapter truncated to a rank: first a header, then the bytes from the offset."""
-        found = await self._service.published_slice(request.lora_rank, best=request.best)
+        found = await self._service.published_slice(request.lora_rank, best=request.best, round=request.round)
         if request.digest and check_digest(request.digest, "FetchAdapter") != found.reference.digest:
             which = "best" if request.best else "newest"
             raise UnknownBlob(f"adapter {request.digest[:12]} is no longer the {which}; start again without a digest")
+        if self._downloads.unsaid(f"{presented_subject()} {found.reference.digest}", self._service.engine.now) >= 0:
+            await self._actions.record(f"export round {found.round} at rank {found.rank}")
         yield pb.FetchAdapterResponse(header=self._header(found))
         path = await self._service.foundation.path_of(found.reference.digest)
         async for data in one_ahead(chunks_of(path, request.offset)):
@@ -104,6 +112,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
             protection=federation_pb2.Protection(**asdict(protection_of(manifest, self._service.engine.state))),
+            privacy=pb.PrivacyRecord(**asdict(privacy_record(self._service.engine.state, found.round))),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
             temperature=temperature_of(manifest, self._service.engine.state, found.round),
             skipped_rounds=sorted(set(range(1, found.round)) - self._service.engine.state.lineage_of(found.round)),

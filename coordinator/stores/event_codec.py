@@ -62,6 +62,9 @@ _OMITTED_DEFAULTS = (
     ',"shares_noise":false',
     ',"answered":[]',
     ',"pauses":false',
+    ',"wants_audit":false,"audits":[],"retrainings":[]',
+    ',"retraining":null',
+    ',"unit":""',
 )
 
 

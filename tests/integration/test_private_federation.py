@@ -18,6 +18,7 @@ from raflora.common.privacy import scores
 from raflora.common.tasks import TASKS
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.secure_aggregation import merging
+from raflora.worker.agent import Agent
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard import egress
 from raflora.worker.privacy.assignments import NoisedSum
@@ -96,6 +97,7 @@ async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(
 
     monkeypatch.setattr(merging, "noised_total", measuring)
     monkeypatch.setattr(NoisedSum, "_send", crashing)
+    monkeypatch.setattr(Agent, "leave", lambda _: asyncio.sleep(0))  # a crash, unlike a cancellation, tells nobody
     config = await founded(task, tmp_path, capsys, "rounds.min_clients=4", "rounds.quorum=4")
     async with serving(config):
         a, b, c, d = [

@@ -19,7 +19,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},
     },
-    "summed_data": True,
+    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings"), True),
     "history": {"__all__": {"pooled", "training", "is_discarded", "sums", "withheld"}},
     "clients": {
         "__all__": {

@@ -8,7 +8,6 @@ This module also writes the refusal log, and counts from the egress log how many
 """
 
 import json
-import os
 import re
 from collections import Counter, deque
 from collections.abc import Mapping
@@ -17,7 +16,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from raflora.common.system.failpoints import reach
+from raflora.common.auth.chained_log import append
+from raflora.common.transport.channel import Pem
 
 REPORT = "egress.jsonl"
 REFUSALS = "refusals.jsonl"
@@ -25,6 +25,7 @@ PRIVATE = "trained under differential privacy"  # marks an update whose training
 MASKED = "masked: of use in a sum with others alone"  # marks an update sent with secure aggregation
 MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
 STATISTICS = "statistics"  # the kind of an entry for head statistics
+OPT_OUT = "opt-out"  # the kind of an entry that counts the persons who are left out; it sends nothing
 _PRIVATE_ONES = (PRIVATE, MASKED_PRIVATE)
 _RESULTS = ("update", "evaluation")
 _DAY = timedelta(days=1)
@@ -36,7 +37,8 @@ _BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 class EgressEntry:
     """One entry in the egress log. Only updates contain LoRA factors."""
 
-    # "join", "update", "statistics", "evaluation", "gain", "failure", or "masking" (other secure aggregation messages)
+    # "join", "update", "statistics", "evaluation", "gain", "failure", "masking" (other secure aggregation messages), or
+    # OPT_OUT
     kind: str
     round: int = 0
     attempt: int = 0
@@ -74,15 +76,15 @@ class SentSoFar:
     last_day: int = 0  # updates plus evaluations in the last 24 hours
 
 
-def record(state_dir: Path, departure: EgressEntry, *, time: str) -> None:
-    """Durably append one entry to the egress log. `time` is the site's own time in ISO 8601."""
+def record(state_dir: Path, departure: EgressEntry, *, time: str, papers: Pem | None = None) -> None:
+    """Durably append one entry to the egress log, signed if there is a certificate. `time` is local, in ISO 8601."""
     fields = {name: value for name, value in asdict(departure).items() if name != "report" or value}
-    _append(state_dir / REPORT, {"time": time, **fields})
+    append(state_dir / REPORT, {"time": time, **fields}, papers and papers.certificate, papers and papers.key)
 
 
 def record_refusal(state_dir: Path, refusal: Refusal, *, time: str) -> None:
     """Durably append one entry to the refusal log. This sends nothing."""
-    _append(state_dir / REFUSALS, {"time": time, **asdict(refusal)})
+    append(state_dir / REFUSALS, {"time": time, **asdict(refusal)})
 
 
 def read_entries(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
@@ -147,18 +149,3 @@ def has_sent_results(state_dir: Path) -> bool:
     """Return whether this site has taken part in a round."""
     spent = EgressCount(state_dir).spent(0.0)
     return spent.updates + spent.evaluations > 0
-
-
-def _append(path: Path, entry: Mapping[str, object]) -> None:
-    line = json.dumps(entry, sort_keys=True, allow_nan=False) + "\n"
-    descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-        size_bytes = os.fstat(descriptor).st_size
-        if size_bytes and os.pread(descriptor, 1, size_bytes - 1) != b"\n":
-            line = f"\n{line}"  # a crash or a full disk has torn the last line
-        reach("egress.writing")
-        file.write(line)
-        file.flush()
-        reach("egress.written")
-        os.fsync(file.fileno())
-    reach("egress.synced")

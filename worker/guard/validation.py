@@ -12,6 +12,7 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import MAX_MUON_STEP
 from raflora.common.recipe.versions import VERSIONS
+from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
@@ -131,7 +132,7 @@ def _check_plan(plan: TrainingPlan, whose: str) -> None:
 
 
 def _check_evaluation(plan: EvaluationPlan, whose: str) -> None:
-    if plan.method not in METHODS:
+    if plan.method not in (*METHODS, LEAKAGE):
         raise _invalid(f"{whose} evaluation method", plan.method, ", ".join(METHODS))
     if plan.match not in MATCHES:
         raise _invalid(f"{whose} evaluation match", plan.match, ", ".join(MATCHES))

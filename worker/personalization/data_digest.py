@@ -23,7 +23,8 @@ class DataDigests:
 
 def digests_of(data: DataConfig) -> DataDigests:
     """Read the data files and return their digests."""
-    return DataDigests(_digest(data.train), _digest(data.test))
+    opt_outs = _digest(data.opt_out and str(data.opt_out))
+    return DataDigests(*(own and own + opt_outs for own in (_digest(data.train), _digest(data.test))))
 
 
 def differs(one: str, other: str) -> bool:

@@ -88,6 +88,14 @@ def is_per_person(trainings: Sequence[LedgerEntry], config: WorkerConfig) -> boo
     return trainings[0].per_person if trainings else has_groups
 
 
+def unit_of(config: WorkerConfig) -> str:
+    """Return the unit of privacy, or "" if the ledger rules out any release, which the first task will report."""
+    try:
+        return "person" if is_per_person(_read(config.state_dir / FILE), config) else "record"
+    except (LedgerDamaged, PolicyRefused):
+        return ""
+
+
 def bearing_on(trainings: Sequence[LedgerEntry], split: str, *, is_test: bool) -> list[LedgerEntry]:
     """Return the entries that may have used a unit of the training or the test split. A unit is in only one of them."""
     return [each for each in trainings if not split or each.split != split or (each.query == Query.TEST) == is_test]

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.sums import Sums
 from raflora.common.reports.vectors import FIXED, OF_TEST_RECORDS
 from raflora.common.secure_aggregation.messages import read_offer
@@ -32,7 +33,7 @@ class ReportParticipant(Participant):
     @property
     def report_name(self) -> str:
         """What the record of sums calls this adapter's results."""
-        return f"evaluation/{self.task.adapter.digest}"
+        return f"{LEAKAGE if self.task.evaluation.method == LEAKAGE else 'evaluation'}/{self.task.adapter.digest}"
 
     def offer_report(self, values: Sums) -> bytes:
         """Store the values and return the offer. Raises PolicyRefused if they were already summed for this adapter."""

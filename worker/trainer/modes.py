@@ -27,12 +27,13 @@ def evaluation_mode(model: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def adapters_off(model: nn.Module) -> Iterator[None]:
-    """Switch the LoRA layers off within the context.
+def adapters_off(model: nn.Module, *, with_saved: bool = False) -> Iterator[None]:
+    """Switch the LoRA layers off within the context. `with_saved` also restores the fully trained modules.
 
     PEFT's own switch would also replace the head with the base model's and change which parameters are trainable.
     """
-    adapted: list[Any] = [module for module in model.modules() if "lora_A" in module._modules]
+    kinds = {"lora_A", "modules_to_save"} if with_saved else {"lora_A"}
+    adapted: list[Any] = [module for module in model.modules() if not kinds.isdisjoint(module._modules)]
     for each in adapted:
         each._disable_adapters = True
     try:

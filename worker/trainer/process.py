@@ -28,10 +28,12 @@ from raflora.common.lora import codec
 from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.worker.audit.scores import MEASUREMENTS
 from raflora.worker.auth.identity import client_id_of
 from raflora.worker.config import WorkerConfig
 from raflora.worker.peft_format import with_chat_template
@@ -172,6 +174,8 @@ class _Trainer:
                 return self._train(request)
             case Evaluate():
                 return self._evaluate(request)
+            case Collect() if request.query == LEAKAGE:
+                return self._leakage(request)
             case Collect():
                 return self._clipped_sum(request) if request.query else self._collect(request)
             case DryRun():
@@ -243,6 +247,7 @@ class _Trainer:
             class_counts=data.class_counts,
             summary=data.summary,
             preprocessing=preprocessing,
+            opt_outs=data.opt_outs,
         )
 
     def _preview(self, request: Preview) -> Previewed:
@@ -418,6 +423,23 @@ class _Trainer:
             device=str(device),
         )
         write_durably(path, values.astype("<f8").tobytes(), mode=0o600)
+        return Collected()
+
+    def _leakage(self, request: Collect) -> Collected:
+        from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.leakage import measure_leakage  # noqa: PLC0415
+
+        session = self._load_slice(request.given)
+        model, collator = session.model, session.preparation.collator
+        progress = Progress(self._say, "testing for leakage", self._stopping, model.device)
+        found, _ = session.evaluating.fit(
+            self._synchronized(lambda batch: measure_leakage(model, session.data, collator, batch, progress)),
+            batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
+            doing="testing for leakage",
+            device=str(model.device),
+        )
+        if self._group is None or self._group.is_first:
+            write_durably(Path(request.statistics_path), MEASUREMENTS.dump_json(found), mode=0o600)
         return Collected()
 
     def _load_slice(self, request: Train | Evaluate) -> _Session:

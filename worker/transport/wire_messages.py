@@ -131,6 +131,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
         message.privacy.epsilon = profile.privacy.epsilon
         message.privacy.delta = profile.privacy.delta
         message.privacy.shares_noise = profile.privacy.shares_noise
+        message.privacy.unit = profile.privacy.unit
     return message
 
 

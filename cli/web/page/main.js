@@ -64,14 +64,14 @@ async function readForPage() {
   const address = page === "site" ? `/api/site?id=${encodeURIComponent(name)}` : page === "round" ? `/api/round?number=${encodeURIComponent(name)}` : "";
   if (address) known.parts = { [address]: await ask(address) };
   known.address = address;
-  if (page === "adapter") readAdapters();
+  if (page === "adapter" || page === "record") readAdapters(page === "adapter");
 }
 
 // Request the exports once per visit, in the background: the first request waits until the file is ready.
-function readAdapters() {
+function readAdapters(withBest) {
   if (!known.glance?.finished_rounds || known.adapters.areAsked) return;
   const adapters = (known.adapters = { areAsked: true });
-  for (const [which, query] of [["newest", ""], ...(known.glance.best ? [["best", "?best=1"]] : [])]) {
+  for (const [which, query] of [["newest", ""], ...(withBest && known.glance.best ? [["best", "?best=1"]] : [])]) {
     fetch(`/api/adapter${query}`)
       .then(async (response) => (response.ok ? response.json() : { error: (await response.text()).trim() }))
       .catch(() => ({ error: "The dashboard server is not responding." }))

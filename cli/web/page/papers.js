@@ -47,7 +47,7 @@ const copied = (lines) =>
   el("div", { class: "lines" }, el("button", { type: "button", "data-copy": "1" }, "Copy"),
     el("pre", { tabindex: 0 }, lines.map((line) => el("code", {}, line))));
 
-export function recordView({ glance, sites, today }) {
+export function recordView({ glance, sites, adapters, today }) {
   const participants = (sites ?? []).filter((site) => site.updates || site.evaluations);
   return [
     el("section", { class: "card", id: "record" },
@@ -62,8 +62,21 @@ export function recordView({ glance, sites, today }) {
       )),
     resultCards(glance.reports, { unfolds: true }),
     changesCard(glance),
+    glance.finished_rounds > 0 && privacyCard(adapters.newest),
     agreement(glance, participants),
   ];
+}
+
+// The privacy section of the latest adapter's model card.
+function privacyCard(found) {
+  const parts = !found?.privacy
+    ? [el("p", { class: found ? "failure" : "faint" }, found ? found.error : "Preparing the section …")]
+    : [
+        el("p", {}, `This section describes the adapter of round ${found.round}.`),
+        facts(Object.entries(found.privacy.facts).map(([name, words]) => [name, said(words)])),
+        found.privacy.tables.map(([columns, ...rows]) => table(columns.map((name) => [name]), rows)),
+      ];
+  return el("section", { class: "card", id: "privacy" }, el("h2", {}, "Privacy"), parts);
 }
 
 const trained = ({ updates, first_round: first, last_round: last }) =>

@@ -10,7 +10,17 @@ from dataclasses import replace
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import RolledBack, RulesChanged, TrainingChanged
-from raflora.coordinator.federation.requests import NOTHING, ChangeRules, ChangeTraining, Decision, Outcome, RollBack
+from raflora.coordinator.federation.head import Head, Retraining
+from raflora.coordinator.federation.provenance import may_return_to, statistics_in, updates_in
+from raflora.coordinator.federation.requests import (
+    NOTHING,
+    ChangeRules,
+    ChangeTraining,
+    Decision,
+    Outcome,
+    Retrain,
+    RollBack,
+)
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Change, Training
 from raflora.coordinator.federation.state import State
@@ -61,10 +71,42 @@ def roll_back(state: State, request: RollBack, now: float) -> Decision:
         return NOTHING
     if (target := state.record_of(request.number)) is None:
         raise InvalidRequest(f"round {request.number} has no adapter; the latest published round is {state.round}")
+    if not may_return_to(state, request.number):
+        raise InvalidRequest(f"the adapter of round {request.number} may hold data of a site that has been removed")
     if state.exchange is not None:
         raise InvalidRequest("head statistics are being exchanged; roll back once the next round has opened")
     change = rollback_to(state, request.number, _training_after(state, target, request.initial))
     event = RolledBack(replace(change, sentence=f"the operator {change.sentence}"), now, kept=request.kept)
+    return Outcome.ACCEPTED, (paused_if_unmasking(state, event),)
+
+
+def retrain(state: State, request: Retrain, now: float) -> Decision:
+    """Go on from the latest adapter and head that never held these clients' data, or else from the start."""
+    names, head, opened = set(request.clients), state.head or Head(), state.open
+    if state.exchange is not None:
+        raise InvalidRequest("head statistics are being exchanged; try again once the next round has opened")
+
+    def is_clean(number: int) -> bool:
+        return names.isdisjoint({*updates_in(state, number), *statistics_in(state, number)})
+
+    drops_head = not names.isdisjoint(head.counted)
+    is_in_open_sum = opened is not None and any(each.client_id in names for each in opened.contributions)
+    if is_clean(state.adapter_round) and not drops_head and not is_in_open_sum:
+        return NOTHING
+    candidates = sorted(state.lineage_of(state.adapter_round).intersection(request.kept), reverse=True)
+    number = next(filter(is_clean, candidates), 0)
+    if state.known_rules.epsilon and (drops_head or not number):
+        raise InvalidRequest(
+            "a private federation cannot start again, because its sites have spent their privacy budgets; remove the "
+            "site without --retrain, which leaves its noised sums in the adapter, or start a new federation"
+        )
+    target = state.record_of(number) or RoundRecord(0, 0, "", 0.0, 0.0, 0.0, ())
+    change = rollback_to(state, number, _training_after(state, target, request.initial))
+    change = replace(change, sentence=f"to go on without a removed site, the operator {change.sentence}")
+    retraining = Retraining(
+        state.round, number, "" if number else request.start_digest, head.since if drops_head else {}
+    )
+    event = RolledBack(change, now, kept=tuple(each for each in candidates if each <= number), retraining=retraining)
     return Outcome.ACCEPTED, (paused_if_unmasking(state, event),)
 
 

@@ -17,6 +17,7 @@ from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
 from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.transitions.audits import due_audit
 from raflora.coordinator.federation.transitions.divergence import (
     has_divergent_site,
     rollback_after_round,
@@ -35,7 +36,8 @@ def due(state: State, now: float, full_at: float = -inf) -> Event | None:
     `full_at` is the last time that the coordinator had no space to store a submission.
     """
     if state.open is None:
-        return (state.rules and rollback_after_round(state, now)) or _due_between_rounds(state, now)
+        first = state.rules and (rollback_after_round(state, now) or due_audit(state, now))
+        return first or _due_between_rounds(state, now)
     if state.phase is Phase.AGGREGATING:
         return None
     interruption = rollback_in_round(state, state.open, now) or pause_for_other_members(state)

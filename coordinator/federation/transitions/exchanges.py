@@ -34,7 +34,8 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
     rules, head = state.known_rules, state.head or Head()
     if head.is_outdated:
         return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, ())
-    if not rules.exchanges_statistics or head.is_trained or state.attempt:
+    was_dropped = head.exchanges and not head.asked  # by a retraining, which may have ended an attempt
+    if not rules.exchanges_statistics or head.is_trained or (state.attempt and not was_dropped):
         return None
     has_had_enough = state.freezes_head and head.after_round == state.round and head.in_a_row >= MAX_IN_A_ROW
     if not state.head_query and (rules.head_queries or has_had_enough):

@@ -121,31 +121,55 @@ class RollBackResponse(_message.Message):
     def __init__(self, explanation: _Optional[str] = ..., change: _Optional[_Union[_status_pb2.TrainingChange, _Mapping]] = ..., training: _Optional[_Union[_status_pb2.TrainingSettings, _Mapping]] = ...) -> None: ...
 
 class RemoveSiteRequest(_message.Message):
-    __slots__ = ("site", "preview")
+    __slots__ = ("site", "preview", "retrain")
     SITE_FIELD_NUMBER: _ClassVar[int]
     PREVIEW_FIELD_NUMBER: _ClassVar[int]
+    RETRAIN_FIELD_NUMBER: _ClassVar[int]
     site: str
     preview: bool
-    def __init__(self, site: _Optional[str] = ..., preview: bool = ...) -> None: ...
+    retrain: bool
+    def __init__(self, site: _Optional[str] = ..., preview: bool = ..., retrain: bool = ...) -> None: ...
 
 class RemoveSiteResponse(_message.Message):
-    __slots__ = ("site", "clients", "had_identity", "dropped_round")
+    __slots__ = ("site", "clients", "had_identity", "dropped_round", "retraining")
     SITE_FIELD_NUMBER: _ClassVar[int]
     CLIENTS_FIELD_NUMBER: _ClassVar[int]
     HAD_IDENTITY_FIELD_NUMBER: _ClassVar[int]
     DROPPED_ROUND_FIELD_NUMBER: _ClassVar[int]
+    RETRAINING_FIELD_NUMBER: _ClassVar[int]
     site: str
     clients: _containers.RepeatedCompositeFieldContainer[RemovedClient]
     had_identity: bool
     dropped_round: int
-    def __init__(self, site: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[RemovedClient, _Mapping]]] = ..., had_identity: bool = ..., dropped_round: _Optional[int] = ...) -> None: ...
+    retraining: str
+    def __init__(self, site: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[RemovedClient, _Mapping]]] = ..., had_identity: bool = ..., dropped_round: _Optional[int] = ..., retraining: _Optional[str] = ...) -> None: ...
 
 class RemovedClient(_message.Message):
-    __slots__ = ("client_id", "rounds", "evaluations")
+    __slots__ = ("client_id", "rounds", "evaluations", "is_in_head")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     EVALUATIONS_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_HEAD_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     rounds: _containers.RepeatedScalarFieldContainer[int]
     evaluations: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, client_id: _Optional[str] = ..., rounds: _Optional[_Iterable[int]] = ..., evaluations: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_in_head: bool
+    def __init__(self, client_id: _Optional[str] = ..., rounds: _Optional[_Iterable[int]] = ..., evaluations: _Optional[_Iterable[int]] = ..., is_in_head: bool = ...) -> None: ...
+
+class AuditSitesRequest(_message.Message):
+    __slots__ = ("again",)
+    AGAIN_FIELD_NUMBER: _ClassVar[int]
+    again: bool
+    def __init__(self, again: bool = ...) -> None: ...
+
+class AuditSitesResponse(_message.Message):
+    __slots__ = ("explanation", "is_pending", "round", "privacy")
+    EXPLANATION_FIELD_NUMBER: _ClassVar[int]
+    IS_PENDING_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    PRIVACY_FIELD_NUMBER: _ClassVar[int]
+    explanation: str
+    is_pending: bool
+    round: int
+    privacy: _status_pb2.PrivacyRecord
+    def __init__(self, explanation: _Optional[str] = ..., is_pending: bool = ..., round: _Optional[int] = ..., privacy: _Optional[_Union[_status_pb2.PrivacyRecord, _Mapping]] = ...) -> None: ...

@@ -80,6 +80,11 @@ class AdminServiceStub(object):
                 request_serializer=raflora_dot_v1_dot_admin__pb2.RemoveSiteRequest.SerializeToString,
                 response_deserializer=raflora_dot_v1_dot_admin__pb2.RemoveSiteResponse.FromString,
                 _registered_method=True)
+        self.AuditSites = channel.unary_unary(
+                '/raflora.v1.AdminService/AuditSites',
+                request_serializer=raflora_dot_v1_dot_admin__pb2.AuditSitesRequest.SerializeToString,
+                response_deserializer=raflora_dot_v1_dot_admin__pb2.AuditSitesResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer(object):
@@ -150,6 +155,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AuditSites(self, request, context):
+        """Asks all sites for a leakage test of the global adapter, once training has finished or is paused.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -197,6 +209,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.RemoveSite,
                     request_deserializer=raflora_dot_v1_dot_admin__pb2.RemoveSiteRequest.FromString,
                     response_serializer=raflora_dot_v1_dot_admin__pb2.RemoveSiteResponse.SerializeToString,
+            ),
+            'AuditSites': grpc.unary_unary_rpc_method_handler(
+                    servicer.AuditSites,
+                    request_deserializer=raflora_dot_v1_dot_admin__pb2.AuditSitesRequest.FromString,
+                    response_serializer=raflora_dot_v1_dot_admin__pb2.AuditSitesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -443,6 +460,33 @@ class AdminService(object):
             '/raflora.v1.AdminService/RemoveSite',
             raflora_dot_v1_dot_admin__pb2.RemoveSiteRequest.SerializeToString,
             raflora_dot_v1_dot_admin__pb2.RemoveSiteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AuditSites(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raflora.v1.AdminService/AuditSites',
+            raflora_dot_v1_dot_admin__pb2.AuditSitesRequest.SerializeToString,
+            raflora_dot_v1_dot_admin__pb2.AuditSitesResponse.FromString,
             options,
             channel_credentials,
             insecure,

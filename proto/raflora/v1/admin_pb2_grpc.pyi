@@ -53,6 +53,8 @@ class AdminServiceStub:
     """Removes a site permanently. Deletes its data, except for what is part of a published adapter, and reports what
     remains.
     """
+    AuditSites: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AuditSitesRequest, _admin_pb2.AuditSitesResponse]
+    """Asks all sites for a leakage test of the global adapter, once training has finished or is paused."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -79,6 +81,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Removes a site permanently. Deletes its data, except for what is part of a published adapter, and reports what
     remains.
     """
+    AuditSites: _aio.UnaryUnaryMultiCallable[_admin_pb2.AuditSitesRequest, _admin_pb2.AuditSitesResponse]  # type: ignore[assignment]
+    """Asks all sites for a leakage test of the global adapter, once training has finished or is paused."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """The calls with which an operator controls a running federation."""
@@ -156,5 +160,13 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Removes a site permanently. Deletes its data, except for what is part of a published adapter, and reports what
         remains.
         """
+
+    @_abc_1.abstractmethod
+    def AuditSites(
+        self,
+        request: _admin_pb2.AuditSitesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.AuditSitesResponse, _abc.Awaitable[_admin_pb2.AuditSitesResponse]]:
+        """Asks all sites for a leakage test of the global adapter, once training has finished or is paused."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

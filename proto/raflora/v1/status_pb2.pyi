@@ -722,16 +722,18 @@ class GainsSummary(_message.Message):
     def __init__(self, sites: _Optional[int] = ..., better: _Optional[int] = ..., worse: _Optional[int] = ..., mean: _Optional[float] = ..., metric_name: _Optional[str] = ..., mean_sites: _Optional[int] = ...) -> None: ...
 
 class FetchAdapterRequest(_message.Message):
-    __slots__ = ("lora_rank", "digest", "offset", "best")
+    __slots__ = ("lora_rank", "digest", "offset", "best", "round")
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     lora_rank: int
     digest: str
     offset: int
     best: bool
-    def __init__(self, lora_rank: _Optional[int] = ..., digest: _Optional[str] = ..., offset: _Optional[int] = ..., best: bool = ...) -> None: ...
+    round: int
+    def __init__(self, lora_rank: _Optional[int] = ..., digest: _Optional[str] = ..., offset: _Optional[int] = ..., best: bool = ..., round: _Optional[int] = ...) -> None: ...
 
 class FetchAdapterResponse(_message.Message):
     __slots__ = ("header", "data")
@@ -742,7 +744,7 @@ class FetchAdapterResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[AdapterHeader, _Mapping]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class AdapterHeader(_message.Message):
-    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs", "protection", "chat_template", "skipped_rounds", "temperature")
+    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs", "protection", "chat_template", "skipped_rounds", "temperature", "privacy")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -760,6 +762,7 @@ class AdapterHeader(_message.Message):
     CHAT_TEMPLATE_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     TEMPERATURE_FIELD_NUMBER: _ClassVar[int]
+    PRIVACY_FIELD_NUMBER: _ClassVar[int]
     digest: str
     size_bytes: int
     lora_rank: int
@@ -777,4 +780,35 @@ class AdapterHeader(_message.Message):
     chat_template: str
     skipped_rounds: _containers.RepeatedScalarFieldContainer[int]
     temperature: float
-    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., protection: _Optional[_Union[_federation_pb2.Protection, _Mapping]] = ..., chat_template: _Optional[str] = ..., skipped_rounds: _Optional[_Iterable[int]] = ..., temperature: _Optional[float] = ...) -> None: ...
+    privacy: PrivacyRecord
+    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., protection: _Optional[_Union[_federation_pb2.Protection, _Mapping]] = ..., chat_template: _Optional[str] = ..., skipped_rounds: _Optional[_Iterable[int]] = ..., temperature: _Optional[float] = ..., privacy: _Optional[_Union[PrivacyRecord, _Mapping]] = ...) -> None: ...
+
+class PrivacyRecord(_message.Message):
+    __slots__ = ("sites", "leakage")
+    SITES_FIELD_NUMBER: _ClassVar[int]
+    LEAKAGE_FIELD_NUMBER: _ClassVar[int]
+    sites: _containers.RepeatedCompositeFieldContainer[SiteRecord]
+    leakage: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, sites: _Optional[_Iterable[_Union[SiteRecord, _Mapping]]] = ..., leakage: _Optional[_Iterable[float]] = ...) -> None: ...
+
+class SiteRecord(_message.Message):
+    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    UPDATES_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_HEAD_FIELD_NUMBER: _ClassVar[int]
+    HAS_WITHDRAWN_FIELD_NUMBER: _ClassVar[int]
+    IS_TESTED_FIELD_NUMBER: _ClassVar[int]
+    EPSILON_FIELD_NUMBER: _ClassVar[int]
+    DELTA_FIELD_NUMBER: _ClassVar[int]
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    SHARES_NOISE_FIELD_NUMBER: _ClassVar[int]
+    client_id: str
+    updates: int
+    is_in_head: bool
+    has_withdrawn: bool
+    is_tested: bool
+    epsilon: float
+    delta: float
+    unit: str
+    shares_noise: bool
+    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ...) -> None: ...

@@ -38,6 +38,7 @@ from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_unread_input,
 )
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
+from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently, units_of
 from raflora.worker.trainer.tasks.site_data.summary import Split, TextLengths, summary_of
 
@@ -105,6 +106,7 @@ class LocalData:
     preprocessing: Preprocessing | None = None
     train_units: Units = field(default_factory=Units)
     test_units: Units = field(default_factory=Units)
+    opt_outs: str = ""  # their count in words; empty without `data.opt_out`
 
     @property
     def num_examples(self) -> int:
@@ -210,6 +212,7 @@ def load_data(
         rows, test = split_independently(rows, test, config, columns_of(config))
     elif config.test is None:
         rows, test = split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
+    rows, test, opt_outs = without_opt_outs(rows, test, config)
     train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
     if rows and config.test is not None:
         warn_overlap(rows, test, config, given)
@@ -223,7 +226,8 @@ def load_data(
             "it to the range of your modality, such as [-1000, 1000] for CT"
         )
     units = (units_of(some, prepared.sources, config) for some, prepared in ((rows, train), (test, tested)))
-    return LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary, used, *units)
+    found = LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary, used)
+    return replace(found, train_units=next(units), test_units=next(units), opt_outs=opt_outs)
 
 
 def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:

@@ -20,6 +20,7 @@ class Units:
 
     records: Sequence[int] = ()  # the record of each example; empty: each example is one
     groups: Sequence[str | None] = ()  # the group of each record; empty: there are none
+    places: Sequence[str] = ()  # the file and row of each record
 
     def of(self, num_examples: int, *, per_person: bool) -> list[list[int]]:
         """Return the indices of each unit's examples. A record without a group is a person of its own."""
@@ -31,7 +32,7 @@ class Units:
 
 def units_of(rows: Sequence[Row], sources: Sequence[int], config: DataConfig) -> Units:
     """Return the owners of the examples that were prepared from these records."""
-    return Units(sources, groups_of(rows, config) if config.has_groups else ())
+    return Units(sources, groups_of(rows, config) if config.has_groups else (), [row.where for row in rows])
 
 
 def split_independently(

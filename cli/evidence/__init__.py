@@ -1,0 +1,1 @@
+"""Evidence for a data protection officer: `raflora audit` and `raflora verify`."""

@@ -1,0 +1,161 @@
+"""`raflora audit`: a leakage test of an adapter on a site's own records, or on those of all sites."""
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Any
+
+from cyclopts import Parameter
+from rich.progress import Progress
+from rich.text import Text
+
+from raflora.cli.results import privacy_section as words
+from raflora.cli.results.evaluate import is_merged
+from raflora.cli.results.origin import privacy_section, read_origin, record_from
+from raflora.cli.support.connection import Connection
+from raflora.cli.support.errors import ExitCode, Failed
+from raflora.cli.support.formatting import plain
+from raflora.cli.support.output import Format, open_table, print_screen, stderr_console
+from raflora.cli.support.roles import existing_folder, site_settings_of
+from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.target_range import in_standard_units
+from raflora.common.reports.leakage import Findings, Verdict, attack_of, findings_of
+from raflora.common.system.durable import write_durably
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.transport.connection import reach
+from raflora.v1 import admin_pb2, admin_pb2_grpc
+from raflora.worker.audit.local import measure_at_site
+from raflora.worker.audit.scores import Measurements, score_of
+from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
+from raflora.worker.personalization.history import TrainingHistory, held_out, read_history
+from raflora.worker.result_cache import blob_of
+from raflora.worker.supervision.process import TaskFailed, TrainerDied
+
+EXPOSED_FILE = "exposed-records.json"
+_MAX_EXPOSED = 20  # beside those with a rare passage
+
+
+async def audit(
+    state: Annotated[Path | None, Parameter(help="The worker's state_dir, as an alternative to --config.")] = None,
+    /,
+    *,
+    config: Annotated[Path | None, Parameter(help="The worker's settings file.")] = None,
+    adapter: Annotated[Path | None, Parameter(help="An export to test. Default: the site's latest adapter.")] = None,
+    all_sites: Annotated[bool, Parameter(help="As the operator, request the test from all sites, or show it.")] = False,
+    again: Annotated[bool, Parameter(help="With --all-sites, repeat a test that has a result.")] = False,
+    format: Format = "table",
+    connection: Connection = Connection(),
+) -> int:
+    """Test whether an adapter reveals its training records.
+
+    Runs membership inference on this site's training and test splits, and for a model that writes text also looks for
+    passages that it continues verbatim. Nothing leaves the site, and the report names no record. The exit code is 0
+    only if no leakage was found.
+    """
+    if (state is not None) + (config is not None) + all_sites != 1 or (adapter and all_sites) or again > all_sites:
+        raise ConfigError("raflora audit: pass a worker's state folder or --config, with any --adapter, or --all-sites")
+    if all_sites:
+        return await _at_all_sites(connection, format, again=again)
+    set_up_logs("text", "warning")
+    folder = existing_folder("state_dir", state or site_settings_of(config).state_dir, config)
+    if (past := read_history(folder)) is None or past.newest is None:
+        raise ConfigError(f"state_dir: {folder}: holds no record of a training; try again after the first round")
+    given, what = _export_in(adapter, past) if adapter else (None, f"the latest slice, {past.newest.adapter.digest}")
+    try:
+        with Progress(console=stderr_console(), transient=True) as progress:
+            bar = progress.add_task("testing for leakage", total=None)
+            measured = await measure_at_site(
+                folder, past, given, lambda made: progress.update(bar, completed=made.step, total=made.total_steps)
+            )
+    except (TaskFailed, TrainerDied) as error:
+        raise Failed(f"the trainer failed: {error}") from None
+    found = findings_of(measured.counts(), measured.verbatim)
+    write_durably(folder / EXPOSED_FILE, json.dumps(_most_exposed(measured, found), indent=1).encode(), mode=0o600)
+    by_record = {name: attack_of(own, measured.independent) for name, own in measured.counts(by_person=False).items()}
+    attacks = {"record": by_record} | ({"person": dict(found.attacks)} if measured.has_persons else {})
+    tested = f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}."
+    notes = [tested, *_caveats(past, measured), f"The most exposed records stay at this site: {folder / EXPOSED_FILE}"]
+    rows = (words.attack_row(f"{name}, per {unit}", one) for unit, own in attacks.items() for name, one in own.items())
+    by_unit = {unit: {name: asdict(one) for name, one in own.items()} for unit, own in attacks.items()}
+    sentences = [*words.findings_sentences(found, "persons" if measured.has_persons else "records"), *notes]
+    return _report(
+        found, "", [(words.ATTACK_COLUMNS, *rows)], sentences, {"by_unit": by_unit} if format == "json" else {}
+    )
+
+
+async def _at_all_sites(connection: Connection, format: Format, *, again: bool) -> int:
+    async with reach(connection) as channel:
+        stub, request = admin_pb2_grpc.AdminServiceStub(channel), admin_pb2.AuditSitesRequest(again=again)
+        answer = await stub.AuditSites(request, timeout=connection.timeout_seconds)
+    section = privacy_section(record_from(answer.privacy), with_names=True)
+    if answer.is_pending or (found := section.leakage) is None:
+        pending = f"requested: {plain(answer.explanation)}\nrun this command again for the result"
+        text = pending if answer.is_pending else "the sites' histograms are unusable; repeat the test with --again"
+        print(json.dumps({"verdict": None, "notes": text.splitlines()}, indent=2) if format == "json" else text)
+        return ExitCode.FAILED
+    attacks = (words.ATTACK_COLUMNS, *(words.attack_row(*one) for one in found.attacks.items()))
+    notes = [*words.findings_sentences(found), *filter(None, [answer.explanation])]
+    more = {"round": answer.round, "sites": [asdict(site) for site in section.sites]} if format == "json" else {}
+    scope = f" in round {answer.round}, {words.coverage(section.sites)}"
+    return _report(found, scope, [attacks, (words.SITE_COLUMNS, *words.site_rows(section.sites))], notes, more)
+
+
+def _export_in(folder: Path, past: TrainingHistory) -> tuple[tuple[Adapter, float], str]:
+    """Return an export's adapter with its scaling, and the words that identify it. Raises ConfigError."""
+    if is_merged(folder):
+        raise ConfigError(f"{folder}: is a merged model; test the adapter of the same round, exported without --merged")
+    origin = read_origin(folder)
+    if origin.manifest_digest != past.federation.manifest_digest:
+        raise ConfigError(f"{folder}: is of another federation than the one in which this site trained")
+    adapter, scaling = read_peft_folder(folder)
+    what = f"the export of round {origin.round}, SHA-256 {blob_of(folder / WEIGHTS_FILE).digest}"
+    return (in_standard_units(adapter, origin.task, origin.labels), scaling), what
+
+
+def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any]]:
+    attack = min(found.attacks, key=lambda name: found.attacks[name].p_value)
+    ranked = sorted(measured.train, key=lambda one: (not one.rare_passage, -score_of([one], attack)))
+    return [
+        {"record": one.where, "score": score_of([one], attack), "verbatim": one.rare_passage or None}
+        for place, one in enumerate(ranked)
+        if one.rare_passage or place < _MAX_EXPOSED
+    ]
+
+
+def _caveats(past: TrainingHistory, measured: Measurements) -> Iterator[str]:
+    data = past.settings.data
+    if not measured.has_persons:
+        yield "There is no result per person, because neither data.group_column nor data.group_by is set."
+    if data.test:
+        yield "If data.test is from another source or period than data.train, the difference counts as leakage."
+    if past.spared not in (None, held_out(data)):
+        yield "The test split has changed since the first round, so the test may miss leakage."
+    if past.federation.load.order.task == "dpo":
+        yield "Verbatim passages are not looked for under DPO, which trains on preferences and not on texts."
+
+
+def _report(
+    found: Findings,
+    scope: str,
+    tables: Iterable[Sequence[Sequence[str]]],
+    notes: Sequence[str],
+    as_json: dict[str, Any],
+) -> int:
+    """Print the report, as JSON if there are further keys for that, and return the exit code."""
+    if as_json:
+        print(json.dumps({**asdict(found), **as_json, "notes": notes}, indent=2, allow_nan=False))
+    else:
+        print_screen(Text(f"{found.verdict.capitalize()}{scope}. {notes[0]}\n", style="bold"))
+        for columns, *rows in tables:
+            table = open_table()
+            for name in columns:
+                table.add_column(name)
+            for row in rows:
+                table.add_row(*(Text(plain(cell)) for cell in row))
+            print_screen(table)
+            print()
+        print("\n".join(map(plain, notes[1:])))
+    return ExitCode.OK if found.verdict is Verdict.PASSED else ExitCode.FAILED

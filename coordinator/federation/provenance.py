@@ -1,0 +1,51 @@
+"""Whose data a round's adapter holds, through updates or through head statistics, and how they were protected."""
+
+from collections import Counter
+from collections.abc import Mapping
+
+from raflora.common.reports.protection import PrivacyRecord, SiteRecord
+from raflora.coordinator.federation.rounds import Audit
+from raflora.coordinator.federation.state import Membership, State
+
+
+def updates_in(state: State, number: int) -> Mapping[str, int]:
+    """Return each client's number of updates in a round's adapter."""
+    return Counter(c.client_id for each in state.lineage_of(number) for c in state.history[each - 1].contributions)
+
+
+def statistics_in(state: State, number: int) -> frozenset[str]:
+    """Return the clients whose head statistics are in a round's adapter, or in a head that it was trained below."""
+    lineage, since = state.lineage_of(number), state.head.since if state.head else {}
+    found = {name for name, last_without in since.items() if not number or number > last_without}
+    for each in state.retrainings:
+        newest = max((one for one in lineage if one <= each.after_round), default=0)
+        found |= {name for name, last_without in each.dropped_head.items() if newest > last_without}
+    return frozenset(found)
+
+
+def may_return_to(state: State, number: int) -> bool:
+    """Return whether a rollback to this round would bring back no data that a retraining has left behind."""
+    return all(
+        number > each.after_round or number == each.to_round or number in state.lineage_of(each.to_round)
+        for each in state.retrainings
+    )
+
+
+def audit_of(state: State, number: int) -> Audit | None:
+    """Return the leakage test of a round's adapter that covers the most sites, if any covers one."""
+    found = (audit for audit in reversed(state.audits) if audit.round == number and audit.tested)
+    return max(found, key=lambda audit: len(audit.tested), default=None)
+
+
+def privacy_record(state: State, number: int) -> PrivacyRecord:
+    """Return the record of a round's adapter, with every site whose data it holds or that has withdrawn."""
+    updates, in_head, audit = updates_in(state, number), statistics_in(state, number), audit_of(state, number)
+    sites, tested = [], set(audit.tested if audit else ())
+    for name, client in sorted(state.clients.items()):
+        has_withdrawn, claim = client.membership is Membership.WITHDRAWN, client.profile.privacy
+        budget = (claim.epsilon, claim.delta, claim.unit, claim.shares_noise) if claim else (None, None, "", False)
+        if updates.get(name) or name in in_head or has_withdrawn:
+            sites.append(
+                SiteRecord(name, updates.get(name, 0), name in in_head, has_withdrawn, name in tested, *budget)
+            )
+    return PrivacyRecord(tuple(sites), audit.values if audit else ())

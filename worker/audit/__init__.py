@@ -1,0 +1,1 @@
+"""The leakage test at a site, on its own command or at the operator's request."""

@@ -1,0 +1,119 @@
+"""The measurements of a leakage test: each record under the adapter and under the base model, in two passes.
+
+Greedy decoding continues a passage verbatim exactly if each of its tokens is the model's first choice after the true
+ones before it, so nothing has to be generated.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from itertools import groupby
+from math import log
+from typing import Any
+
+import numpy as np
+import torch
+from torch.nn import functional
+
+from raflora.common.reports.leakage import PASSAGE_TOKENS
+from raflora.common.tasks import Target, task_spec
+from raflora.worker.audit.scores import Measured, Measurements
+from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.tasks.data import Example, LocalData
+from raflora.worker.trainer.tasks.site_data.privacy_units import Units
+from raflora.worker.trainer.tasks.task import Collator, tokenizer_in
+from raflora.worker.trainer.training import Report
+
+_RARE = -log(1e-9)  # the base model's loss for a passage that it would never guess
+_GRAM = 3  # a token counts toward that only if the other split lacks the sequence of this length that it ends
+_TEXT_BATCH = 4  # the logits over a whole vocabulary are large
+
+
+@dataclass(frozen=True)
+class _Pass:
+    """One example under one model. The last three have one entry per target token of a text."""
+
+    loss: float
+    tokens: Sequence[int] = ()
+    losses: Sequence[float] = ()
+    is_first_choice: Sequence[bool] = ()
+
+    def passages(self) -> Iterator[range]:
+        runs = (list(run) for hit, run in groupby(range(len(self.tokens)), self.is_first_choice.__getitem__) if hit)
+        return (range(run[0], run[-1] + 1) for run in runs if len(run) >= PASSAGE_TOKENS)
+
+    def gram(self, end: int) -> int:
+        return hash(tuple(self.tokens[max(0, end + 1 - _GRAM) : end + 1]))
+
+
+def measure_leakage(
+    model: AdaptedModel, data: LocalData, collator: Collator, batch_size: int, report: Report
+) -> Measurements:
+    """Measure both splits under the loaded adapter. Raises DataError if records cannot be told apart."""
+    if data.num_packed and not data.train_units.records:
+        raise DataError("a leakage test needs each record by itself; remove data.packing")
+    if not data.train or not data.test:
+        raise DataError("a leakage test compares training records with test records, but this site lacks one of them")
+    target = task_spec(model.task.name).target
+    size, total = (
+        min(batch_size, _TEXT_BATCH) if target is Target.TEXT else batch_size,
+        len(data.train) + len(data.test),
+    )
+    pairs: list[list[tuple[_Pass, _Pass]]] = [[], []]
+    with evaluation_mode(model.live):
+        for found, examples in zip(pairs, (data.train, data.test), strict=True):
+            for start in range(0, len(examples), size):
+                report(sum(map(len, pairs)), total, 0.0)
+                batch: list[Example] = [examples[n] for n in range(start, min(start + size, len(examples)))]
+                inputs = {name: value.to(model.device) for name, value in collator(batch).items()}
+                found.extend(zip(*(_passes(model, inputs, of_base=each) for each in (False, True)), strict=True))
+    grams = [{own.gram(end) for own, _ in split for end in range(len(own.tokens))} for split in pairs]
+    tokenizer = tokenizer_in(model.folder) if target is Target.TEXT else None
+    train, test = (
+        tuple(_records(split, units, others, target, tokenizer))
+        for split, units, others in zip(pairs, (data.train_units, data.test_units), grams[::-1], strict=True)
+    )
+    return Measurements(train, test, has_persons=bool(data.train_units.groups), has_texts=target is Target.TEXT)
+
+
+def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) -> list[_Pass]:
+    spec = task_spec(model.task.name)
+    if of_base and spec.target is Target.PREFERENCE:  # DPO's loss is relative to the base model
+        return [_Pass(log(2))] * (len(inputs["input_ids"]) // 2)
+    with adapters_off(model.live, with_saved=not spec.has_head) if of_base else nullcontext():
+        if spec.target is not Target.TEXT:
+            return [_Pass(loss) for loss in model.task.example_losses(model.live, inputs).flatten().tolist()]
+        given = {name: value for name, value in inputs.items() if spec.is_encoder_decoder or name != "labels"}
+        logits, labels = model.live(**given).logits, inputs["labels"]
+    found = []
+    for own, wanted in zip(
+        *((logits, labels) if spec.is_encoder_decoder else (logits[:, :-1], labels[:, 1:])), strict=True
+    ):
+        scores, tokens = own[wanted >= 0].float(), wanted[wanted >= 0]
+        losses, hits = functional.cross_entropy(scores, tokens, reduction="none"), torch.eq(scores.argmax(-1), tokens)
+        found.append(_Pass(float(losses.mean()), tokens.tolist(), losses.tolist(), hits.tolist()))
+    return found
+
+
+def _records(
+    pairs: Sequence[tuple[_Pass, _Pass]], units: Units, others: Collection[int], target: Target, tokenizer: Any
+) -> Iterator[Measured]:
+    """Yield the measurements of each record, which may have several examples. `others`: the other split's grams."""
+    persons = {n: person for person, own in enumerate(units.of(len(pairs), per_person=True)) for n in own}
+    for numbers in units.of(len(pairs), per_person=False):
+        own = [pairs[number] for number in numbers]
+        losses = np.nan_to_num(np.mean([[each.loss for each in pair] for pair in own], axis=0)).clip(1e-9, 1e9)
+        # The log-odds, unlike the loss, keep apart the many records that a classifier is sure of (arXiv 2112.03570).
+        confidences = -losses - (np.log(-np.expm1(-losses)) if target is Target.CLASS else 0.0)
+        rare = (
+            tokenizer.decode(trained.tokens[passage.start : passage.stop])
+            for trained, base in own
+            for passage in trained.passages()
+            if sum(base.losses[end] for end in passage if trained.gram(end) not in others) >= _RARE
+        )
+        record = units.records[numbers[0]] if units.records else numbers[0]
+        by_model, by_base = (any(any(pair[side].passages()) for pair in own) for side in (0, 1))
+        where = units.places[record] if units.places else ""
+        yield Measured(where, persons[numbers[0]], *confidences.tolist(), by_model, by_base, next(rare, ""))
