@@ -91,6 +91,7 @@ nav:
           - Differential privacy: how-to/differential-privacy.md
           - how-to/site-policy.md
           - Access control: how-to/access-control.md
+          - Evidence and leakage tests: how-to/data-protection.md
       - Operate:
           - Monitoring: how-to/monitoring.md
           - Operations: how-to/operations.md

@@ -13,6 +13,7 @@ PARTS = {"tutorials": "Tutorials", "how-to": "How-to guides", "reference": "Refe
 # A page or section, and the other names that lead to it: the field's terms, and page names that earlier releases print.
 _TOPICS = {
     "access-control": "access authentication mtls mutual-tls site tls",
+    "access-control#action-log": "audit-log syslog",
     "closed-form-head": "frozen-head head head-statistics",
     "comparison": "fedprox flower nvflare nvidia-flare",
     "configuration": "settings",
@@ -22,6 +23,7 @@ _TOPICS = {
     "data-and-models#peft-loraconfig-equivalents": "dora lora-alpha loraconfig rslora",
     "data-and-models#named-entity-recognition-ner": "named-entity-recognition ner token-classification",
     "data-and-models#test-split-and-validation-split": "holdout test-split validation-split",
+    "data-protection": "audit gdpr leakage membership-inference opt-out regurgitation verify",
     "devices": "cuda jetson mps rocm self-test wsl xpu",
     "differential-privacy": "dp epsilon privacy privacy-budget",
     "differential-privacy#use-dp-sgd-in-any-other-federation": "dp-sgd dpsgd",

@@ -14,6 +14,7 @@ from raflora.coordinator.config import CoordinatorConfig
 
 ROOT = Path(__file__).resolve().parent.parent
 VERBS = ("init", "site", "coordinator", "worker", "digits", "plan", "probe", "export", "evaluate", "local")
+VERBS += ("audit", "verify")
 _FENCE = re.compile(r"^ {0,3}```")
 _VERB = re.compile(rf"(?:^|[\s/])raflora\s+(?=(?:{'|'.join(VERBS)})\b)")
 _IN_A_TABLE = re.compile(r"`(raflora [^`]+)`")
