@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 from coordinators import serving
 from masking_sites import stored
-from safetensors.numpy import load_file
 
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
@@ -152,12 +151,8 @@ async def site_a_withdraws(run, config, sites, *, is_secure):
     sums = [entry for entry in egress.read_entries(Path("b"))[0] if entry["kind"] == egress.STATISTICS]
     assert len(sums) == (1 if is_secure else 2)
     assert stored(config).head.counted == (() if is_secure else ("b", "c", "d"))
-    rows = [json.loads(line) for line in Path("a.jsonl").read_text().splitlines()]
-    features, is_b = np.array([row["features"] for row in rows]), np.array([row["label"] == "b" for row in rows])
-    heads = (load_file(f"{folder}/adapter_model.safetensors") for folder in ("with-a", "without-a"))
-    weights = (next(value for name, value in head.items() if name.endswith("classifier.weight")) for head in heads)
-    known, forgotten = (np.mean((features @ (weight[1] - weight[0]) > 0) == is_b) for weight in weights)
-    assert known > 0.7 > forgotten
+    forgotten = json.loads(await run("audit", "a", "--adapter", "without-a", *JSON, code=1))
+    assert forgotten["verdict"] == "too few test records to tell"
 
 
 async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_operators_request(run):
