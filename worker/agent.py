@@ -44,8 +44,8 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import WireDtype
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
-from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
+from raflora.common.reports.sums import LEAKAGE
 from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.file_stamp import NO_FILE, FileStamp, file_stamp_of

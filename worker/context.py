@@ -91,7 +91,8 @@ class WorkerContext:
 async def record_egress(means: WorkerContext, departure: egress.EgressEntry) -> None:
     """Durably record in the egress log what is about to leave the site."""
     time = datetime.fromtimestamp(means.clock.wall_time(), UTC).isoformat(timespec="seconds")
-    await asyncio.to_thread(egress.record, means.config.state_dir, departure, time=time, papers=means.client.papers)
+    signer = (tls.certificate, tls.key) if (tls := means.client.papers) else (None, None)
+    await asyncio.to_thread(egress.record, means.config.state_dir, departure, time=time, signer=signer)
 
 
 async def record_refusal(means: WorkerContext, refusal: egress.Refusal) -> None:

@@ -21,6 +21,7 @@ from raflora.common.auth.certificates import Certificate, check_issued, check_si
 from raflora.common.errors import NotAuthenticated
 from raflora.common.system.failpoints import reach
 
+Signer = tuple[bytes | None, bytes | None]  # a certificate and its private key, in PEM
 _BOM = b"\xef\xbb\xbf"
 
 
@@ -34,8 +35,9 @@ class Line:
     problem: str = ""
 
 
-def append(path: Path, entry: Mapping[str, object], certificate: bytes | None = None, key: bytes | None = None) -> None:
+def append(path: Path, entry: Mapping[str, object], signer: Signer = (None, None)) -> None:
     """Durably append an entry. It is signed if there is a P-256 key, and several processes may append at once."""
+    (certificate, key), entry = signer, json.loads(json.dumps(entry, allow_nan=False))
     descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -43,12 +45,12 @@ def append(path: Path, entry: Mapping[str, object], certificate: bytes | None = 
         end = b"\n" if before and not before.endswith(b"\n") else b""  # a crash or a full disk has torn the last line
         linked = {**entry, "previous": sha256(before + end).hexdigest()}
         if certificate and key:
-            signed = {**linked, "signer": (signer := sha256(certificate).hexdigest()[:16])}
-            signed |= {} if last.get("signer") == signer else {"certificate": certificate.decode()}
+            signed = {**linked, "signer": sha256(certificate).hexdigest()[:16]}
+            signed |= {} if last.get("signer") == signed["signer"] else {"certificate": certificate.decode()}
             with suppress(NotAuthenticated):
                 linked = {**signed, "signature": b64encode(sign_content(key, _signed_content(signed))).decode()}
         reach("egress.writing")
-        file.write(end + json.dumps(linked, sort_keys=True, allow_nan=False).encode() + b"\n")
+        file.write(end + json.dumps(linked, sort_keys=True).encode() + b"\n")
         file.flush()
         reach("egress.written")
         os.fsync(descriptor)
@@ -99,5 +101,5 @@ def _parsed(line: bytes) -> Mapping[str, Any]:
 
 
 def _signed_content(entry: Mapping[str, object]) -> bytes:
-    fields = json.loads(json.dumps({name: value for name, value in entry.items() if name != "signature"}))
+    fields = {name: value for name, value in entry.items() if name != "signature"}
     return b"raflora log entry " + json.dumps(fields, sort_keys=True).encode()

@@ -18,7 +18,6 @@ from raflora.common.reports.report import Estimate, auroc_estimate, wilson
 
 Numbers = NDArray[np.float64]
 
-LEAKAGE = "leakage"  # the name of the sum over sites, and of the evaluation method that asks for it
 ATTACKS = ("loss", "calibrated")
 FALSE_ALARMS = 0.05  # the largest share of models without leakage that are flagged, over all tests together
 FALSE_POSITIVES = 0.01

@@ -11,7 +11,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.reports import leakage
 from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
-from raflora.common.reports.sums import Sums
+from raflora.common.reports.sums import LEAKAGE, Sums
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 
@@ -109,7 +109,7 @@ CALIBRATION = Quantity(
     bound=1e9,
 )
 LEAKAGE_COUNTS = Quantity(
-    name=leakage.LEAKAGE,
+    name=LEAKAGE,
     mark="; offers a leakage test",
     words=lambda _: (
         "if the operator asks for a leakage test: how many training and test records fall into each rank of the "

@@ -13,6 +13,7 @@ TARGET_MEAN, TARGET_SD = "target_mean", "target_sd"
 RATIOS = {"f1": LABELS_PER_RECORD, "wer": REFERENCE_WORDS}
 
 Sums: TypeAlias = Mapping[str, tuple[float, ...]]  # by the name of a quantity (quantities.py)
+LEAKAGE = "leakage"  # the sum of a leakage test, and the evaluation method that asks for it
 
 
 def combined_metrics(sites: Sequence[tuple[int, Mapping[str, float]]]) -> dict[str, float]:

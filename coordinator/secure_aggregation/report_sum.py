@@ -6,9 +6,8 @@ from raflora.common.lora.statistics_file import StatisticsLayout, decode_statist
 from raflora.common.privacy.scores import PART, noised_metrics
 from raflora.common.reports.counts import ClassCounts, class_names, encode_counts
 from raflora.common.reports.data_summary import DataSummary, check_summary
-from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, QUANTITIES, checked_sums
-from raflora.common.reports.sums import Sums
+from raflora.common.reports.sums import LEAKAGE, Sums
 from raflora.common.reports.vectors import counts_from, metrics_from, scale_of, summary_from_sums
 from raflora.common.secure_aggregation.report_roster import ReportRoster
 from raflora.common.secure_aggregation.wide_sum import from_wide_words

@@ -19,9 +19,9 @@ from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
-from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.reports.quantities import checked_sums
+from raflora.common.reports.sums import LEAKAGE
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.tasks import SEQ2SEQ

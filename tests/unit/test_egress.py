@@ -3,6 +3,7 @@
 import json
 import stat
 from dataclasses import asdict, replace
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,11 @@ def test_every_entry_is_one_line_with_all_its_fields(tmp_path: Path) -> None:
 
     first, second = map(json.loads, (tmp_path / REPORT).read_text().splitlines())
     assert "report" not in first
-    assert {**first, "report": {}} == {"time": "2026-01-01T00:00:00+00:00", **asdict(UPDATE)}
+    assert {**first, "report": {}} == {
+        "time": "2026-01-01T00:00:00+00:00",
+        "previous": sha256().hexdigest(),
+        **asdict(UPDATE),
+    }
     assert second["round"] == 3
 
 

@@ -40,7 +40,9 @@ from raflora.worker.secure_aggregation.report_participant import ReportParticipa
 from raflora.worker.trainer_protocol import EvaluationPlan
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)
-WELCOME = HandshakeResult(1, "notes", MODEL, wants_statistics=True, wants_reports=True, wants_sums=("calibration",))
+WELCOME = HandshakeResult(
+    1, "notes", MODEL, wants_statistics=True, wants_reports=True, wants_sums=("calibration", "leakage")
+)
 
 
 def site(folder: Path, **policy: Any) -> WorkerConfig:

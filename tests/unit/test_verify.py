@@ -12,7 +12,6 @@ from raflora.cli.evidence.verify import Receipts, _differences
 from raflora.cli.main import main
 from raflora.common.auth.chained_log import lines_of
 from raflora.common.auth.identity import Role
-from raflora.common.transport.channel import Pem
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE, KEY_FILE, new_authority
 from raflora.worker.guard import egress
 
@@ -26,7 +25,7 @@ def identity(folder):
     (folder / "authority" / KEY_FILE).write_bytes(authority.key)
     (folder / "authority/address").write_text("localhost:7070")
     open_authority(folder).write_identity("ada", Role.OBSERVER, 1, folder / "identity")
-    return Pem(*((folder / "identity" / name).read_bytes() for name in ("ca.pem", "certificate.pem", "key.pem")))
+    return tuple((folder / "identity" / name).read_bytes() for name in ("certificate.pem", "key.pem"))
 
 
 def write(folder, rounds, papers):
@@ -34,7 +33,7 @@ def write(folder, rounds, papers):
         entry = egress.EgressEntry(
             "update", number, 1, f"{number:064x}"[::-1], report={"sums": (0.1, 2.0), "é": {1: 2}}
         )
-        egress.record(folder, entry, time="2026-01-01T00:00:00+00:00", papers=papers)
+        egress.record(folder, entry, time="2026-01-01T00:00:00+00:00", signer=papers)
 
 
 @pytest.fixture

@@ -5,7 +5,8 @@ import asyncio
 import structlog
 
 from raflora.common.lora.codec import digest_of
-from raflora.common.reports.leakage import LEAKAGE, findings_of, leakage_vector
+from raflora.common.reports.leakage import findings_of, leakage_vector
+from raflora.common.reports.sums import LEAKAGE
 from raflora.worker.assignment import Assignment
 from raflora.worker.audit.scores import take_measurements
 from raflora.worker.guard import egress

@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import WireDtype, encode
-from raflora.common.reports.leakage import LEAKAGE
+from raflora.common.reports.sums import LEAKAGE
 from raflora.worker.audit.scores import Measurements, take_measurements
 from raflora.worker.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.personalization.context import PersonalizationContext

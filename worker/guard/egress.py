@@ -16,8 +16,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from raflora.common.auth.chained_log import append
-from raflora.common.transport.channel import Pem
+from raflora.common.auth.chained_log import Signer, append
 
 REPORT = "egress.jsonl"
 REFUSALS = "refusals.jsonl"
@@ -76,10 +75,10 @@ class SentSoFar:
     last_day: int = 0  # updates plus evaluations in the last 24 hours
 
 
-def record(state_dir: Path, departure: EgressEntry, *, time: str, papers: Pem | None = None) -> None:
+def record(state_dir: Path, departure: EgressEntry, *, time: str, signer: Signer = (None, None)) -> None:
     """Durably append one entry to the egress log, signed if there is a certificate. `time` is local, in ISO 8601."""
     fields = {name: value for name, value in asdict(departure).items() if name != "report" or value}
-    append(state_dir / REPORT, {"time": time, **fields}, papers and papers.certificate, papers and papers.key)
+    append(state_dir / REPORT, {"time": time, **fields}, signer)
 
 
 def record_refusal(state_dir: Path, refusal: Refusal, *, time: str) -> None:

@@ -12,8 +12,8 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import MAX_MUON_STEP
 from raflora.common.recipe.versions import VERSIONS
-from raflora.common.reports.leakage import LEAKAGE
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
+from raflora.common.reports.sums import LEAKAGE
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.worker.config import KNOWN_TASKS, LAYER_NAME, LAYER_PATTERN

@@ -8,8 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from raflora.common.reports.leakage import LEAKAGE
-from raflora.common.reports.sums import Sums
+from raflora.common.reports.sums import LEAKAGE, Sums
 from raflora.common.reports.vectors import FIXED, OF_TEST_RECORDS
 from raflora.common.secure_aggregation.messages import read_offer
 from raflora.common.secure_aggregation.report_roster import MAX_PARTS, PART_NAME, RESAMPLED, ReportRoster, tag_of

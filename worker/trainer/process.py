@@ -28,7 +28,7 @@ from raflora.common.lora import codec
 from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.privacy.queries import Query, SumRequest
-from raflora.common.reports.leakage import LEAKAGE
+from raflora.common.reports.sums import LEAKAGE
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
