@@ -28,6 +28,7 @@ from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.engine import Engine
+from raflora.coordinator.federation.provenance import may_return_to
 from raflora.coordinator.federation.requests import Initialize
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.global_adapter.slices import Slices
@@ -243,7 +244,9 @@ class CoordinatorContext:
     def _needed(self) -> set[str]:
         state = self.engine.state
         keep = {*self._pins, *state.required_blobs}
-        keep |= {r.adapter_digest for r in state.history[-self.config.store.keep_rounds :]}
+        keep |= {
+            r.adapter_digest for r in state.history[-self.config.store.keep_rounds :] if may_return_to(state, r.number)
+        }
         if self._slices is not None:
             keep |= self._slices.digests()
         return keep

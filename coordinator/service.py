@@ -152,7 +152,7 @@ class CoordinatorService:
         self._publisher = Publisher(self.foundation, on_published, on_best)
         self._revocation = Revocation(self.engine, self.security.gate)
         self._invitations = Invitations(self.engine, self.security.registry, self.counters.loading)
-        self.removal = Removal(self.engine, self.security, self._publisher.sweep_if_possible)
+        self.removal = Removal(self.engine, self.security, self._publisher.after_removal)
         self._rate_limiter = RateLimiter(config.limits.changes)
         self._commands = asyncio.TaskGroup()  # an error in any task is fatal, as in the engine
         self.place: Leadership | None = None  # the leadership, if there can be several coordinators

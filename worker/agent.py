@@ -322,7 +322,7 @@ class Agent:
                 await (self.leave() if error.for_good else self._report_exit(error))
                 return
             has_begun = any(task.masked and task.masked.step is not MaskedStep.WORK for task in polled.tasks)
-            if not has_begun and self._opt_out_stamp() != self._opt_outs:
+            if polled.tasks and not has_begun and self._opt_out_stamp() != self._opt_outs:
                 raise _OptOutsChanged  # the next poll brings any task again
             for task in polled.tasks:
                 # A revoked task counts as a failure, so that assigning and revoking at once cannot cause a busy loop.

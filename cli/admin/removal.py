@@ -70,7 +70,10 @@ def report_of(removed: admin_pb2.RemoveSiteResponse) -> Iterator[str]:
     rounds = [number for client in removed.clients for number in client.rounds]
     is_in_head = any(client.is_in_head for client in removed.clients)
     if removed.retraining:
-        yield "kept: its name in the journal, and its data in earlier exports, backups and personalized adapters"
+        yield (
+            "kept: its name in the journal, and its data in earlier exports (also export_dir/best), backups and "
+            "personalized adapters"
+        )
         yield from map(plain, removed.retraining.splitlines())
         return
     if not rounds and not is_in_head:

@@ -35,6 +35,7 @@ from raflora.worker.result_cache import blob_of
 from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
 EXPOSED_FILE = "exposed-records.json"
+_NO_SITE = "no site sent histograms, which needs policy.may_send_leakage and no privacy budget; see `raflora clients`"
 _MAX_EXPOSED = 20  # beside those with a rare passage
 
 
@@ -53,7 +54,7 @@ async def audit(
 
     Runs membership inference on this site's training and test splits, and for a model that writes text also looks for
     passages that it continues verbatim. Nothing leaves the site, and the report names no record. The exit code is 0
-    only if no leakage was found.
+    only if no leakage was found, with --all-sites at every site.
     """
     if (state is not None) + (config is not None) + all_sites != 1 or (adapter and all_sites) or again > all_sites:
         raise ConfigError("raflora audit: pass a worker's state folder or --config, with any --adapter, or --all-sites")
@@ -93,14 +94,17 @@ async def _at_all_sites(connection: Connection, format: Format, *, again: bool) 
     section = privacy_section(record_from(answer.privacy), with_names=True)
     if answer.is_pending or (found := section.leakage) is None:
         pending = f"requested: {plain(answer.explanation)}\nrun this command again for the result"
-        text = pending if answer.is_pending else "the sites' histograms are unusable; repeat the test with --again"
+        text = (
+            pending if answer.is_pending else f"not tested: {plain(answer.explanation) or _NO_SITE}; --again repeats it"
+        )
         print(json.dumps({"verdict": None, "notes": text.splitlines()}, indent=2) if format == "json" else text)
         return ExitCode.FAILED
     attacks = (words.ATTACK_COLUMNS, *(words.attack_row(*one) for one in found.attacks.items()))
     notes = [*words.findings_sentences(found), *filter(None, [answer.explanation])]
     more = {"round": answer.round, "sites": [asdict(site) for site in section.sites]} if format == "json" else {}
     scope = f" in round {answer.round}, {words.coverage(section.sites)}"
-    return _report(found, scope, [attacks, (words.SITE_COLUMNS, *words.site_rows(section.sites))], notes, more)
+    code = _report(found, scope, [attacks, (words.SITE_COLUMNS, *words.site_rows(section.sites))], notes, more)
+    return code if all(site.is_tested or not site.holds_data for site in section.sites) else ExitCode.FAILED
 
 
 def _export_in(folder: Path, past: TrainingHistory) -> tuple[tuple[Adapter, float], str]:

@@ -61,6 +61,10 @@ async def verify(
         if origin and origin.round and (origin.round, origin.adapter_digest or None) not in _published(rounds):
             problems.append(f"the coordinator has published no adapter like the export's, of round {origin.round}")
     sources += [_of_export(origin, lines)] if origin else []
+    unmatched = (receipts.source for receipts in sources if not receipts.updates and not receipts.evaluations)
+    problems += [
+        f"{source} has nothing of this log: its updates were removed, or none is in it" for source in unmatched
+    ]
     differences = sorted(difference for receipts in sources for difference in _differences(lines, receipts))
     ordered = [plain(words) for words in (*problems, *(words for _, words in differences))]
     notes = list(_notes(lines, sources, has_authority=ca_file is not None))
@@ -139,7 +143,7 @@ def _notes(lines: Sequence[Line], sources: Sequence[Receipts], *, has_authority:
         yield f"Lines that cannot be read, as a crash leaves them: {', '.join(torn)}."
     for receipts in sources:
         yield f"Compared with {receipts.source}, which has {counted(len(receipts.updates), 'update')} of this site."
-    if not sources:
-        yield "Entries that were removed from the end show only in a comparison: pass --export or --identity."
+    unseen = "after the last update" if sources else "without --export or --identity"
+    yield f"Entries that were cut from the end may go unnoticed {unseen}. Only updates are compared by their content."
     for line in [line for line in entries if line.entry.get("kind") == egress.OPT_OUT][-1:]:
         yield f"Since {line.entry.get('time')}: {line.entry.get('words')}."

@@ -15,7 +15,7 @@ _UNKNOWN = "not recorded"
 _NEXT_STEPS = {
     Verdict.LEAKS: "The model reveals who was in the training data. Test an earlier round (`raflora export --round`), "
     "or train under a privacy budget (`raflora init --epsilon 8`).",
-    Verdict.REVIEW: "The model continues rare passages of training texts verbatim, and none of test texts. Read them "
+    Verdict.REVIEW: "The model continues rare passages of training texts verbatim more than of test texts. Read them "
     "at the site. If one is personal, remove it from the data and train again, or train under a privacy budget.",
     Verdict.TOO_SMALL: f"A pass needs {leakage.MIN_TEST_UNITS} or more in the test split, and intervals that end below "
     f"an AUC of {leakage.MAX_PASSING_AUC}. Hold out more, or have the operator test all sites together (`raflora audit "
@@ -62,7 +62,7 @@ def privacy_warnings(origin: Origin) -> Iterator[str]:
 
 def coverage(sites: Sequence[SiteRecord]) -> str:
     """Say how many of the sites whose data the adapter holds were tested."""
-    inside = [site for site in sites if site.updates or site.is_in_head]
+    inside = [site for site in sites if site.holds_data]
     return f"at {sum(site.is_tested for site in inside)} of {len(inside)} sites"
 
 
@@ -103,7 +103,7 @@ def findings_sentences(found: Findings, units: str = "persons or records") -> It
 
 def _withdrawn_inside(origin: Origin) -> list[SiteRecord]:
     sites = origin.privacy.sites if origin.privacy else ()
-    return [site for site in sites if site.has_withdrawn and (site.updates or site.is_in_head)]
+    return [site for site in sites if site.has_withdrawn and site.holds_data]
 
 
 def _with_interval(estimate: Estimate, factor: float, form: str, unit: str) -> str:

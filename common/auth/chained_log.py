@@ -59,7 +59,7 @@ def append(path: Path, entry: Mapping[str, object], signer: Signer = (None, None
 
 def lines_of(content: bytes, authority: bytes | None = None) -> Iterator[Line]:
     """Verify a log line by line, whatever line ends its copy has. With `authority`, that CA must vouch for signers."""
-    since, certificate, was_chained, was_signed = sha256(), b"", False, False
+    since, certificate, issued, was_chained, was_signed = sha256(), b"", b"", False, False
     for number, raw in enumerate(content.removeprefix(_BOM).splitlines(), start=1):
         entry, signer, problem = _parsed(raw), None, ""
         certificate = str(entry.get("certificate", "")).encode(errors="replace") or certificate
@@ -67,8 +67,9 @@ def lines_of(content: bytes, authority: bytes | None = None) -> Iterator[Line]:
             problem = "does not follow the line before it: an entry was removed, moved or changed there"
         elif "signature" in entry:
             try:
-                if authority is not None and "certificate" in entry:
+                if authority is not None and certificate != issued:
                     check_issued(certificate, authority)
+                    issued = certificate
                 signer = check_signed(certificate, b64decode(entry["signature"]), _signed_content(entry))
             except (NotAuthenticated, ValueError, TypeError) as error:
                 problem = f"was changed: {error}"

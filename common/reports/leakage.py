@@ -55,7 +55,7 @@ class Verbatim:
     units: int = 0
     by_model: int = 0
     by_base_model: int = 0
-    rare: int = 0  # by the model, of a passage that the other split lacks and the base model finds very unlikely
+    rare: int = 0  # by the model, of a passage that few others share and the base model finds very unlikely
 
 
 @dataclass(frozen=True)
@@ -106,8 +106,8 @@ def findings_of(counts: Mapping[str, Numbers], verbatim: tuple[Verbatim, Verbati
         p_values.append(_fisher(train.rare, train.rare + test.rare, train.units, test.units))
     if min(p_values) * len(p_values) <= FALSE_ALARMS:
         verdict = Verdict.LEAKS
-    elif verbatim and verbatim[0].rare and not verbatim[1].rare:  # too few to be significant, but each may be a secret
-        verdict = Verdict.REVIEW
+    elif verbatim and verbatim[0].rare * verbatim[1].units > 2 * verbatim[1].rare * verbatim[0].units:
+        verdict = Verdict.REVIEW  # too few to be significant, but each may be a secret
     elif num_test < MIN_TEST_UNITS or any((each.auc.high or 1) >= MAX_PASSING_AUC for each in attacks.values()):
         verdict = Verdict.TOO_SMALL
     else:

@@ -46,6 +46,11 @@ class SiteRecord:
     unit: str = ""
     shares_noise: bool = False
 
+    @property
+    def holds_data(self) -> bool:
+        """Whether the adapter holds anything of the site."""
+        return bool(self.updates) or self.is_in_head
+
 
 @dataclass(frozen=True)
 class PrivacyRecord:

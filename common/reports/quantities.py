@@ -116,7 +116,6 @@ LEAKAGE_COUNTS = Quantity(
         "model's confidence, and how many texts it continues verbatim"
     ),
     switch="Whether to send the histograms of a leakage test, if the operator asks for one.",
-    is_fixed=True,  # its totals
     size=leakage.SIZE,
     bound=1e9,
 )

@@ -36,7 +36,7 @@ class EvaluationClosed:
         cls, state: State, now: float, secure: SecureSum | None = None, totals: Sequence[Evaluation] = ()
     ) -> "EvaluationClosed":
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
-        copies = copies_in(state)
+        copies = () if state.open and state.open.is_audit else copies_in(state)  # their training records differ
         sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
         return cls(now, pooled_in(state, copies, totals), copies, sums, secure)
 
@@ -44,7 +44,7 @@ class EvaluationClosed:
         """Return the outcome of the open leakage test."""
         secure = self.secure or SecureSum()
         clear = (one.client_id for one, result in _evaluated(state) if LEAKAGE in result.sums)
-        tested = sorted({*clear, *secure.counted} - set(self.copies).difference(secure.counted))
+        tested = sorted({*clear, *secure.counted})
         values = tuple(self.sums.get(LEAKAGE, ()))
         return Audit(state.adapter_round, tuple(tested) if values else (), values, secure.withheld)
 

@@ -88,9 +88,9 @@ class Publisher:
         self._on_published = on_published
         self._on_best = on_best
         self._pool = make_pool(foundation.config.aggregation.processes)
-        self._merging = 0
+        self._merging = self._removals = 0
         self._exporting = asyncio.Lock()  # allows only one writer of the export folder
-        self._exported: tuple[int, int, float | None] = (0, 0, None)  # `_newest` at this process's last export
+        self._exported: tuple[int, int, float | None, int] = (0, 0, None, 0)  # `_newest` at this process's last export
 
     def close(self) -> None:
         """Shut down the aggregation pool."""
@@ -143,7 +143,7 @@ class Publisher:
     async def watch_attempts(self) -> None:
         """Sweep after every rollback and retried round, whose uploads may fill the disk. Runs until stopped.
 
-        Also exports the latest adapter again once its evaluation has given it a temperature.
+        Also exports the latest adapter again once its evaluation has given it a temperature, or a test a result.
         """
         engine, version, swept = self._foundation.engine, -1, 1
         changes = len(engine.state.changes)
@@ -153,7 +153,7 @@ class Publisher:
             changes = len(engine.state.changes)
             if (attempt > 1 and attempt != swept) or has_changed or self._foundation.blobs.is_behind:
                 await self.sweep_if_possible()
-            elif self._on_published is not None and self._newest[2] and self._newest != self._exported:
+            elif self._on_published is not None and any(self._newest[2:]) and self._newest != self._exported:
                 await self._export_newest(self._on_published)
             swept = attempt
 
@@ -164,17 +164,22 @@ class Publisher:
         except TooBusy as error:  # the next sweep does what this one could not
             log.warning("not everything could be swept", why=str(error))
 
+    async def after_removal(self) -> None:
+        """Sweep, and export again with a privacy record that shows the withdrawal."""
+        self._removals += 1
+        await self.sweep_if_possible()
+
     async def watch_best(self) -> None:
         """Export the best adapter once at startup and whenever it changes. Runs until stopped."""
         if self._on_best is None:
             return
-        engine, version, exported = self._foundation.engine, -1, ""
+        engine, version, exported = self._foundation.engine, -1, ("", 0)
         while not engine.is_stopping:
             version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
             best = engine.state.best
-            if best is None or best.adapter_digest == exported or self._foundation.manifest is None:
+            if best is None or (best.adapter_digest, self._records) == exported or self._foundation.manifest is None:
                 continue
-            exported = best.adapter_digest
+            exported = best.adapter_digest, self._records
             with self._foundation.pinned(best.adapter_digest):  # the best adapter may change during the export
                 await self._export(self._on_best, best.round, best.adapter_digest)
 
@@ -266,11 +271,16 @@ class Publisher:
             log.warning("a slice could not be made", why=str(error))
 
     @property
-    def _newest(self) -> tuple[int, int, float | None]:
-        """The latest round, the global adapter's round, and its temperature, which its evaluation brings later."""
+    def _records(self) -> int:
+        state = self._foundation.engine.state
+        return len(state.audits) + len(state.retrainings) + self._removals
+
+    @property
+    def _newest(self) -> tuple[int, int, float | None, int]:
+        """The latest round, the global adapter's round, its temperature, and a count of changes to its record."""
         state, manifest = self._foundation.engine.state, self._foundation.manifest
         temperature = temperature_of(manifest, state, state.adapter_round) if manifest else None
-        return state.round, state.adapter_round, temperature
+        return state.round, state.adapter_round, temperature, state.round and self._records
 
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
         async with self._exporting:

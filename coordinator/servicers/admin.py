@@ -111,7 +111,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         """Go on from the adapter of an earlier round."""
         transition = await roll_back(self._service.foundation, request.round)
         sites, answer = privacy_record(transition.state, request.round).sites, self._after_change(transition)
-        for site in [site for site in sites if site.has_withdrawn and (site.updates or site.is_in_head)][:1]:
+        for site in [site for site in sites if site.has_withdrawn and site.holds_data][:1]:
             answer["explanation"] += (
                 f"; this adapter holds data of {site.client_id}: see `raflora site remove --retrain`"
             )
@@ -151,7 +151,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         )
 
     async def _retrain(self, request: pb.RemoveSiteRequest, clients: tuple[str, ...]) -> str:
-        """Remove a site and go on without its data. A refusal comes before anything is changed."""
+        """Remove a site and go on without its data, unless that is refused at the outset."""
         service, engine = self._service, self._service.engine
         async with retraining_without(service.foundation, clients) as command:
             _, events = retrain(engine.state, command, engine.now)

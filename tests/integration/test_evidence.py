@@ -124,6 +124,7 @@ async def logs_are_verified(run):
             f"line {last + 1} was changed",
         ),
         (lines[:1] + lines[2:], "line 2 does not follow"),
+        (lines[:1], "the export has nothing of this log"),
         (lines[:last], "an entry was removed: the export has an update of round 2"),
     ):
         Path("copy/egress.jsonl").write_text("".join(changed))

@@ -77,6 +77,7 @@ def test_alike_records_of_one_person_do_not_narrow_the_interval():
         (0.0, (900, 30), (0, 0), Verdict.TOO_SMALL),
         (0.5, (900, 300), (0, 0), Verdict.LEAKS),
         (0.0, (900, 300), (2, 0), Verdict.REVIEW),
+        (0.0, (900, 300), (12, 1), Verdict.REVIEW),
         (0.0, (900, 300), (60, 1), Verdict.LEAKS),
         (0.0, (900, 300), (60, 20), Verdict.PASSED),
     ],
@@ -139,7 +140,7 @@ def test_every_task_is_measured_record_by_record(task, tmp_path):
     case = CASES[task]
     file = case.write(tmp_path / "data/train.jsonl", range(20))
     notes = {"text_column": "note"} if "note" in case.record(0, file.parent) else {}
-    labels = {"label_column": name for name in ("mood", "codes", "Price") if name in case.record(0, file.parent)}
+    labels = dict(("label_column", name) for name in {"mood", "codes", "Price"} & case.record(0, file.parent).keys())
     config = DataConfig(train=str(file), holdout=0.3, **notes, **labels)
     config = config.model_copy(update=usual_settings(Table(task, case.labels, list(read_rows(file, ())), config)))
     model = load_model(ModelConfig(path=str(case.save(tmp_path / "model"))), case.order(task))

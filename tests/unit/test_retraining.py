@@ -63,3 +63,10 @@ def test_a_head_without_the_site_is_computed_again_from_its_own_sum():
 def test_a_site_that_has_contributed_nothing_changes_nothing():
     state = after(joins("dora"), *one_round(), start=started(num_rounds=4))
     assert after(*without("dora"), start=state).changes == ()
+
+
+def test_the_rounds_with_the_site_are_barred_even_if_a_rollback_has_already_discarded_them():
+    state = after(*one_round(ADA, BOB), start=after(Withdraw(CEM), start=started(num_rounds=6, min_clients=2)))
+    state = after(joins("dora"), *one_round(ADA, BOB), *one_round(ADA, BOB, "dora"), RollBack(TRAINING, 2), start=state)
+    with pytest.raises(InvalidRequest, match="may hold data"):
+        after(*without("dora"), RollBack(TRAINING, 3), start=state)

@@ -3,6 +3,8 @@
 import json
 import shutil
 import time
+from base64 import b64encode
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -10,7 +12,8 @@ import pytest
 from raflora.cli.admin.authority import open_authority
 from raflora.cli.evidence.verify import Receipts, _differences
 from raflora.cli.main import main
-from raflora.common.auth.chained_log import lines_of
+from raflora.common.auth.certificates import sign_content
+from raflora.common.auth.chained_log import _signed_content, lines_of
 from raflora.common.auth.identity import Role
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE, KEY_FILE, new_authority
 from raflora.worker.guard import egress
@@ -85,6 +88,11 @@ def test_a_log_signed_under_another_ca_fails(log, tmp_path, capsys):
     (other := tmp_path / "other").mkdir()
     write(other, [1], identity(other))
     shutil.copy(other / egress.REPORT, log)
+    assert "not issued by this federation's CA" in verdict(capsys, log)
+    log.write_text(json.dumps({**OLD, "certificate": json.loads(log.read_text())["certificate"]}) + "\n")
+    entry = {**OLD, "previous": sha256(log.read_bytes()).hexdigest()}
+    signature = sign_content((other / "identity/key.pem").read_bytes(), _signed_content(entry))
+    log.write_text(log.read_text() + json.dumps({**entry, "signature": b64encode(signature).decode()}) + "\n")
     assert "not issued by this federation's CA" in verdict(capsys, log)
 
 

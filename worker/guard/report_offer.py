@@ -166,6 +166,8 @@ def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False
         return CountsStatus.DIFFERENTIAL_PRIVACY
     if config.trainer.script:
         return CountsStatus.CUSTOM_SCRIPT
+    if config.data.opt_out and quantity is DATA_SUMMARY:  # two summaries would differ by one person's classes
+        return CountsStatus.POLICY
     if (permission := getattr(config.policy, quantity.setting)) is None:
         permission = all(getattr(config.policy, other) is not False for other in quantity.follows)
     return CountsStatus.SENT if permission else CountsStatus.POLICY

@@ -4,7 +4,6 @@ from collections.abc import Iterable
 
 from raflora.common.errors import InvalidRequest
 from raflora.coordinator.federation.events import AuditRequested, RoundOpened
-from raflora.coordinator.federation.provenance import audit_of
 from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.requests import NOTHING, Decision, Outcome, RequestAudit
 from raflora.coordinator.federation.rounds import FIRST_AUDIT, Kind
@@ -17,7 +16,7 @@ def request_audit(state: State, request: RequestAudit, now: float) -> Decision:
     if rules.epsilon or (rules.masks_updates and not rules.sums_reports):
         why = "would spend the sites' privacy budgets" if rules.epsilon else "need aggregation.secure_reports"
         raise InvalidRequest(f"histograms of training records {why}; each site can run `raflora audit` by itself")
-    has_result = _is_idle(state) and audit_of(state, state.adapter_round) is not None
+    has_result = _is_idle(state) and any(audit.round == state.adapter_round for audit in state.audits)
     if state.wants_audit or (state.open is not None and state.open.is_audit) or (has_result and not request.again):
         return NOTHING
     sites = (client for _, client in sorted(state.clients.items()) if not client.is_shut_out)

@@ -91,7 +91,9 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
 
     drops_head = not names.isdisjoint(head.counted)
     is_in_open_sum = opened is not None and any(each.client_id in names for each in opened.contributions)
-    if is_clean(state.adapter_round) and not drops_head and not is_in_open_sum:
+    has_updates = (r.number for r in state.history if any(each.client_id in names for each in r.contributions))
+    is_reachable = any(may_return_to(state, number) for number in has_updates)
+    if is_clean(state.adapter_round) and not (drops_head or is_in_open_sum or is_reachable):
         return NOTHING
     candidates = sorted(state.lineage_of(state.adapter_round).intersection(request.kept), reverse=True)
     number = next(filter(is_clean, candidates), 0)

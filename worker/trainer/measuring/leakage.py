@@ -4,6 +4,7 @@ Greedy decoding continues a passage verbatim exactly if each of its tokens is th
 ones before it, so nothing has to be generated.
 """
 
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -27,7 +28,8 @@ from raflora.worker.trainer.tasks.task import Collator, tokenizer_in
 from raflora.worker.trainer.training import Report
 
 _RARE = -log(1e-9)  # the base model's loss for a passage that it would never guess
-_GRAM = 3  # a token counts toward that only if the other split lacks the sequence of this length that it ends
+_GRAM = 3  # a token counts toward that only if few persons have the sequence of this length that it ends
+_FEW, _FEW_SHARE = 5, 0.01  # of both splits together, which keeps the two comparable
 _TEXT_BATCH = 4  # the logits over a whole vocabulary are large
 
 
@@ -69,12 +71,12 @@ def measure_leakage(
                 batch: list[Example] = [examples[n] for n in range(start, min(start + size, len(examples)))]
                 inputs = {name: value.to(model.device) for name, value in collator(batch).items()}
                 found.extend(zip(*(_passes(model, inputs, of_base=each) for each in (False, True)), strict=True))
-    grams = [{own.gram(end) for own, _ in split for end in range(len(own.tokens))} for split in pairs]
+    splits = list(zip(pairs, (data.train_units, data.test_units), strict=True))
+    persons = [[split[n][0] for n in own] for split, units in splits for own in units.of(len(split), per_person=True)]
+    shared = Counter(g for own in persons for g in {one.gram(end) for one in own for end in range(len(one.tokens))})
+    common = {gram for gram, count in shared.items() if count > max(_FEW, _FEW_SHARE * len(persons))}
     tokenizer = tokenizer_in(model.folder) if target is Target.TEXT else None
-    train, test = (
-        tuple(_records(split, units, others, target, tokenizer))
-        for split, units, others in zip(pairs, (data.train_units, data.test_units), grams[::-1], strict=True)
-    )
+    train, test = (tuple(_records(split, units, common, target, tokenizer)) for split, units in splits)
     return Measurements(train, test, has_persons=bool(data.train_units.groups), has_texts=target is Target.TEXT)
 
 
@@ -98,9 +100,9 @@ def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) ->
 
 
 def _records(
-    pairs: Sequence[tuple[_Pass, _Pass]], units: Units, others: Collection[int], target: Target, tokenizer: Any
+    pairs: Sequence[tuple[_Pass, _Pass]], units: Units, common: Collection[int], target: Target, tokenizer: Any
 ) -> Iterator[Measured]:
-    """Yield the measurements of each record, which may have several examples. `others`: the other split's grams."""
+    """Yield the measurements of each record, which may have several examples. `common` holds grams."""
     persons = {n: person for person, own in enumerate(units.of(len(pairs), per_person=True)) for n in own}
     for numbers in units.of(len(pairs), per_person=False):
         own = [pairs[number] for number in numbers]
@@ -111,7 +113,7 @@ def _records(
             tokenizer.decode(trained.tokens[passage.start : passage.stop])
             for trained, base in own
             for passage in trained.passages()
-            if sum(base.losses[end] for end in passage if trained.gram(end) not in others) >= _RARE
+            if sum(base.losses[end] for end in passage if trained.gram(end) not in common) >= _RARE
         )
         record = units.records[numbers[0]] if units.records else numbers[0]
         by_model, by_base = (any(any(pair[side].passages()) for pair in own) for side in (0, 1))
