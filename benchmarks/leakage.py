@@ -12,10 +12,8 @@ import numpy as np
 
 from raflora.cli.studies.resolution import RESULTS, ExperimentOptions, pooled_benchmark, resolve_experiment
 from raflora.cli.studies.simulate import CACHE
-from raflora.common.lora.adapter import slice_adapter
+from raflora.common.lora.codec import Layout, decode
 from raflora.common.reports.leakage import Findings, findings_from, leakage_vector
-from raflora.coordinator.global_adapter.slices import read_global_adapter
-from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
@@ -30,14 +28,13 @@ def findings_on(name: str, data: Path) -> Findings | None:
     """Test the default's finished run of one experiment."""
     chosen = resolve_experiment(name, ExperimentOptions((), (), data, ()))
     experiment, place = chosen.config, ExperimentPaths(chosen.folder, (RESULTS / name).absolute(), CACHE.absolute())
-    [run] = place.folder.glob("runs/best/default_*_0")
+    [run] = (each for each in place.folder.glob("runs/*/default_*_0") if each.parent.name != "tuning")
     state, blobs = replay(name, SqlJournal(f"sqlite:///{run / 'journal.sqlite'}"))[0], FileBlobs(run / "blobs")
-    manifest = Manifest.from_content(blobs.verify(state.manifest_digest).read_bytes())
-    adapter = read_global_adapter(blobs, manifest, state.adapter_digest)
-    prepared = ResourceCache(place, lambda *_: None).prepared(experiment)
-    model = load_model(prepared.model_config, prepared.order(lora_rank=adapter.rank, seed=0))
+    prepared, rank = ResourceCache(place, lambda *_: None).prepared(experiment), state.known_rules.global_rank
+    model = load_model(prepared.model_config, prepared.order(lora_rank=rank, seed=0))
+    adapter = decode(blobs.verify(state.adapter_digest).read_bytes(), Layout(model.spec, rank), name)
     collator, total = prepared.collator_for(model), []
-    write_adapter(model, slice_adapter(adapter, adapter.rank, scaling=1.0), scaling=1.0)
+    write_adapter(model, adapter, scaling=1.0)
     labels, held_out = prepared.train_labels.tolist(), experiment.data.validation
     for site in make_population(labels, prepared.train_groups, experiment.clients, validation=held_out, test=0, seed=0):
         train, test = ([prepared.train_examples[n] for n in own.tolist()] for own in (site.train, site.validation))
