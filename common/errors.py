@@ -52,6 +52,7 @@ The hierarchy, with the reason of each class:
         OnStandby             on_standby             this coordinator is a standby
         DatabaseAway          database_away          the journal's database does not respond
         NotUnderstood         not_understood         the TLS or HTTP/2 handshake failed
+        ProxyFailed           proxy_failed           a proxy or TLS inspection prevents the connection
       CorruptStore            corrupt_store          a journal row or blob has changed since it was written
       StorageFailed           storage_failed         the disk failed to persist a write
       JournalConflict         journal_conflict       another coordinator wrote to the same journal
@@ -387,6 +388,16 @@ class NotUnderstood(Unavailable):
     """Raised when a server listens at the address but the TLS or HTTP/2 handshake with it fails."""
 
     reason = "not_understood"  # must differ from Unavailable's, or by_reason would return this class for both
+
+
+class ProxyFailed(Unavailable):
+    """Raised when a proxy between this machine and the coordinator prevents the connection."""
+
+    reason = "proxy_failed"
+
+    def __init__(self, cause: str = "", cure: str = "") -> None:
+        super().__init__(f"{cause}: {cure}" if cure else cause)
+        self.cause, self.cure = cause, cure
 
 
 def by_reason(reason: str) -> type[RafloraError]:

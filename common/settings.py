@@ -291,15 +291,25 @@ def failpoints_plan(environ: Mapping[str, str] | None = None) -> str:
     return environment.get(FAILPOINTS_VARIABLE, "")
 
 
-def grpc_proxy(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
-    """Return the name of the variable that sets gRPC's proxy, if any, and the list of hosts that bypass the proxy.
+def proxy_url(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
+    """Return the name of the variable that sets the proxy to the coordinator and its URL, or two empty strings.
 
-    As in gRPC, only lowercase variables count, and the first one that is set wins even if it is empty.
+    As in gRPC, the first variable that is set wins even if it is empty. As in curl, the default scheme is http.
     """
     environment = os.environ if environ is None else environ
-    found = next((name for name in ("grpc_proxy", "https_proxy", "http_proxy") if name in environment), "")
-    is_used = environment.get(found, "").startswith("http://")  # gRPC supports only HTTP proxies
-    return found if is_used else "", environment.get("no_grpc_proxy", environment.get("no_proxy", ""))
+    names = ("grpc_proxy", "https_proxy", "http_proxy", "HTTPS_PROXY", "HTTP_PROXY")
+    found = next((name for name in names if name in environment), "")
+    url = environment.get(found, "").strip()
+    return found, url if "://" in url or not url else f"http://{url}"
+
+
+def grpc_proxy(environ: Mapping[str, str] | None = None) -> tuple[str, str]:
+    """Return the name of the variable that sets gRPC's proxy, if any, and the list of hosts that bypass the proxy."""
+    environment = os.environ if environ is None else environ
+    found, url = proxy_url(environment)
+    exempt = ",".join(filter(None, (environment.get("no_proxy"), environment.get("NO_PROXY", "").strip())))
+    is_used = url.startswith("http://")  # gRPC supports only HTTP proxies
+    return found if is_used else "", environment.get("no_grpc_proxy", exempt)
 
 
 def quiet_grpc_core() -> None:

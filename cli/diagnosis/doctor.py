@@ -15,6 +15,7 @@ from rich.text import Text
 from raflora.cli.diagnosis.checks import Check, Verdict, as_json, failed, ok, warning, worst
 from raflora.cli.diagnosis.coordinator import check_coordinator
 from raflora.cli.diagnosis.gpu_sharing import check_gpu_sharing
+from raflora.cli.diagnosis.hub import check_hub
 from raflora.cli.diagnosis.machine import (
     check_data,
     check_device,
@@ -72,9 +73,9 @@ async def doctor(
 ) -> int:
     """Diagnose setup and connection problems.
 
-    Checks versions, settings, address, DNS, TCP, TLS, identity, clock, disk, model, data and GPU, without changing
-    anything. With --config, it checks that worker or coordinator on this machine. Otherwise, it checks the connection
-    to the coordinator given by the flags. Failed checks include advice, and make the exit code 1.
+    Checks versions, settings, address, proxy, DNS, TCP, TLS, identity, clock, disk, model, data and GPU, without
+    changing anything. With --config, it checks that worker or coordinator on this machine. Otherwise, it checks the
+    connection to the coordinator given by the flags. Failed checks include advice, and make the exit code 1.
 
     --self-test needs no coordinator and downloads nothing. Paste its report into a bug report about a GPU.
     """
@@ -218,6 +219,7 @@ def _site(config: WorkerConfig) -> Iterator[Check]:
         yield check_script(config.trainer.script)
         return
     yield check_model(config.model)
+    yield from check_hub(config.model)
     yield from check_data(config.data)
     yield check_device(config.model)
     if config.launch.is_group or config.launch.shard_base:

@@ -180,7 +180,7 @@ def check_model(config: ModelConfig) -> Check:
             return ok(
                 "model", f"{config.path} is not a local folder, so it is downloaded from the Hub at the first start"
             )
-        if not _is_cached(config):
+        if not is_cached(config):
             found = f"{config.path} is not in the local Hub cache, and model.offline is set"
             return failed("model", found, f"if it is meant as a folder: {not_found_hint(config.path)}")
         return ok("model", f"{config.path} is not a local folder, so it is loaded from the local Hub cache")
@@ -195,7 +195,7 @@ def check_model(config: ModelConfig) -> Check:
     return ok("model", f"{folder}: {human_bytes(size_bytes)}")
 
 
-def _is_cached(config: ModelConfig) -> bool:
+def is_cached(config: ModelConfig) -> bool:
     """Return whether the Hub model is in the local cache, or True if that cannot be checked."""
     try:
         from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - installed with the training libraries

@@ -1,4 +1,4 @@
-"""Read-only checks of the connection to a coordinator: address, DNS, TCP, TLS, certificates, protocol and clocks."""
+"""Read-only checks of the connection to a coordinator: address, proxy, DNS, TCP, TLS, protocol and clocks."""
 
 import asyncio
 import time
@@ -29,7 +29,17 @@ from raflora.common.errors import (
     Unavailable,
 )
 from raflora.common.text.timestamps import DAY_SECONDS, format_timestamp
-from raflora.common.transport.channel import REASON_KEY, Pem, Tls, addresses_of, client_channel, host_of, proxy_for
+from raflora.common.transport.channel import (
+    REASON_KEY,
+    Pem,
+    Tls,
+    addresses_of,
+    client_channel,
+    host_of,
+    is_this_machine,
+    proxy_of,
+)
+from raflora.common.transport.proxy import PROXY_FORM, unusable_variable
 from raflora.common.transport.reachability import SERVER_USES_TLS, ContactStep, ProbeResult, probe
 from raflora.common.transport.wire_errors import error_from_status
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
@@ -50,10 +60,12 @@ _ADVICE = {
     ContactStep.TLS: "the message above names the side to fix; `raflora doctor` on the other machine may show more",
     ContactStep.HTTP2: "check host and port; any proxy in between must forward HTTP/2",
 }
+_TRY_A_PROXY = f"if this network requires a proxy, set HTTPS_PROXY={PROXY_FORM} (`raflora docs proxy`); otherwise "
 _STANDBY = "standby"  # the name of the last check if the coordinator is on standby
 _NEEDS_CREDENTIALS = "ask the operator for credentials (`raflora site add` or `raflora access add`)"
 _NAMES = {
     ContactStep.ADDRESS: "address",
+    ContactStep.PROXY: "proxy",
     ContactStep.NAME: "DNS",
     ContactStep.TCP: "TCP",
     ContactStep.TLS: "TLS",
@@ -87,12 +99,8 @@ async def check_connections(target: Target) -> AsyncIterator[Check]:
 
 async def check_connection(target: Target, now: Callable[[], float] = time.time) -> AsyncIterator[Check]:
     """Check each connection step until one fails. If all succeed, check the coordinator's responses."""
-    if variable := proxy_for(target.address):  # the steps below connect directly, which may be impossible here
-        bypass = f"set no_proxy={host_of(target.address)} to bypass it"
-        yield ok("proxy", f"gRPC uses the proxy in {variable}; {bypass}")
-        async for check in _check_responses(target, now):
-            yield check
-        return
+    if not is_this_machine(target.address) and (variable := unusable_variable(host_of(target.address))):
+        yield warning("proxy", f"{variable} is ignored, because it is not an HTTP proxy", f"write it as {PROXY_FORM}")
     probed = await asyncio.to_thread(probe, target.address, target.tls, target.timeout_seconds, now())
     for check in steps(target, probed):
         yield check
@@ -103,11 +111,14 @@ async def check_connection(target: Target, now: Callable[[], float] = time.time)
 
 def steps(target: Target, probed: ProbeResult) -> Iterator[Check]:
     """Convert the result of a connection probe to one check per step."""
-    server = probed.server
-    findings = {
-        ContactStep.ADDRESS: target.address,
+    server, proxy = probed.server, proxy_of(target.address)
+    direct = {
         ContactStep.NAME: ", ".join(probed.addresses),
         ContactStep.TCP: f"connected in {human_seconds(probed.seconds)}",
+    }
+    findings = {
+        ContactStep.ADDRESS: target.address,
+        **({ContactStep.PROXY: f"{proxy} connects in {human_seconds(probed.seconds)}"} if proxy else direct),
         ContactStep.TLS: f"issued by {server.issuer!r}, valid until {format_timestamp(server.not_after)}"
         if server
         else "",
@@ -116,7 +127,9 @@ def steps(target: Target, probed: ProbeResult) -> Iterator[Check]:
     for step, found in findings.items():
         if step is probed.failed:
             needs_tls = step is ContactStep.HTTP2 and probed.cause == SERVER_USES_TLS
-            yield failed(_NAMES[step], probed.cause, _NEEDS_CREDENTIALS if needs_tls else _ADVICE[step])
+            advice = probed.cure or (_NEEDS_CREDENTIALS if needs_tls else _ADVICE[step])
+            may_need_proxy = step in direct and not is_this_machine(target.address)
+            yield failed(_NAMES[step], probed.cause, _TRY_A_PROXY * may_need_proxy + advice)
             return
         if step is not ContactStep.TLS or target.tls is not None:
             yield ok(_NAMES[step], found)

@@ -1,5 +1,6 @@
 """Generation of a worker's settings file from a join token and a data file, after the user confirms a summary."""
 
+import asyncio
 import json
 import shutil
 import signal
@@ -17,6 +18,7 @@ from cyclopts import Parameter
 from cyclopts.types import UInt16
 from cyclopts.validators import Number
 
+from raflora.cli.diagnosis.hub import require_hub
 from raflora.cli.joining.preview import consent_settings, data_lines, privacy_lines, record_lines, upload_lines
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import welcome_from_coordinator
@@ -24,12 +26,15 @@ from raflora.cli.results.loading import is_namespaced_hub_id
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
-from raflora.common.errors import BadJoinToken, ConfigError
+from raflora.common.errors import BadJoinToken, ConfigError, ProxyFailed
 from raflora.common.settings import read_toml
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
+from raflora.common.transport import reachability
+from raflora.common.transport.channel import addresses_of, proxy_of
+from raflora.worker.auth.certificates import pem_of
 from raflora.worker.auth.identity import lock_state_dir
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.guard import policy, validation
@@ -54,6 +59,7 @@ _INDENT = 12  # the width of the summary's headings
 _SHOWN_CHARACTERS = 60
 _LONGEST_NAME = 256  # limit on a file name's length; a token is longer
 _ANSWER_SECONDS = 60.0
+_PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
 _FOLLOWING = {"data.train": ("data.one_hot", "data.group_by"), "model.path": ("model.revision",)}  # void after a change
@@ -132,6 +138,7 @@ async def _confirmed(
     settings = {
         key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
     }
+    await asyncio.to_thread(_check_proxy, draft, token)
     welcome = await _fetch_welcome(with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)})))
     has_declined = joining.epsilon == 0 or (inherited and _EPSILON not in settings)
     if welcome.epsilon and not has_declined and not draft.evaluator:
@@ -141,6 +148,8 @@ async def _confirmed(
     task, labels = welcome.model.task, welcome.model.labels
     found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
     base = draft.model.path if draft.model.path != "?" else _hub_model_id(welcome)
+    if not draft.trainer.script:
+        await asyncio.to_thread(require_hub, draft.model.model_copy(update={"path": base}))
     examples = _examples(rows, found, labels, task, draft.data)
     print(*_summary_lines(token, welcome, base, Path(draft.data.train)), *examples, sep="\n")
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
@@ -249,6 +258,15 @@ def _sample_rows(data: Path, config: DataConfig) -> list[Row]:
     return [row for row in rows if not is_rejected(row)] or rows  # rejected records may have no label
 
 
+def _check_proxy(draft: WorkerConfig, token: JoinToken) -> None:
+    """Raise ProxyFailed if the proxy blocks every coordinator. Retries with a wrong password could lock an account."""
+    where = draft.coordinator
+    for address in addresses_of(where.address if "address" in where.model_fields_set else token.address):
+        if not proxy_of(address) or not (found := reachability.probe(address, pem_of(token), _PROXY_SECONDS)).cure:
+            return
+    raise ProxyFailed(found.cause, found.cure)
+
+
 async def _fetch_welcome(draft: WorkerConfig) -> HandshakeResult:
     """Fetch the coordinator's welcome message and check it against this site's policy."""
     set_up_logs("text", "warning")
@@ -277,6 +295,8 @@ def _summary_lines(token: JoinToken, welcome: HandshakeResult, base: str, data: 
     model = welcome.model
     yield f"federation  {plain(welcome.federation)} at {plain(token.address)}, joining as {token.site}"
     yield f"model       {plain(base)}"
+    if model.base_model_digest:
+        yield f"weights     {model.base_model_digest} (to compare your copy: `raflora docs offline`)"
     yield f"task        {model.task}{': ' if model.labels else ''}{plain(', '.join(model.labels))}"
     if model.chat_template:
         yield (

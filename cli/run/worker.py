@@ -6,6 +6,7 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from raflora.cli.diagnosis.checks import Verdict
+from raflora.cli.diagnosis.hub import require_hub
 from raflora.cli.diagnosis.machine import check_data, check_model, check_script
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.support.errors import ExitCode
@@ -58,4 +59,6 @@ def _settings_in(file: Path | None, overrides: tuple[str, ...]) -> WorkerConfig:
     for check in checks:
         if check.verdict is Verdict.FAILED:
             raise ConfigError(f"{check.name}: {check.found}; {check.advice}")
+    if not script:
+        require_hub(settings.model)
     return settings

@@ -7,15 +7,19 @@ tests/integration/test_keepalive.py verifies both.
 
 import ipaddress
 import json
+import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import grpc
 import grpc.aio
 
 from raflora.common.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raflora.common.transport.proxy import Proxy
 
 MAX_MESSAGE_BYTES = 4 << 20  # gRPC's default; nothing here needs more
 MAX_CALLS_PER_CONNECTION = 16
@@ -81,10 +85,8 @@ class Pem:
 
 def client_options(keepalive: Keepalive, address: str = "") -> Options:
     """Return the options of a worker's or observer's channel to this address."""
-    # gRPC would use http_proxy for loopback addresses too, and the proxy would then connect to its own machine.
-    no_proxy = [("grpc.enable_http_proxy", 0)] if is_loopback(address) else []
     return [
-        *no_proxy,
+        *(_proxy_options(proxy_of(address)) if address else ()),
         ("grpc.keepalive_time_ms", _ms(keepalive.client_ping_seconds)),
         ("grpc.keepalive_timeout_ms", _ms(keepalive.timeout_seconds)),
         ("grpc.http2.ping_timeout_ms", _ms(keepalive.timeout_seconds)),
@@ -100,6 +102,13 @@ def client_options(keepalive: Keepalive, address: str = "") -> Options:
         ("grpc.service_config", _SERVICE_CONFIG),
         ("grpc.enable_retries", 1),
     ]
+
+
+def _proxy_options(proxy: "Proxy | None") -> Options:
+    if proxy is None:
+        return [("grpc.enable_http_proxy", 0)]
+    login = [("grpc.http_connect_headers", f"Proxy-Authorization:{proxy.authorization}")] if proxy.authorization else []
+    return [("grpc.http_proxy", f"http://{proxy.address}"), *login]
 
 
 def server_options(keepalive: Keepalive, max_connections: int | None = None) -> Options:
@@ -192,23 +201,23 @@ def is_loopback(address: str) -> bool:
         return host.lower() == "localhost"
 
 
+def is_this_machine(address: str) -> bool:
+    """Return whether the address is loopback, a wildcard or this machine's host name."""
+    return is_loopback(address) or host_of(address).lower() in {"0.0.0.0", "::", socket.gethostname().lower()}  # noqa: S104
+
+
+def proxy_of(address: str) -> "Proxy | None":
+    """Return the proxy through which this address is reached, or None. This machine is always reached directly."""
+    if is_this_machine(address):
+        return None
+    from raflora.common.transport.proxy import proxy_to  # noqa: PLC0415 - imports pydantic, which loopback never needs
+
+    return proxy_to(host_of(address))
+
+
 def proxy_for(address: str) -> str:
     """Return the environment variable that routes this address through a proxy, or "" for a direct connection."""
-    from raflora.common.settings import grpc_proxy  # noqa: PLC0415 - imports pydantic, and is rarely needed
-
-    variable, exempt = grpc_proxy()
-    host, entries = host_of(address), [entry.strip() for entry in exempt.split(",") if entry]
-    return "" if is_loopback(address) or any(_is_exempt(host, entry) for entry in entries) else variable
-
-
-def _is_exempt(host: str, entry: str) -> bool:
-    """Return whether a no_proxy entry matches the host, by suffix or by CIDR range as in gRPC."""
-    if host.lower().endswith(entry.lower()):
-        return True
-    try:
-        return "/" in entry and ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False)
-    except ValueError:
-        return False
+    return proxy.variable if (proxy := proxy_of(address)) else ""
 
 
 def host_of(address: str) -> str:

@@ -14,9 +14,17 @@ import grpc
 import grpc.aio
 
 from raflora.common.auth.identity_folder import IdentityFolder
-from raflora.common.errors import ConfigError, NotAllowed, NotUnderstood, RafloraError, Refused, Unavailable
+from raflora.common.errors import (
+    ConfigError,
+    NotAllowed,
+    NotUnderstood,
+    ProxyFailed,
+    RafloraError,
+    Refused,
+    Unavailable,
+)
 from raflora.common.settings import coordinator_address, identity_folder
-from raflora.common.transport.channel import REASON_KEY, Tls, addresses_of, client_channel, is_loopback, proxy_for
+from raflora.common.transport.channel import REASON_KEY, Tls, addresses_of, client_channel, is_loopback
 from raflora.common.transport.leader_discovery import serving_address
 from raflora.common.transport.wire_errors import error_from_status
 from raflora.v1 import status_pb2, status_pb2_grpc
@@ -113,12 +121,14 @@ async def _explained(error: grpc.aio.AioRpcError, connection: Connection) -> Raf
     """Convert a gRPC error to a typed error. If the coordinator was unreachable, probe the connection for the cause."""
     typed = error_of(error, connection)
     is_open = error.code() is grpc.StatusCode.UNAVAILABLE and isinstance(typed, Unavailable)
-    if not is_open or proxy_for(connection.address):
+    if not is_open:
         return typed
     # Imported lazily: `cryptography` is slow to load and rarely needed here.
     from raflora.common.transport.reachability import ContactStep, probe  # noqa: PLC0415
 
     found = await asyncio.to_thread(probe, connection.address, connection.tls, min(3.0, connection.timeout_seconds))
+    if found.cure:
+        return ProxyFailed(found.cause, found.cure)
     if found.failed in {ContactStep.TLS, ContactStep.HTTP2}:
         return NotUnderstood(f"coordinator {connection.address} cannot be reached: {found.cause}")
     return typed

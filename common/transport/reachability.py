@@ -1,4 +1,4 @@
-"""Diagnosis of an unreachable coordinator, by testing each connection step from name resolution to HTTP/2.
+"""Diagnosis of an unreachable coordinator, by testing each connection step from DNS or the proxy to HTTP/2.
 
 The probe opens a connection, sends the HTTP/2 preface and closes it without making a request. gRPC distinguishes only
 some of these causes. For example, a gRPC server that rejects a client certificate just closes the connection.
@@ -8,15 +8,16 @@ import socket
 import ssl
 import time
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from raflora.common.auth.certificates import CertificateDescription, describe
-from raflora.common.errors import ConfigError, NotAuthenticated
+from raflora.common.errors import ConfigError, NotAuthenticated, ProxyFailed
 from raflora.common.text.timestamps import format_timestamp
-from raflora.common.transport.channel import Pem, Tls
+from raflora.common.transport.channel import Pem, Tls, proxy_of
+from raflora.common.transport.proxy import Proxy, open_tunnel
 
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # HTTP/2 preface and empty SETTINGS
 _SETTINGS_FRAME = 4
@@ -25,12 +26,14 @@ _EXPIRED, _NOT_YET = 10, 9
 _OTHER_AUTHORITY = (2, 18, 19, 20, 21)
 _OTHER_NAME = (62, 64)
 _FEW_NAMES = 5
+_BUILT_IN_CA = "raflora authority of "  # how the name of every CA from `raflora init` begins
 
 
 class ContactStep(StrEnum):
     """A step in establishing a connection."""
 
     ADDRESS = "address"
+    PROXY = "proxy"  # replaces NAME and TCP, which the proxy then performs
     NAME = "name"
     TCP = "tcp"
     TLS = "tls"
@@ -47,6 +50,7 @@ class ProbeResult:
     addresses: tuple[str, ...] = ()  # the IP addresses that the name resolves to
     server: CertificateDescription | None = None  # the certificate that the server presented
     seconds: float = 0.0  # the time taken to establish the TCP connection
+    cure: str = ""  # what to do if a proxy or TLS inspection is the cause; otherwise empty
 
 
 def host_and_port(address: str) -> tuple[str, int]:
@@ -74,30 +78,44 @@ def probe(address: str, tls: Tls | Pem | None, timeout_seconds: float, now: floa
         host, port = host_and_port(address)
     except ConfigError as error:
         return ProbeResult(ContactStep.ADDRESS, str(error))
+    route = _Route(host, port, timeout_seconds, proxy_of(address))
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        found = [] if route.proxy else socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         why = getattr(error, "strerror", None) or error
         return ProbeResult(ContactStep.NAME, f"the name {host} cannot be resolved: {why}")
     addresses = tuple(dict.fromkeys(str(entry[4][0]) for entry in found))
     try:
         began = time.monotonic()
-        with socket.create_connection((host, port), timeout_seconds) as connection:
+        with route.connect() as connection:
             took = time.monotonic() - began
-            connection.settimeout(timeout_seconds)
             if tls is None:
-                failed, cause, server = *_without_tls(connection, host, port, timeout_seconds), None
+                result = ProbeResult(*_without_tls(connection, route))
             else:
-                failed, cause, server = _over_tls(connection, host, port, _Tls(tls, timeout_seconds, clock))
+                result = _over_tls(connection, route, _Tls(tls, clock))
+    except ProxyFailed as error:
+        return ProbeResult(ContactStep.PROXY, error.cause, cure=error.cure)
     except OSError as error:
         return ProbeResult(ContactStep.TCP, _no_connection(error, address, timeout_seconds), addresses)
-    return ProbeResult(failed, cause, addresses, server, took)
+    return replace(result, addresses=addresses, seconds=took)
+
+
+@dataclass(frozen=True)
+class _Route:
+    host: str
+    port: int
+    timeout_seconds: float
+    proxy: Proxy | None
+
+    def connect(self) -> socket.socket:
+        if self.proxy:
+            return open_tunnel(self.proxy, self.host, self.port, self.timeout_seconds)
+        return socket.create_connection((self.host, self.port), self.timeout_seconds)
 
 
 @dataclass(frozen=True)
 class _Tls:
     files: Tls | Pem
-    timeout_seconds: float
     now: float
 
     @property
@@ -105,34 +123,50 @@ class _Tls:
         return self.files.read() if isinstance(self.files, Tls) else self.files
 
 
-def _over_tls(
-    connection: socket.socket, host: str, port: int, how: _Tls
-) -> tuple[ContactStep, str, CertificateDescription | None]:
+def _over_tls(connection: socket.socket, route: _Route, how: _Tls) -> ProbeResult:
     try:
         context = _context(how.files)
     except (ConfigError, OSError, UnicodeDecodeError) as error:  # ssl.SSLError is an OSError
-        return ContactStep.TLS, f"the certificate files cannot be used: {error}", None
+        return ProbeResult(ContactStep.TLS, f"the certificate files cannot be used: {error}")
     try:
-        with context.wrap_socket(connection, server_hostname=host) as secured:
+        with context.wrap_socket(connection, server_hostname=route.host) as secured:
             shown = secured.getpeercert(binary_form=True)
             server = describe(shown) if shown else None
             failed, cause = _hello(secured, "TLS")
             if failed is ContactStep.HTTP2 and cause.endswith(_CLOSED):
-                return ContactStep.TLS, _why_rejected(how.pem, how.now), server
-            return failed, cause, server
+                failed, cause = ContactStep.TLS, _why_rejected(how.pem, how.now)
+            return ProbeResult(failed, cause, server=server)
     except ssl.SSLCertVerificationError as error:
-        server = _fetch_certificate(host, port, how.timeout_seconds)
-        return ContactStep.TLS, _why_not_trusted(error, server, host, how.now), server
+        server = _fetch_certificate(route)
+        if error.verify_code in _OTHER_AUTHORITY and server and _is_foreign(server, how.pem):
+            return _intercepted(server, route)
+        return ProbeResult(ContactStep.TLS, _why_not_trusted(error, server, route, how.now), server=server)
     except ssl.SSLError as error:
-        return ContactStep.TLS, _why_no_tls(error), None
+        cause = _why_no_tls(error)
     except TimeoutError:
-        return ContactStep.TLS, f"connected, but no TLS answer within {how.timeout_seconds:g} s: {_SILENT}", None
+        cause = f"connected, but no TLS answer within {route.timeout_seconds:g} s: {_SILENT}"
     except OSError:
-        return (
-            ContactStep.TLS,
-            "the connection was closed during the TLS handshake; does the coordinator use TLS?",
-            None,
-        )
+        cause = "the connection was closed during the TLS handshake; does the coordinator use TLS?"
+    return ProbeResult(ContactStep.TLS, cause)
+
+
+def _is_foreign(server: CertificateDescription, pem: Pem) -> bool:
+    """Return whether this side trusts a federation's built-in CA, but no such CA issued the server's certificate."""
+    with suppress(ConfigError):
+        return describe(pem.authority or b"").issuer.startswith(_BUILT_IN_CA) and _BUILT_IN_CA not in server.issuer
+    return False
+
+
+def _intercepted(server: CertificateDescription, route: _Route) -> ProbeResult:
+    cause = (
+        f"TLS inspection by {route.proxy or 'a firewall'}, or another server at this address: the certificate of "
+        f"{route.host} comes from {server.issuer!r}, not from the federation's CA"
+    )
+    cure = (
+        f"ask your IT department to exempt {route.host} from TLS inspection, because mutual TLS cannot pass it; if "
+        "they do not inspect it, ask the operator to check the address and that the load balancer passes TLS through"
+    )
+    return ProbeResult(ContactStep.TLS, cause, server=server, cure=cure)
 
 
 _CLOSED = "closed the connection"
@@ -143,10 +177,10 @@ SERVER_USES_TLS = (
 )
 
 
-def _without_tls(connection: socket.socket, host: str, port: int, timeout_seconds: float) -> tuple[ContactStep, str]:
+def _without_tls(connection: socket.socket, route: _Route) -> tuple[ContactStep, str]:
     failed, cause = _hello(connection, "without TLS")
     # A gRPC server with TLS closes the connection on a plaintext preface without sending an error.
-    if cause.endswith(_CLOSED) and _fetch_certificate(host, port, timeout_seconds) is not None:
+    if cause.endswith(_CLOSED) and _fetch_certificate(route) is not None:
         return failed, SERVER_USES_TLS
     return failed, cause
 
@@ -188,20 +222,22 @@ def _context(files: Tls | Pem) -> ssl.SSLContext:
     return context
 
 
-def _fetch_certificate(host: str, port: int, timeout_seconds: float) -> CertificateDescription | None:
+def _fetch_certificate(route: _Route) -> CertificateDescription | None:
     """Fetch a server's certificate without verifying it. No data is sent after the handshake."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with suppress(OSError, ConfigError), socket.create_connection((host, port), timeout_seconds) as connection:
-        connection.settimeout(timeout_seconds)
-        with context.wrap_socket(connection) as secured:
-            shown = secured.getpeercert(binary_form=True)
-            return describe(shown) if shown else None
+    with (
+        suppress(OSError, ConfigError, ProxyFailed),
+        route.connect() as connection,
+        context.wrap_socket(connection, server_hostname=route.host) as secured,  # load balancers route by this name
+    ):
+        shown = secured.getpeercert(binary_form=True)
+        return describe(shown) if shown else None
     return None
 
 
 def _why_not_trusted(
-    error: ssl.SSLCertVerificationError, server: CertificateDescription | None, host: str, now: float
+    error: ssl.SSLCertVerificationError, server: CertificateDescription | None, route: _Route, now: float
 ) -> str:
     validity = f" ({server.validity(now)})" if server else ""
     if error.verify_code == _EXPIRED:
@@ -211,14 +247,15 @@ def _why_not_trusted(
     if error.verify_code in _OTHER_NAME:
         names = ", ".join(server.names[:_FEW_NAMES]) if server else ""
         return (
-            f"the coordinator's certificate is for {names or 'no host at all'}, not for {host}: use one of its names "
-            "as the address, or ask the operator to add this one (server.identity.names)"
+            f"the coordinator's certificate is for {names or 'no host at all'}, not for {route.host}: use one of "
+            "its names as the address, or ask the operator to add this one (server.identity.names)"
         )
     if error.verify_code in _OTHER_AUTHORITY:
         issuer = f" ({server.issuer!r})" if server else ""
+        inspection = f", and that {route.proxy} does not inspect TLS" if route.proxy else ""
         return (
             f"the coordinator's certificate was issued by an untrusted CA{issuer}: "
-            "check the coordinator's address and the ca_file or join token"
+            f"check the coordinator's address and the ca_file or join token{inspection}"
         )
     return f"the coordinator's certificate is not trusted: {error.verify_message}{validity}"
 

@@ -68,8 +68,7 @@ def _through(address: str) -> str:
     variable = proxy_for(address)
     if not variable:
         return ""
-    host = host_of(address)
-    return f" through the proxy in {variable}, which must allow this port (no_proxy={host} bypasses it)"
+    return f" through the proxy in {variable} (no_proxy={host_of(address)} bypasses it)"
 
 
 def _in_plain_words(code: str, details: str) -> str:

@@ -97,8 +97,9 @@ async def test_nothing_is_written_without_confirmation(token: str) -> None:
     assert not is_written()
 
 
-async def test_names_that_could_be_numbers_stay_names(token: str) -> None:
+async def test_names_that_could_be_numbers_stay_names(token: str, tmp_path: Path) -> None:
     write_notes("0;1\nChest pain since noon;yes\nAsks for a copy of a letter;no\n")
+    (tmp_path / "site" / "2026").mkdir()
     settings = settings_of(WorkerConfig, await ensure_settings(joining(token, model="2026"), ()))
     assert (settings.data.text_column, settings.data.label_column, settings.model.path) == ("0", "1", "2026")
 

@@ -56,7 +56,12 @@ def test_a_wrong_offset_carries_the_right_one() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", [kind for kind in CLASSES if kind.reason not in {"internal", "config_invalid", "refused", "not_understood"}]
+    "kind",
+    [
+        kind
+        for kind in CLASSES
+        if kind.reason not in {"internal", "config_invalid", "refused", "not_understood", "proxy_failed"}
+    ],
 )
 def test_the_protocol_page_lists_the_reason_with_its_status(kind: type[RafloraError]) -> None:
     page = (Path(__file__).parents[2] / "docs" / "reference" / "protocol.md").read_text(encoding="utf-8")

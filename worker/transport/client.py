@@ -16,7 +16,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 import grpc
 import grpc.aio
 
-from raflora.common.errors import CorruptTransfer, RafloraError, Unavailable
+from raflora.common.errors import CorruptTransfer, ProxyFailed, RafloraError, Unavailable
 from raflora.common.transport import byte_planes
 from raflora.common.transport.byte_planes import BadPlanes
 from raflora.common.transport.channel import REASON_KEY, Keepalive, Pem, Tls, client_channel, proxy_for
@@ -52,7 +52,7 @@ MAX_CALL_BYTES = 64 << 20  # per upload call; bounds its deadline and lets conne
 _POLL_GRACE_SECONDS = 15.0
 _STREAM_SECONDS = 30.0  # a stream's deadline is this plus the transfer time at _SLOWEST_BYTES_PER_SECOND
 _SLOWEST_BYTES_PER_SECOND = 64 << 10
-_PROBE_SECONDS = 3.0  # timeout for each step of diagnosing a TLS failure
+_PROBE_SECONDS = 3.0  # timeout for each step of diagnosing a proxy or TLS failure
 
 _SERVICE = pb.DESCRIPTOR.services_by_name["FederationService"].full_name
 
@@ -363,12 +363,15 @@ class CoordinatorClient:
     async def _translate(self, error: grpc.aio.AioRpcError, line: _Connection) -> RafloraError:
         trailing = {key: value for key, value in error.trailing_metadata() or () if isinstance(value, str)}
         translated = error_from_status(error.code().name, error.details() or "no details", trailing, self.address)
-        if REASON_KEY in trailing or not isinstance(translated, Unavailable) or proxy_for(self.address):
+        if REASON_KEY in trailing or not isinstance(translated, Unavailable):
             return translated
-        # gRPC reports little about certificate errors, and nothing when the server rejects ours. Without TLS, only a
-        # closed connection is worth probing, because the server may require TLS.
-        if line.tls is not None or str(translated).endswith(("connection closed", "connection reset")):
+        # gRPC reports little about proxies and certificate errors, and nothing when the server rejects ours. Without
+        # either, only a closed connection is worth probing, because the server may require TLS.
+        is_closed = str(translated).endswith(("connection closed", "connection reset"))
+        if line.tls is not None or is_closed or proxy_for(self.address):
             found = await asyncio.to_thread(probe, self.address, line.tls, _PROBE_SECONDS)
+            if found.cure:
+                return ProxyFailed(found.cause, found.cure)
             if found.failed in {ContactStep.TLS, ContactStep.HTTP2}:
                 return Unavailable(f"coordinator {self.address} cannot be reached: {found.cause}")
         return translated
