@@ -28,6 +28,7 @@ COPY worker worker
 COPY simulation simulation
 COPY cli cli
 COPY docs docs
+COPY examples examples
 COPY raflora raflora
 RUN pip install --quiet --no-deps . && pip uninstall --quiet --yes pip setuptools
 

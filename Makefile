@@ -9,7 +9,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup check test search demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
+.PHONY: help setup check test search demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -138,6 +138,16 @@ docs: setup  ## regenerate the reference pages in docs/
 site: setup  ## build the documentation site into site/; any warning is an error
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 	@echo "Open site/index.html, or serve it with search: $(BIN)/mkdocs serve"
+
+# The tool has its own environment, so that the bill lists only what a site or a coordinator installs.
+SBOM ?= dist/raflora.cdx.json
+EXTRAS ?= worker
+sbom:  ## a CycloneDX bill of materials of a fresh installation, or of an existing one: make sbom EXTRAS=worker, or OF=/opt/raflora
+	@mkdir -p $(dir $(SBOM))
+	work=$$(mktemp -d) && trap 'rm -rf "$$work"' EXIT && $(PYTHON) -m venv "$$work/tool" \
+	  && "$$work/tool/bin/pip" install --quiet --no-compile cyclonedx-bom==7.5.0 \
+	  $(if $(OF),,&& $(PYTHON) -m venv "$$work/site" && "$$work/site/bin/pip" install --quiet --no-compile --constraint constraints.txt '.$(if $(EXTRAS),[$(EXTRAS)])') \
+	  && env -u PYTHONPATH "$$work/tool/bin/cyclonedx-py" environment --output-reproducible --pyproject pyproject.toml --output-file $(SBOM) "$(or $(OF),$$work/site)"
 
 compose-test:  ## build the images and run a federation of containers (needs Docker)
 	tests/compose/run.sh

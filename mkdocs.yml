@@ -69,6 +69,8 @@ nav:
           - Install: how-to/install.md
           - how-to/run-a-federation.md
           - how-to/join-a-federation.md
+          - how-to/networks.md
+          - Offline sites: how-to/offline.md
       - Train:
           - Data and models: how-to/data-and-models.md
           - Language models: how-to/language-models.md
@@ -110,6 +112,7 @@ nav:
       - gRPC API: reference/grpc.md
       - reference/protocol.md
       - Limits and quotas: reference/limits.md
+      - reference/it-department.md
       - reference/glossary.md
   - Explanation:
       - Method: explanation/method.md

@@ -98,6 +98,10 @@ spec:
         - name: coordinator
           image: raflora-coordinator:latest
           command: ["raflora", "coordinator", "--config", "/etc/raflora/federation.toml"]
+          envFrom:
+            - secretRef:
+                name: raflora-proxy      # HTTPS_PROXY and NO_PROXY, for an object store or a tracking server
+                optional: true
           env:
             - name: RAFLORA_IDENTITY     # for `kubectl exec raflora-coordinator-0 -- raflora status`
               value: /state/federation/operator

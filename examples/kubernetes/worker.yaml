@@ -77,6 +77,10 @@ spec:
         - name: worker
           image: raflora-worker:latest
           command: ["raflora", "worker", "--config", "/etc/raflora/worker.toml"]
+          envFrom:
+            - secretRef:
+                name: raflora-proxy      # HTTPS_PROXY and NO_PROXY, if the coordinator is reached through a proxy
+                optional: true
           resources:
             requests:
               cpu: "8"
@@ -145,6 +149,8 @@ spec:
     - ports:
         - port: 7070                     # the coordinator's port on any host; restrict it with `to:`
           protocol: TCP
+        # - port: 3128                   # instead, the proxy's port, or 443 for a load balancer
+        #   protocol: TCP
     - ports:
         - port: 53
           protocol: UDP
