@@ -22,8 +22,8 @@ def check_hub(config: ModelConfig) -> list[Check]:
         return []
     if check_model(config).verdict is Verdict.FAILED:
         return []
-    try:
-        from huggingface_hub.utils import get_session, httpx  # noqa: PLC0415 - installed with the training libraries
+    try:  # installed with the training libraries; its httpx differs between major versions
+        from huggingface_hub.utils import get_session, httpx  # type: ignore[attr-defined]  # noqa: PLC0415
     except ImportError:
         return []
     has_copy, host = is_cached(config), urlsplit(hub).hostname

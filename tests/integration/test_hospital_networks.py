@@ -163,6 +163,7 @@ async def test_a_blocked_hub_gives_one_sentence_and_leaves_the_token_unused(
     coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = ["coordinator.join_token_file=clinic-a.token", "model.path=lab/tiny", "data.train=notes.csv", "rank=4"]
+    settings += ["data.text_column=note", "data.label_column=urgent"]
     with squid(coordinator.port) as proxy:
         monkeypatch.setenv("HTTPS_PROXY", proxy.url())
         for command in (JOIN, ["worker", *(f"--set={setting}" for setting in settings)]):
@@ -222,7 +223,6 @@ def test_a_site_behind_a_proxy_without_the_hub_joins_and_trains(
     address = f"{HOST}:{public}"
     assert main(["site", "add", "clinic-a", "--folder", "fed", "--coordinator", address, "--out", JOIN[2]]) == 0
     settings = [f"server.listen={backend}", "rounds.num_rounds=2", "rounds.min_clients=1", "rounds.quorum=1"]
-    settings += ["training.local_steps=2"]
     start = [*RAFLORA, "coordinator", "--config", "fed/federation.toml", *(f"--set={each}" for each in settings)]
     with (
         load_balancer("haproxy", tmp_path, public, coordinator=backend, dashboard=backend),

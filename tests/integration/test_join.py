@@ -91,6 +91,18 @@ async def test_no_rank_is_written_for_the_core_method(tmp_path: Path, monkeypatc
     assert settings_of(WorkerConfig, file).rank == 0
 
 
+async def test_pinned_weights_are_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    identities = Identities(tmp_path / "authority")
+    monkeypatch.chdir(tmp_path)
+    write_notes(NOTES)
+    config = federation(tmp_path, identities, model__labels=["no", "yes"], model__base_model_digest="ab" * 32)
+    async with serving(config) as address:
+        await ensure_settings(joining(token_at(identities, address)), ())
+    assert f"weights     {'ab' * 32} " in capsys.readouterr().out
+
+
 async def test_nothing_is_written_without_confirmation(token: str) -> None:
     with pytest.raises(ConfigError, match="if the summary is correct, add --yes"):
         await ensure_settings(joining(token, yes=False), ())

@@ -186,8 +186,9 @@ async def run_command(folder: Path, model: str) -> tuple[int | None, str]:
 
 
 async def test_a_revoked_site_s_worker_exits_with_3_and_the_reason(
-    identities: Identities, address: str, tmp_path: Path
+    identities: Identities, address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")  # otherwise the worker first checks that the hub answers
     (tmp_path / "token").write_text(token_at(identities, address))
     identities.registry.revoke_site("clinic-a")
     status, said = await run_command(tmp_path, model="some-hub-id")
