@@ -91,14 +91,27 @@ async def test_no_rank_is_written_for_the_core_method(tmp_path: Path, monkeypatc
     assert settings_of(WorkerConfig, file).rank == 0
 
 
+async def test_pinned_weights_are_shown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    identities = Identities(tmp_path / "authority")
+    monkeypatch.chdir(tmp_path)
+    write_notes(NOTES)
+    config = federation(tmp_path, identities, model__labels=["no", "yes"], model__base_model_digest="ab" * 32)
+    async with serving(config) as address:
+        await ensure_settings(joining(token_at(identities, address)), ())
+    assert f"weights     {'ab' * 32} " in capsys.readouterr().out
+
+
 async def test_nothing_is_written_without_confirmation(token: str) -> None:
     with pytest.raises(ConfigError, match="if the summary is correct, add --yes"):
         await ensure_settings(joining(token, yes=False), ())
     assert not is_written()
 
 
-async def test_names_that_could_be_numbers_stay_names(token: str) -> None:
+async def test_names_that_could_be_numbers_stay_names(token: str, tmp_path: Path) -> None:
     write_notes("0;1\nChest pain since noon;yes\nAsks for a copy of a letter;no\n")
+    (tmp_path / "site" / "2026").mkdir()
     settings = settings_of(WorkerConfig, await ensure_settings(joining(token, model="2026"), ()))
     assert (settings.data.text_column, settings.data.label_column, settings.model.path) == ("0", "1", "2026")
 
