@@ -18,6 +18,7 @@ import structlog
 import torch
 from huggingface_hub import snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
+from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
 from transformers import AutoConfig, BitsAndBytesConfig
 
 from raflora.common.tasks import Target, task_spec
@@ -123,6 +124,11 @@ def resolve_folder(config: ModelConfig) -> Path:
         why = "offline is set" if config.offline else "the hub was not reached"
         raise ModelError(
             f"{config.path}: neither a folder nor in the local hub cache, and {why}: {not_found_hint(config.path)}"
+        ) from None
+    except httpx.TransportError as error:  # a proxy's refusal, or a download host that is blocked
+        raise ModelError(
+            f"{config.path} is not a local folder, and {error.request.url.host} cannot be reached ({error}): copy the "
+            "model to this machine and pass its folder with --model or as model.path (`raflora docs offline`)"
         ) from None
     except HFValidationError:
         raise ModelError(f"{config.path}: neither a folder nor a hub id: {not_found_hint(config.path)}") from None
