@@ -196,18 +196,18 @@ def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         labels = inputs["labels"][:, 1:]
         logits = live(**{name: inputs[name] for name in inputs if name != "labels"}).logits[:, :-1]
         sums = functional.cross_entropy(logits.transpose(1, 2).float(), labels, reduction="none").sum(dim=1)
-        num_tokens = labels.ne(IGNORE_INDEX).sum(dim=1)
     else:
-        with fused_head(base):
-            found = live(**inputs, fused_lm_head=True)
-        sums, num_tokens = -found.log_probs.float().sum(dim=1), found.label_mask.sum(dim=1)
-    return torch.div(sums, num_tokens)
+        sums = -text_log_probs(live, base, inputs)
+    return torch.div(sums, inputs["labels"][:, 1:].ne(IGNORE_INDEX).sum(dim=1))
 
 
 def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
     """Return the log-probability of each text's target tokens, [texts]. `model` wraps the transformers model `base`."""
     labels, weight = inputs["labels"], base.get_output_embeddings().weight
-    if hasattr(weight, "ds_numel") or len(weight) * labels.numel() * _LOGIT_BYTES > MAX_LOGITS_BYTES:
+    if (
+        hasattr(weight, "ds_numel")
+        or len(weight) * int(labels.ne(IGNORE_INDEX).sum()) * _LOGIT_BYTES > MAX_LOGITS_BYTES
+    ):
         with fused_head(base, outputs=("log_probs",)):
             log_probs: torch.Tensor = model(**inputs, fused_lm_head=True).log_probs
         return log_probs.float().sum(dim=1)
