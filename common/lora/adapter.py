@@ -4,7 +4,7 @@ This module knows nothing about files, PEFT's key names or aggregation methods. 
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from math import floor, prod
@@ -110,6 +110,23 @@ class Factors:
     def rank(self) -> int:
         """The LoRA rank."""
         return int(self.lora_A.shape[0])
+
+
+class LazyFactors(Mapping[str, Factors]):
+    """Factors by module name that are loaded at every access, so that a large adapter is never in memory at once."""
+
+    def __init__(self, spec: AdapterSpec, load: Callable[[ModuleShape], Factors]) -> None:
+        self._modules = {module.name: module for module in spec.modules}
+        self._load = load
+
+    def __getitem__(self, name: str) -> Factors:
+        return self._load(self._modules[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._modules)
+
+    def __len__(self) -> int:
+        return len(self._modules)
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ three to a byte. This loses 7 to 9 % of the energy. A fine remainder also holds 
 the same way, and loses under 1 % at twice the size.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil
@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, LazyFactors
 from raflora.common.lora.codec import MAX_MAGNITUDE, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 
@@ -134,22 +134,38 @@ def decode_remainder(content: bytes | memoryview, layout: RemainderLayout, whose
     contains invalid values.
     """
     view = memoryview(content)
-    layout = layout.with_size(view.nbytes)
-    check_header(bytes(view[: start_bytes(layout)]), view.nbytes, layout, whose)
+    return dict(lazy_remainder(lambda start, length: view[start : start + length], view.nbytes, layout, whose))
 
-    def read(name: str, width: int) -> Array:
-        rows, size_bytes = layout.shapes[name]
-        codes = np.frombuffer(view, np.uint8, rows * size_bytes, layout.offsets[name]).reshape(rows, size_bytes)
-        first, *error = (_dequantize(part, width, f"{whose}: {name}") for part in np.hsplit(codes, 1 + layout.is_fine))
+
+def lazy_remainder(
+    read: Callable[[int, int], bytes | memoryview], size_bytes: int, layout: RemainderLayout, whose: str
+) -> Remainder:
+    """Like `decode_remainder`, but decode a module at each access. `read(start, length)` returns a part of the file.
+
+    The whole file is checked before this returns. In float32, a remainder is six to twelve times as large as its file.
+    """
+    layout = layout.with_size(size_bytes)
+    check_header(bytes(read(0, start_bytes(layout))), size_bytes, layout, whose)
+
+    def parts_of(name: str) -> list[Codes]:
+        rows, row_bytes = layout.shapes[name]
+        codes = np.frombuffer(read(layout.offsets[name], rows * row_bytes), np.uint8).reshape(rows, row_bytes)
+        return np.hsplit(codes, 1 + layout.is_fine)
+
+    def values_of(name: str, width: int) -> Array:
+        first, *error = (_dequantize(part, width) for part in parts_of(name))
         return sum(error, first)
 
-    return {
-        module.name: Factors(
-            read(name_of_lora_A(module.name), module.in_features),
-            read(name_of_lora_B(module.name), module.out_features).T,
-        )
-        for module in layout.spec.modules
-    }
+    for name, width in _widths(layout.spec):
+        for part in parts_of(name):
+            _check_codes(part, width, f"{whose}: {name}")
+    return LazyFactors(
+        layout.spec,
+        lambda module: Factors(
+            values_of(name_of_lora_A(module.name), module.in_features),
+            values_of(name_of_lora_B(module.name), module.out_features).T,
+        ),
+    )
 
 
 def _widths(spec: AdapterSpec) -> Iterable[tuple[str, int]]:
@@ -175,7 +191,7 @@ def _quantize(matrix: Array) -> Codes:
 
 def _quantize_twice(matrix: Array) -> Codes:
     coarse = _quantize(matrix)
-    return np.hstack([coarse, _quantize(matrix - _dequantize(coarse, matrix.shape[1], "the global adapter"))])
+    return np.hstack([coarse, _quantize(matrix - _dequantize(coarse, matrix.shape[1]))])
 
 
 def _pack(blocks: Array, quantized: Codes) -> None:
@@ -197,18 +213,25 @@ def _pack(blocks: Array, quantized: Codes) -> None:
     quantized[:, :, _SCALE_BYTES:] = packed
 
 
-def _dequantize(codes: Codes, width: int, whose: str) -> Array:
-    """Dequantize rows of scales and codes."""
-    blocks = _Blocks(width)
-    parts = codes.reshape(len(codes), blocks.count, -1)
-    scales = np.ascontiguousarray(parts[:, :, :_SCALE_BYTES]).view(_SCALE).astype(np.float32)
+def _unpack(codes: Codes, width: int) -> tuple[Array, Codes]:
+    """Return the scale and the packed codes of each row's blocks."""
+    parts = codes.reshape(len(codes), _Blocks(width).count, -1)
+    return np.ascontiguousarray(parts[:, :, :_SCALE_BYTES]).view(_SCALE).astype(np.float32), parts[:, :, _SCALE_BYTES:]
+
+
+def _check_codes(codes: Codes, width: int, whose: str) -> None:
+    scales, packed = _unpack(codes, width)
     if not np.isfinite(scales).all():
         raise NotFinite(f"{whose} holds a scale that is not finite")
     if np.abs(scales).max(initial=0.0) > MAX_MAGNITUDE:
         raise OutOfBounds(f"{whose} holds a scale of {np.abs(scales).max():g}; at most {MAX_MAGNITUDE:g} is accepted")
-    packed = parts[:, :, _SCALE_BYTES:]
     if packed.max(initial=0) >= _BYTES:
         raise AdapterMismatch(f"{whose} holds a byte that is not a valid code; the file is damaged")
+
+
+def _dequantize(codes: Codes, width: int) -> Array:
+    """Dequantize rows of scales and codes."""
+    scales, packed = _unpack(codes, width)
     numbers = np.concatenate([steps[packed] for steps in _STEPS], axis=2)
     numbers *= scales
     return numbers.reshape(len(codes), -1)[:, :width]

@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from glob import escape
 from pathlib import Path
+from typing import BinaryIO
 
 from raflora.common.errors import StorageFailed, TooBusy
 from raflora.common.system.failpoints import reach
@@ -39,13 +40,20 @@ if _sync_file_range is not None:
 
 def write_durably(path: Path, content: bytes, mode: int = 0o666) -> None:
     """Write a file atomically: after a crash it is either complete or absent. The umask applies to `mode`."""
+    with durable_file(path, mode) as file:
+        file.write(content)
+
+
+@contextmanager
+def durable_file(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
+    """Like `write_durably`, for content that is written in pieces."""
     path.parent.mkdir(parents=True, exist_ok=True)
     # Two threads or processes may write the same content-addressed file at once.
     part = path.with_name(f"{path.name}.{os.getpid()}-{threading.get_ident()}.part")
     try:
         with named_failures(path), open(part, "wb", opener=partial(os.open, mode=mode)) as file:
             reach("file.writing")
-            file.write(content)
+            yield file
             file.flush()
             reach("file.written")
             sync(file.fileno(), path)

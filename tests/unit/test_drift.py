@@ -1,6 +1,8 @@
 """Drift correction: its arithmetic, and the files that a worker keeps for it."""
 
+import tracemalloc
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -8,9 +10,11 @@ from coordinators import config_of
 from faults.small_disk import fill, small_disk
 from worker_site import train
 
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, slice_adapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import WireDtype, encode
+from raflora.common.lora.core_matrix import balanced
 from raflora.common.lora.drift import drift_of, local_result, received_factors
+from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import Kind, OpenRound
@@ -20,7 +24,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.worker.context import JoinTerms
 from raflora.worker.drift_store import DriftStore
 from raflora.worker.trainer.model.task_files import read_drift
-from raflora.worker.trainer_protocol import Train
+from raflora.worker.trainer_protocol import RemainderFile, Train
 from raflora.worker.transport.wire_messages import task_of
 
 RANK = 4
@@ -83,6 +87,34 @@ def test_there_is_no_drift_unless_the_adapter_follows_the_site_s_last_round(tmp_
     run_round(tmp_path, 1)
     assert not run_round(tmp_path, number, **changes)
     assert run_round(tmp_path, number + 1, **changes)
+
+
+def test_a_result_and_a_remainder_are_never_in_memory_as_a_whole(tmp_path):
+    # "q1.lora_A" sorts after "q1.a.lora_A", so the file's order is not that of the modules.
+    spec = AdapterSpec(tuple(ModuleShape(f"q{n}{part}", 2048, 1024) for n in range(20) for part in ("", ".a")))
+    whole = Adapter({name: balanced(name, f) for name, f in initial_adapter(spec, 16, seed=0).modules.items()}, {})
+    own, terms = slice_adapter(whole, 2, scaling=2.0), replace(TERMS, spec=spec, global_rank=16, core_beside=16)
+    cores = {f"{name}.core": np.full((16, 16), number, np.float32) for number, name in enumerate(own.modules)}
+    rest = b"".join(quantize_adapter(whole, is_fine=True).remainder(2))
+    files = {"slice": encode(own), "rest": rest, "update": encode(Adapter(own.modules, cores))}
+    for name, content in files.items():
+        (tmp_path / name).write_bytes(content)
+    task = task_of(train())
+    request = Train(str(tmp_path / "slice"), str(tmp_path / "update"), 2, 2.0, "float32", task.plan, core_beside=16)
+    request = replace(request, remainder=RemainderFile(str(tmp_path / "rest"), 16))
+    received = received_factors(own, decode_remainder(rest, RemainderLayout(spec, 2, 16), ""), scaling=2.0)
+    result = local_result(received, cores)
+
+    tracemalloc.start()
+    DriftStore(tmp_path, terms, replace(task, round=1)).keep(request)
+    path = DriftStore(tmp_path, terms, replace(task, round=2)).prepare(request)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    (kept,) = (tmp_path / "drift").glob("*-1.safetensors")
+    assert kept.read_bytes() == encode(Adapter(result, {}))
+    assert Path(path).read_bytes() == encode(Adapter({}, drift_of(received, result)))
+    assert peak_bytes < kept.stat().st_size / 2
 
 
 def test_a_damaged_file_costs_one_round_s_correction(tmp_path):
