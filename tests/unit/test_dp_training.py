@@ -28,11 +28,12 @@ from tiny_models import (
 )
 from torch import nn
 
+from benchmarks.common.tensor_meter import TensorMeter
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.trainer.dp.dp_sgd import normal
-from raflora.worker.trainer.dp.per_sample_gradients import ExampleGradient, NotPrivate, example_gradients
+from raflora.worker.trainer.dp.per_sample_gradients import DenseGradient, ExampleGradient, NotPrivate, example_gradients
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd, training_for
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import Example, LocalData, load_data
@@ -274,9 +275,10 @@ def test_a_layer_that_gets_examples_in_one_row_is_refused_by_name() -> None:
             layer(torch.ones(1, 4, 2)).sum().backward()
 
 
-def test_a_layer_that_is_used_twice_has_one_gradient_for_each_example() -> None:
-    layer = nn.Linear(3, 3)
-    inputs = torch.randn(2, 4, 3)
+@pytest.mark.parametrize("width", [3, 12, 20], ids=["dense", "factored, then dense", "factored"])
+def test_a_layer_that_is_used_twice_has_one_gradient_for_each_example(width: int) -> None:
+    layer = nn.Linear(width, width)
+    inputs = torch.randn(2, 4, width)
     layer(layer(inputs)).square()[1].sum().backward()  # type: ignore[no-untyped-call]
     weight, bias = layer.weight.grad, layer.bias.grad
     layer.zero_grad(set_to_none=True)
@@ -293,6 +295,27 @@ def test_an_example_without_a_finite_gradient_does_not_spoil_the_others() -> Non
     back[0] = torch.nan
     gradient = ExampleGradient(back, into, torch.Size((3, 4)))
     torch.testing.assert_close(gradient.total(torch.tensor([0.0, 0.5])), torch.full((3, 4), 0.5))
+    torch.testing.assert_close(DenseGradient(gradient.dense()).total(torch.tensor([0.0, 0.5])), torch.full((3, 4), 0.5))
+
+
+@pytest.mark.parametrize(("positions", "kept"), [(256, 4 * 64), (2, 2 * (4 + 64))])
+def test_an_example_s_gradient_is_kept_in_its_smaller_form(positions: int, kept: int) -> None:
+    layer = nn.Linear(64, 4, bias=False)
+    with example_gradients(layer) as collected, TensorMeter([layer.weight]) as meter:
+        collected.expect(3)
+        layer(torch.randn(3, positions, 64)).square().sum().backward()
+        assert meter.live_bytes == 3 * 4 * kept
+
+
+def test_the_check_of_a_model_recomputes_its_layers_and_has_no_dropout(tmp_path: Path) -> None:
+    rows = [{"text": "good film " * (1 + n), "label": MOODS[n]} for n in range(2)]
+    site = site_of(save_bert(tmp_path, dropout=0.5), BERT_ORDER, rows, {"gradient_checkpointing": True})
+    write_adapter(site.model, site.start(), scaling=0.1)
+    calls = []
+    next(iter(site.model.layers.values())).register_forward_pre_hook(lambda *_: calls.append(1))
+    with example_gradients(site.model.live) as collected:
+        ClippedGradients(site.model, site.collator, collected, 2).try_out(list(site.examples))
+    assert len(calls) == 2 * 3  # the batch and each example, forward and recomputed
 
 
 def test_weights_that_are_used_outside_their_layer_are_refused() -> None:

@@ -1,8 +1,9 @@
 """Per-example gradients from a single backward pass over a batch.
 
 An example's gradient for a Linear layer is the outer product of the output gradient and the input, summed over
-positions. Each trainable layer stores these two tensors instead of the batch gradient. Norms and weighted sums are
-computed from them, so per-example gradients are rarely materialized. This module is independent of noise and tasks.
+positions. Each trainable layer stores these two tensors or their product, whichever is smaller, instead of the batch
+gradient. For a LoRA factor and a long text that is the product, so no activation outlives its layer's backward pass.
+This module is independent of noise and tasks.
 """
 
 from collections.abc import Iterator, Mapping
@@ -33,10 +34,6 @@ class ExampleGradient:
 
     def squares(self) -> torch.Tensor:
         """Return the squared norm of each example's gradient, with shape [examples]."""
-        (_, positions, out_features), in_features = self.back.shape, self.into.shape[-1]
-        if positions * (out_features + in_features) > out_features * in_features:
-            return self.dense().flatten(1).square().sum(dim=1)
-        # With few positions this is cheaper: multiply the Gram matrices of the output gradients and of the inputs.
         gram = torch.bmm(self.back, self.back.transpose(1, 2)) * torch.bmm(self.into, self.into.transpose(1, 2))
         return gram.sum(dim=(1, 2)).clamp_min(0.0)
 
@@ -51,8 +48,32 @@ class ExampleGradient:
         back, into = torch.cat((self.back, other.back), dim=1), torch.cat((self.into, other.into), dim=1)
         return ExampleGradient(back, into, self.shape)
 
+    def smallest(self) -> "ExampleGradient | DenseGradient":
+        """Return the form that takes less memory."""
+        is_larger = self.back.numel() + self.into.numel() > len(self.back) * self.shape.numel()
+        return DenseGradient(self.dense()) if is_larger else self
 
-Gradients = Mapping[torch.Tensor, ExampleGradient]  # by parameter
+
+@dataclass(frozen=True)
+class DenseGradient:
+    """The per-example gradients of one parameter, in float32. The methods are those of `ExampleGradient`."""
+
+    values: torch.Tensor  # [examples, *shape]
+
+    def dense(self) -> torch.Tensor:
+        """Return the gradients."""
+        return self.values
+
+    def squares(self) -> torch.Tensor:
+        """Return the squared norm of each example's gradient."""
+        return self.values.flatten(1).square().sum(dim=1)
+
+    def total(self, shares: torch.Tensor) -> torch.Tensor:
+        """Return the sum of the gradients weighted by `shares`."""
+        return (shares @ torch.where(shares[:, None] > 0, self.values.flatten(1), 0.0)).view(self.values.shape[1:])
+
+
+Gradients = Mapping[torch.Tensor, ExampleGradient | DenseGradient]  # by parameter
 
 
 class NotPrivate(ModelError):
@@ -72,7 +93,7 @@ class ExampleGradients:
             if parameter.requires_grad
         }
         self._num_examples = 0
-        self._found: dict[torch.Tensor, ExampleGradient] = {}
+        self._found: dict[torch.Tensor, ExampleGradient | DenseGradient] = {}
 
     def expect(self, num_examples: int) -> None:
         """Reset the collector for a batch of this many examples."""
@@ -107,7 +128,10 @@ class ExampleGradients:
 
     def _add(self, parameter: torch.Tensor, gradient: ExampleGradient) -> None:
         known = self._found.get(parameter)
-        self._found[parameter] = gradient if known is None else known.joined(gradient)
+        if isinstance(known, DenseGradient):
+            self._found[parameter] = DenseGradient(known.values + gradient.dense())
+        else:
+            self._found[parameter] = (gradient if known is None else known.joined(gradient)).smallest()
 
     def _name_of(self, layer: nn.Linear) -> str:
         return self.trained.get(layer.weight) or self.trained[layer.bias]

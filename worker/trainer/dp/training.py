@@ -26,6 +26,7 @@ from raflora.worker.trainer.dp.per_sample_gradients import (
     example_gradients,
 )
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
+from raflora.worker.trainer.model.frozen_head import dropout_off
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, LocalData
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, frozen_by_plan, train
@@ -181,19 +182,25 @@ class ClippedGradients:
 
         This catches architectures that mix the examples of a batch in ways that the static checks miss.
         """
-        self._model.live.eval()  # disables dropout, which would differ between the passes
+        for module in self._model.live.modules():  # dropout would differ between the passes
+            module.training = bool(getattr(module, "gradient_checkpointing", False))  # which needs training mode
+        with dropout_off(self._model):
+            self._compare_with_singles(examples)
+
+    def _compare_with_singles(self, examples: list[Example]) -> None:
         batched, _ = self._gradients(examples)
         norms = self._norms_of(batched, len(examples))
         for number, example in enumerate(examples):
             single, _ = self._gradients([example])
-            errors = [(batched[p].dense()[number] - single[p].dense()[0]).flatten() for p in batched if p in single]
+            errors = [(batched[p].dense()[number] - single[p].dense()[0]).norm() for p in batched if p in single]
             allowed = _TOLERANCE.get(self._model.dtype, _LOW_PRECISION_TOLERANCE)
-            is_same = torch.cat(errors).norm() <= allowed * norms[number] + 1e-6
+            is_same = torch.stack(errors).norm() <= allowed * norms[number] + 1e-6
             if batched.keys() != single.keys() or not bool(is_same):
                 raise NotPrivate(
                     f"policy.privacy: in a {type(self._model.base).__name__} the examples of a batch change each "
                     "other's gradients, so the influence of one record cannot be bounded; use another base model"
                 )
+            del single  # or it would be held while the next one is computed
 
     def _norms_of(self, gradients: Gradients, num_examples: int) -> torch.Tensor:
         """Return the norm of each example's gradient over all trainable parameters."""

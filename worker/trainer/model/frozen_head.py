@@ -27,6 +27,19 @@ def head_frozen(model: LiveAdapter) -> Iterator[None]:
     so dropout's noise would drown the signal. LoRA dropout still follows the plan.
     """
     heads = [parameter for head in model.heads.values() for parameter in head.parameters() if parameter.requires_grad]
+    for parameter in heads:
+        parameter.requires_grad_(False)
+    try:
+        with dropout_off(model):
+            yield
+    finally:
+        for parameter in heads:
+            parameter.requires_grad_(True)
+
+
+@contextmanager
+def dropout_off(model: LiveAdapter) -> Iterator[None]:
+    """Within the context, the base model has no dropout even in training mode."""
     layers = [layer for name, layer in model.live.named_modules() if "lora_" not in name]
     # Many models pass a number to `functional.dropout`, from the layer or from its configuration.
     holders = {id(each): each for layer in layers for each in (layer, vars(layer).get("config", layer))}
@@ -36,14 +49,10 @@ def head_frozen(model: LiveAdapter) -> Iterator[None]:
         for name, rate in getattr(holder, "__dict__", {}).items()
         if isinstance(rate, float) and 0 < rate < 1 and _RATE.search(name)
     ]
-    for parameter in heads:
-        parameter.requires_grad_(False)
     for holder, name, _ in rates:
         setattr(holder, name, 0.0)
     try:
         yield
     finally:
-        for parameter in heads:
-            parameter.requires_grad_(True)
         for holder, name, rate in rates:
             setattr(holder, name, rate)
