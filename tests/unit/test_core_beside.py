@@ -15,6 +15,7 @@ from plans import config_of
 from tiny_models import SIDES, VIT_ORDER, random_adapter, remainder_above, same, save_vit, side_images
 from transformers import ViTForImageClassification
 
+from benchmarks.common.tensor_meter import TensorMeter
 from raflora.common.errors import AdapterMismatch, ConfigError
 from raflora.common.lora.adapter import (
     CORE,
@@ -54,7 +55,17 @@ from raflora.simulation.results import read_results
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.custom.adapting import adapt
-from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, lora_layers, read_adapter, write_adapter
+from raflora.worker.trainer.model.adapter import (
+    AdaptedModel,
+    load_model,
+    lora_layers,
+    make_trainable,
+    read_adapter,
+    set_dropout,
+    write_adapter,
+)
+from raflora.worker.trainer.model.core_with_slice import fused_cores
+from raflora.worker.trainer.modes import adapters_off
 
 pytestmark = pytest.mark.torch
 
@@ -321,3 +332,44 @@ def test_a_core_matrix_needs_the_full_adapter_and_a_method_that_aggregates_it() 
         check_core("slice", SQRT_SHARE)
     with pytest.raises(ConfigError, match="raflora-factors cannot aggregate core matrices"):
         check_core("whole", MethodOptions("raflora-factors"))
+
+
+# ---------------------------------------------------------------- fused
+
+
+def gradients_of(model: AdaptedModel) -> dict[str, torch.Tensor]:
+    found = logits(model)
+    found.square().sum().backward()
+    gradients = {name: p.grad for name, p in model.live.named_parameters() if p.grad is not None}
+    model.live.zero_grad(set_to_none=True)
+    return {"logits": found.detach(), **gradients}
+
+
+@pytest.mark.parametrize("freezes_lora_A", [False, True])
+def test_a_fused_layer_has_the_same_output_and_gradients(tmp_path: Path, freezes_lora_A: bool) -> None:
+    order = replace(VIT_ORDER, target_modules=("all-linear",))
+    model = load_model(ModelConfig(path=str(save_vit(tmp_path)), device="cpu", offline=True), order)
+    write_beside(model, whole(model))
+    make_trainable(model, freezes_lora_A=freezes_lora_A)
+    for layer in model.layers.values():
+        torch.nn.init.normal_(layer.beside.weight, std=0.05)
+    with TensorMeter() as plain:
+        expected = gradients_of(model)
+    with fused_cores(model.remainder), TensorMeter() as fused:
+        found = gradients_of(model)
+    torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-5)
+    assert fused.calls <= plain.calls - 5 * len(model.layers)
+    torch.testing.assert_close(gradients_of(model), expected, rtol=0, atol=0)
+
+
+def test_fusing_keeps_lora_dropout_and_adapters_that_are_switched_off(model: AdaptedModel) -> None:
+    write_beside(model, whole(model))
+    with adapters_off(model.live):
+        base = logits(model)
+        with fused_cores(model.remainder):
+            assert torch.equal(logits(model), base)
+    set_dropout(model, 0.5)
+    with fused_cores(model.remainder):
+        first, second = (model.live.train()(pixel_values=torch.ones(1, 1, 8, 8)).logits for _ in range(2))
+    set_dropout(model, 0.0)
+    assert not torch.equal(first, second)

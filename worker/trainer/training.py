@@ -33,6 +33,7 @@ from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
+from raflora.worker.trainer.model.core_with_slice import fused_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_cores
@@ -156,6 +157,7 @@ def train(
     is_squared_error = task_spec(model.task.name).is_squared_error
     with (
         frozen_by_plan(model, plan),
+        fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         adjusted as full_loss,
         muon_for_cores(trainer, model.live, plan, full_loss, is_squared_error=is_squared_error),
     ):

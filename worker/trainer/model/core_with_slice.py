@@ -4,7 +4,8 @@ Only K is trained. U and V are the directions of the full global adapter as the 
 and of the frozen remainder, which is computed by the same products. They stay fixed while the slice is trained.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any, Protocol, TypeAlias
 
 import numpy as np
@@ -18,8 +19,10 @@ from raflora.common.lora.core_matrix import directions_of, name_of_core, strengt
 from raflora.common.lora.drift import Drift
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
+from raflora.worker.trainer.model.fused_core import FusedCore
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
+_CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`
 
 DeviceAndDtype: TypeAlias = tuple[torch.device, torch.dtype]
 
@@ -53,6 +56,7 @@ class CoreBeside:
         strengths[: own.rank] = 0.0  # PEFT's factors already contribute these directions
         self.name = name
         self._layer = layer
+        self._is_fused = False
         self._adapter_name = adapter_name
         self._into, self._out, self._frozen = (
             to_tensor(units.lora_A),
@@ -73,9 +77,24 @@ class CoreBeside:
         """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
         self._hook.remove()
 
+    @contextmanager
+    def fused(self) -> Iterator[None]:
+        """Within the context, compute the layer with fewer operators, if it is of a kind that allows this."""
+        layer, name = self._layer, self._adapter_name
+        if type(layer).__name__ not in _CALL_VARIANTS or not isinstance(layer.lora_dropout[name], nn.Identity):
+            yield
+            return
+        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self._core)
+        self._is_fused, layer.cast_input_dtype_enabled = True, False  # or PEFT would copy the input to float32
+        try:
+            yield
+        finally:
+            del layer.lora_variant[name]
+            self._is_fused, layer.cast_input_dtype_enabled = False, True
+
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
         """Add the remainder and the core term, at the cost of one more small product than the remainder needs."""
-        if self._layer.disable_adapters or self._adapter_name not in self._layer.active_adapters:
+        if self._is_fused or self._layer.disable_adapters or self._adapter_name not in self._layer.active_adapters:
             return output
         if self._into.device != inputs[0].device:  # a custom training script has moved the model
             device = inputs[0].device
@@ -101,6 +120,16 @@ def add_cores(
         CoreBeside(name, layers[name], factors, remainder.get(name), adapter_name=adapter_name, to=to)
         for name, factors in own.items()
     ]
+
+
+@contextmanager
+def fused_cores(added: Iterable[Removable]) -> Iterator[None]:
+    """Fuse the layers that have a core matrix within the context. The model must not be moved or merged in it."""
+    with ExitStack() as stack:
+        for each in added:
+            if isinstance(each, CoreBeside):
+                stack.enter_context(each.fused())
+        yield
 
 
 def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:

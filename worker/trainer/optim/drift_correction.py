@@ -28,5 +28,6 @@ class DriftCorrection(TrainerCallback):
 
     def _add(self, part: float) -> None:
         self._added += part
-        for core, drift in self._drifts:
-            core.detach().add_(drift.to(core.device), alpha=part)
+        if self._drifts:
+            cores, drifts = zip(*((core.detach(), drift.to(core.device)) for core, drift in self._drifts), strict=True)
+            torch._foreach_add_(cores, drifts, alpha=part)

@@ -71,8 +71,8 @@ class Muon(torch.optim.Optimizer):
         if damping.is_squared_error:
             self.kept *= min(1.0, self._loss / max(float(group["lr"] * share * slope), 1e-20))
         directions *= self._factors * is_finite * group["lr"] * self.kept * share / recipe.core_step
-        for core, step in zip(group["params"], directions, strict=True):
-            core.detach().sub_(step.to(core.device))
+        cores = [core.detach() for core in group["params"]]
+        torch._foreach_sub_(cores, [step.to(core.device) for core, step in zip(cores, directions, strict=True)])
 
 
 def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:

@@ -1,0 +1,61 @@
+"""A layer's slice, remainder and core matrix as one autograd function, for the steps of a built-in task.
+
+With small batches, a fast GPU waits for the CPU to launch each operator. PEFT's forward pass plus the hook of
+core_with_slice.py, differentiated by autograd, launch a dozen more per layer than plain LoRA. The same products, with
+the additions and scalings folded into them, need far fewer. Only the rounding differs.
+"""
+
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from raflora.common.recipe.versions import Recipe
+
+
+@dataclass(frozen=True)
+class FusedCore:
+    """A PEFT `LoraVariant`, which a layer calls in place of its own LoRA term. It supports no dropout or merging."""
+
+    into: torch.Tensor  # V, [global_rank, in_features], in the compute dtype like the next two
+    out: torch.Tensor  # U, [out_features, global_rank]
+    frozen: torch.Tensor  # the remainder's strengths, as a diagonal matrix
+    core: torch.Tensor  # the parameter K / core_step
+
+    def forward(self, layer: Any, active_adapter: str, x: torch.Tensor, result: torch.Tensor, **_: Any) -> Any:
+        """Return result + s B A x + U (frozen + K) V x."""
+        factors, dtype = (layer.lora_A[active_adapter].weight, layer.lora_B[active_adapter].weight), self.into.dtype
+        arguments = result.to(dtype), x.to(dtype), *factors, self.core, self, layer.scaling[active_adapter]
+        return _Addition.apply(*arguments).to(result.dtype)  # type: ignore[no-untyped-call]
+
+
+class _Addition(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, *arguments: Any) -> Any:
+        result, inputs, lora_A, lora_B, core, bases, scaling = arguments
+        rows, lora_A, lora_B = inputs.flatten(0, -2), lora_A.to(inputs.dtype), lora_B.to(inputs.dtype)
+        between = torch.add(bases.frozen, core, alpha=Recipe.core_step, out=torch.empty_like(bases.frozen))
+        own, shared = rows @ lora_A.T, rows @ bases.into.T
+        ctx.save_for_backward(rows, own, shared, lora_A, lora_B, between)
+        ctx.bases, ctx.scaling = bases, scaling
+        total = torch.empty_like(result, memory_format=torch.contiguous_format)  # a view could not be changed in place
+        flat = torch.addmm(result.flatten(0, -2), own, lora_B.T, alpha=scaling, out=total.flatten(0, -2))
+        flat.addmm_(shared @ between.T, bases.out.T)
+        return total
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Any) -> Any:
+        (gradient,), (rows, own, shared, lora_A, lora_B, between) = gradients, ctx.saved_tensors
+        back, (_, needs_inputs, needs_lora_A, *_) = gradient.flatten(0, -2), ctx.needs_input_grad
+        of_own, of_mixed = _product(back, lora_B, ctx.scaling), back @ ctx.bases.out
+        below = None
+        if needs_inputs:
+            below = (of_own @ lora_A).addmm_(of_mixed @ between, ctx.bases.into)
+            below = below.view(*gradient.shape[:-1], rows.shape[1])
+        of_lora_A, of_lora_B = of_own.T @ rows if needs_lora_A else None, _product(back.T, own, ctx.scaling)
+        return gradient, below, of_lora_A, of_lora_B, _product(of_mixed.T, shared, Recipe.core_step), None, None
+
+
+def _product(left: torch.Tensor, right: torch.Tensor, factor: float) -> torch.Tensor:
+    """Return factor * left @ right in one operator. With beta = 0, the uninitialized values are not read."""
+    return left.new_empty(len(left), right.shape[1]).addmm_(left, right, beta=0, alpha=factor)
