@@ -4,7 +4,7 @@ The reference is a plain backward pass in float32, without the Trainer, micro-ba
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -12,13 +12,20 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.lora.drift import NO_DRIFT
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.recipe.versions import Recipe
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.model.base_model import emulates_bfloat16
+from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.out_of_memory import MicroBatch
-from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, write_start
+from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, drift_for, write_start
+from raflora.worker.trainer.self_test.references import first_muon_step, gradient_sum
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy
@@ -30,6 +37,7 @@ _FITTING_EXAMPLES = 2
 _IMPOSSIBLE_BYTES = 1 << 50
 _LOSS_TOLERANCE = 0.01
 _FLOAT32_TOLERANCE, _ROUNDED_TOLERANCE = 0.02, 0.1  # relative error of a gradient; float32 may use TF32
+_MUON_STEP, _STEP_TOLERANCE = 0.05, 0.1  # Newton-Schulz amplifies the rounding of TF32
 _NOISE_TOLERANCE = 0.1  # more than six standard errors of the measured deviation
 
 
@@ -43,6 +51,8 @@ class Case:
     has_core: bool = False
     noise: float | None = None  # DP-SGD's noise multiplier; None: no DP-SGD
     runs_out_of_memory: bool = False
+    uses_muon: bool = False
+    corrects_drift: bool = False
 
 
 @dataclass(frozen=True)
@@ -59,6 +69,7 @@ class _Measured:
     losses: dict[int, float] = field(default_factory=dict)  # by step, from 1
     gradients: dict[str, torch.Tensor] = field(default_factory=dict)  # of the first step
     micro_batch: int = BATCH_SIZE
+    cores: dict[int, torch.Tensor] = field(default_factory=dict)  # stacked, after each step
 
 
 def cases_for(device: torch.device) -> list[Case]:
@@ -69,13 +80,16 @@ def cases_for(device: torch.device) -> list[Case]:
     return [
         Case("float32"),
         Case("classifier", order=CLASSIFIER),
-        *(Case(dtype, {"dtype": dtype}) for dtype in halves),
-        *(Case(quantization, {"quantization": quantization}) for quantization in bits),
+        *(Case(dtype, {"dtype": dtype}, has_core=True) for dtype in halves),
+        *(Case(quantization, {"quantization": quantization}, has_core=True) for quantization in bits),
         Case("core matrix", has_core=True),
+        Case("Muon", has_core=True, uses_muon=True),
+        Case("drift correction", has_core=True, uses_muon=True, corrects_drift=True),
         Case("checkpointing", {"gradient_checkpointing": True}),
         Case("DP language model", noise=0.0),
         Case("DP classifier", order=CLASSIFIER, noise=0.0),
         Case("DP noise", noise=1.0),
+        Case("private step", order=replace(LANGUAGE, trains_core=True)),
         Case("out of memory", runs_out_of_memory=True),
     ]
 
@@ -83,6 +97,8 @@ def cases_for(device: torch.device) -> list[Case]:
 def run_case(case: Case, folder: Path, device: str) -> CaseResult:
     """Run a case on the models that `save_models` wrote to `folder`. An error is a failed case."""
     try:
+        if case.order.trains_core:
+            return _private_step(case, folder, device)
         expected = _reference(case, *_loaded(case, folder, {"device": "cpu"}))
         model, collator = _loaded(case, folder, {"device": device, **case.settings})
         return _compare(case, _trained(case, model, collator), expected, model)
@@ -92,10 +108,41 @@ def run_case(case: Case, folder: Path, device: str) -> CaseResult:
 
 def _loaded(case: Case, folder: Path, settings: Mapping[str, Any]) -> tuple[AdaptedModel, Collator]:
     config = ModelConfig(path=str(folder / case.order.task), offline=True, **settings)
-    model = load_model(config, case.order, is_private=case.noise is not None)
+    model = load_model(config, case.order, is_private=case.noise is not None or case.order.trains_core)
     collator = model.task.prepare(model.folder, model.base, model.labels, DataConfig()).collator
-    write_start(model, has_core=case.has_core)
+    if not case.order.trains_core:
+        write_start(model, has_core=case.has_core, drift=drift_for(model) if case.corrects_drift else NO_DRIFT)
     return model, collator
+
+
+def _private_step(case: Case, folder: Path, device: str) -> CaseResult:
+    """Check the sum that a site of a private federation computes, before the agent adds noise to it."""
+    examples, (model, collator) = batch_for(case.order), _loaded(case, folder, {"device": "cpu"})
+    expected = gradient_sum(model, examples, collator)
+    model, collator = _loaded(case, folder, {"device": device})
+    summed = Summed(examples, [[number] for number in range(len(examples))], collator)
+    found = clipped_sum(model, summed, SumRequest(Query.GRADIENTS, 1.0), BATCH_SIZE, lambda *_: None)
+    error = float((torch.from_numpy(found[: len(expected)]) - expected).norm() / expected.norm())
+    said = f"{model.device}: error of the sum of gradients {error:.2%} (limit {_FLOAT32_TOLERANCE:.0%})"
+    return CaseResult(case.name, error <= _FLOAT32_TOLERANCE, said)
+
+
+def _plan_for(case: Case) -> TrainingPlan:
+    plan = TrainingPlan(1e-3, _STEPS, 0.0, BATCH_SIZE, 0.0, _NEVER_CLIPPED, warmup_steps=0, seed=0)
+    return replace(plan, muon_step=_MUON_STEP * case.uses_muon, corrects_drift=case.corrects_drift)
+
+
+def _cores_of(model: AdaptedModel) -> torch.Tensor:
+    return Recipe.core_step * torch.stack([core.detach().cpu() for core in named_cores(model.live).values()])
+
+
+def _step_error(case: Case, found: _Measured, model: AdaptedModel) -> float:
+    """Return the cores' error after the first step, and after the drift is taken out again, relative to that step."""
+    step = first_muon_step({name: found.gradients[name] for name in named_cores(model.live)}, _plan_for(case))
+    drifts = drift_for(model)
+    drift = case.corrects_drift * torch.stack([torch.from_numpy(drifts[name_of_core(name)]) for name in model.layers])
+    errors = found.cores[1] - (step + drift / _STEPS), _cores_of(model) - (found.cores[_STEPS] - drift)
+    return float(torch.cat(errors).norm() / step.norm())
 
 
 def _reference(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
@@ -116,8 +163,7 @@ def _reference(case: Case, model: AdaptedModel, collator: Collator) -> _Measured
 
 def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
     """Train on the batch for some steps, and record the gradients that the optimizer receives first."""
-    found, examples = _Measured(), batch_for(case.order)
-    plan = TrainingPlan(1e-3, _STEPS, 0.0, BATCH_SIZE, 0.0, _NEVER_CLIPPED, warmup_steps=0, seed=0)
+    found, examples, plan = _Measured(), batch_for(case.order), _plan_for(case)
 
     def record_gradients(*_: Any) -> None:
         gradients = {name: p.grad.cpu().clone() for name, p in model.live.named_parameters() if p.grad is not None}
@@ -126,6 +172,8 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
 
     def report(step: int, _total_steps: int, train_loss: float) -> None:
         found.losses.setdefault(step, train_loss)
+        if case.uses_muon:
+            found.cores.setdefault(step, _cores_of(model))
 
     def exhaust_memory(_layer: Any, inputs: tuple[torch.Tensor, ...]) -> None:
         if case.runs_out_of_memory and len(inputs[0]) > _FITTING_EXAMPLES:
@@ -163,6 +211,9 @@ def _compare(case: Case, found: _Measured, expected: _Measured, model: AdaptedMo
     allowed = _FLOAT32_TOLERANCE if is_exact else _ROUNDED_TOLERANCE
     is_ok = is_ok and worst <= allowed and last < first
     said += f" to {last:.4f}, gradient error {worst:.2%} (limit {allowed:.0%})"
+    if case.uses_muon:
+        error = _step_error(case, found, model)
+        is_ok, said = is_ok and error <= _STEP_TOLERANCE, f"{said}, step error {error:.2%}"
     if case.runs_out_of_memory:
         is_ok = is_ok and found.micro_batch == _FITTING_EXAMPLES
         said += f", micro-batch {BATCH_SIZE} to {found.micro_batch}"

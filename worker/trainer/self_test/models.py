@@ -16,6 +16,8 @@ from transformers import (
 )
 
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
+from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.lora.drift import NO_DRIFT, Drift
 from raflora.worker.trainer.model.adapter import AdaptedModel, write_adapter
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer_protocol import ModelOrder
@@ -50,12 +52,12 @@ def batch_for(order: ModelOrder) -> list[Example]:
     """Return examples of two lengths, so that some micro-batches are padded and others are not."""
     generator = np.random.default_rng(0)
     texts = [generator.integers(3, _WORDS, _TOKENS - 5 * (number < 3)).tolist() for number in range(BATCH_SIZE)]
-    if order is LANGUAGE:
+    if order.task == LANGUAGE.task:
         return [{"input_ids": text, "labels": text} for text in texts]
     return [{"input_ids": text, "attention_mask": [1] * len(text), "labels": int(text[0] > 8)} for text in texts]
 
 
-def write_start(model: AdaptedModel, *, has_core: bool) -> None:
+def write_start(model: AdaptedModel, *, has_core: bool, drift: Drift = NO_DRIFT) -> None:
     """Write an adapter whose lora_B is not zero, so that every factor has a gradient."""
     generator, start = np.random.default_rng(0), initial_adapter(model.spec, 2 * _RANK, seed=0)
     own, remainder = {}, {}
@@ -63,4 +65,11 @@ def write_start(model: AdaptedModel, *, has_core: bool) -> None:
         lora_B = 0.05 * generator.standard_normal(factors.lora_B.shape, dtype=np.float32)
         own[name] = Factors(factors.lora_A[:_RANK], lora_B[:, :_RANK])
         remainder[name] = Factors(factors.lora_A[_RANK:], lora_B[:, _RANK:])
-    write_adapter(model, Adapter(own, start.tensors), scaling=1.0, remainder=remainder, core_beside=has_core)
+    adapter = Adapter(own, start.tensors)
+    write_adapter(model, adapter, scaling=1.0, remainder=remainder, core_beside=has_core, drift=drift)
+
+
+def drift_for(model: AdaptedModel) -> Drift:
+    """Return a drift that moves the core matrices about as far as the steps do."""
+    normal, shape = np.random.default_rng(1).standard_normal, (2 * _RANK, 2 * _RANK)
+    return {name_of_core(module.name): 0.05 * normal(shape, np.float32) for module in model.spec.modules}

@@ -1,0 +1,40 @@
+"""What Muon's first step and a private federation's sum of gradients must be, computed in another way on the CPU."""
+
+import math
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import SLOPE_WEIGHT
+from raflora.common.recipe.rules import length_factor
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.model.core import live_cores
+from raflora.worker.trainer.tasks.data import Example
+from raflora.worker.trainer.tasks.task import Collator
+
+
+def first_muon_step(gradients: Mapping[str, torch.Tensor], plan: TrainingPlan) -> torch.Tensor:
+    """Return the stacked core matrices after one step. Newton-Schulz is applied to the singular values, in float64."""
+    recipe = plan.recipe
+    of_cores = torch.stack(list(gradients.values())).double() / recipe.core_step
+    left, values, right = torch.linalg.svd(of_cores)
+    values = values / values.norm(dim=1, keepdim=True)
+    for _ in range(5):
+        values = 3.4445 * values - 4.7750 * values**3 + 2.0315 * values**5
+    directions: torch.Tensor = left * values[:, None] @ right
+    slope = float((of_cores * directions).sum())
+    step = plan.muon_step * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
+    return -step * min(1.0, recipe.max_slope / slope, slope / recipe.min_slope) * directions
+
+
+def gradient_sum(model: AdaptedModel, examples: Sequence[Example], collator: Collator) -> torch.Tensor:
+    """Return the sum of the examples' scaled core gradients, from one plain backward pass each."""
+    named, rows = live_cores(model.layers, model.adapter_name), []
+    cores = [named[name_of_core(module.name)] for module in model.spec.modules]
+    for example in examples:
+        loss = model.live(**collator([example])).loss
+        row = torch.cat([gradient.flatten() for gradient in torch.autograd.grad(loss, cores)])
+        rows.append(row / row.norm() * min(1.0, 2 * (1 - math.exp(-float(loss.detach())))))
+    return math.sqrt(1 - 2 * SLOPE_WEIGHT**2) * torch.stack(rows).sum(dim=0)
