@@ -8,16 +8,26 @@ import json
 import tomllib
 from typing import Any, Literal
 
+from raflora.common.lora.adapter import MAX_NUMBERS
 from raflora.common.recipe.versions import FIRST
 from raflora.common.tasks import CUSTOM, WHISPER_TOKENS, Input, task_spec
 from raflora.common.telemetry.metric_names import POOLED
 
+# From this many LoRA parameters per rank, which a model of about 1.5B has, a download with a fine remainder would take
+# about 100 MB. docs/decisions/0040 has the alternatives.
+LARGE_MODEL = 1_000_000
+_MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
+
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
 download = "whole"                # each site downloads the full adapter and trains only its rank slice
-remainder = "fine"                # the ranks above the slice take 5.3 bits per value; "coarse" halves that
+{remainder}
 core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
 """
+_FINE = 'remainder = "fine"                # the ranks above the slice take 5.3 bits per value; "coarse" halves that'
+_COARSE = (
+    'remainder = "coarse"              # 2.7 bits per value above the slice, for a large model; "fine" doubles that'
+)
 _HEAD = """\
 head = "closed-form"              # compute the head from the sites' statistics; see `raflora docs closed-form-head`
 """
@@ -81,13 +91,21 @@ max_new_tokens = {most}              # {why}
 
 
 def default_sections(
-    method: Literal["raflora", "core"] = "raflora", *, masked: bool = False, narrowest_layer: int = 0, task: str = ""
+    method: Literal["raflora", "core"] = "raflora",
+    *,
+    masked: bool = False,
+    narrowest_layer: int = 0,
+    task: str = "",
+    per_rank: int = 0,
+    is_warm: bool = False,
 ) -> dict[str, str]:
     """Return the TOML lines for [adapter], [aggregation] and [training], by section name.
 
-    The width of the narrowest layer limits the global rank; 0 means that the width is unknown.
+    The width of the narrowest layer and the number of LoRA parameters per rank limit the global rank; 0 means unknown.
+    A large model gets a smaller download, except in a warm start, where that would degrade the given adapter.
     """
     has_head = task_spec(task).has_head
+    is_large = per_rank >= LARGE_MODEL and not is_warm
     masks, learning_rate, optimizer, final = _MASKED if masked else "", "1e-3", _ADAMW, 0.1
     if method == "core":
         ranks, max_rank, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
@@ -100,17 +118,25 @@ def default_sections(
             final = 0.4
             optimizer += _DRIFT.format(final=final)
     head = _HEAD if method != "core" and (has_head or not task) else ""
+    rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
     return {
-        "adapter": ranks.format(rank=min(max_rank, narrowest_layer or max_rank)) + head + _WIRE_DTYPE,
+        "adapter": ranks.format(rank=rank, remainder=_COARSE if is_large else _FINE) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
         "training": _TRAINING.format(rate=learning_rate, final=100 * final) + optimizer,
     }
 
 
-def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = "") -> dict[str, str]:
+def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = "", per_rank: int = 0) -> dict[str, str]:
     """Return the same sections for a private federation."""
-    rank, head = min(32, narrowest_layer or 32), _HEAD if task_spec(task).has_head or not task else ""
+    rank, head = _fitting_rank(32, narrowest_layer, per_rank), _HEAD if task_spec(task).has_head or not task else ""
     return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
+
+
+def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
+    """Lower a global rank until the coordinator accepts it (`check_rank`)."""
+    while rank > 1 and rank * per_rank > _MAX_LORA_NUMBERS:
+        rank //= 2
+    return min(rank, narrowest_layer or rank)
 
 
 def private_rounds(num_classes: int) -> str:
@@ -134,7 +160,9 @@ def evaluation_section(task: str) -> str:
     return f"\n[evaluation]\n{generation if spec.is_encoder_decoder else ''}{metric}"
 
 
-def default_settings(narrowest_layer: int = 0, task: str = "", *, masked: bool = False) -> dict[str, dict[str, Any]]:
+def default_settings(
+    narrowest_layer: int = 0, task: str = "", *, masked: bool = False, per_rank: int = 0
+) -> dict[str, dict[str, Any]]:
     """Return the parsed sections of a federation that is created without other options."""
-    sections = default_sections(masked=masked, narrowest_layer=narrowest_layer, task=task)
+    sections = default_sections(masked=masked, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank)
     return {name: tomllib.loads(text) for name, text in sections.items()}

@@ -9,14 +9,14 @@ Preset: TypeAlias = Literal["init", "init-secure", "init-private", "init-0.3.0"]
 
 
 def preset_settings(
-    preset: Preset, task: str, narrowest_layer: int = 0, epsilon: float = 8.0
+    preset: Preset, task: str, narrowest_layer: int = 0, epsilon: float = 8.0, *, per_rank: int = 0
 ) -> dict[str, dict[str, Any]]:
-    """Return the sections [adapter], [aggregation] and [training]. The narrowest layer, if known, limits the rank."""
+    """Return the sections [adapter], [aggregation] and [training]. The layers' sizes, if known, limit the rank."""
     if preset == "init-private":
-        sections = private_sections(epsilon, narrowest_layer=narrowest_layer, task=task)
+        sections = private_sections(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank)
         return {name: tomllib.loads(text) for name, text in sections.items()}
     if preset != "init-0.3.0":
-        return default_settings(narrowest_layer, task, masked=preset == "init-secure")
+        return default_settings(narrowest_layer, task, masked=preset == "init-secure", per_rank=per_rank)
     rank = min(128, narrowest_layer or 128)
     return {
         "adapter": {"global_rank": rank, "download": "whole", "core": True, "wire_dtype": "bfloat16"},

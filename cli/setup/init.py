@@ -199,16 +199,19 @@ def _settings(
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
     masked, rounds = bool(updates.masked or updates.epsilon), "num_rounds = 40"
-    defaults = default_sections(updates.method, masked=masked, narrowest_layer=sections.narrowest, task=task)
+    narrowest, per_rank, is_warm = sections.narrowest, sections.per_rank, "initial" in chosen["adapter"]
+    defaults = default_sections(
+        updates.method, masked=masked, narrowest_layer=narrowest, task=task, per_rank=per_rank, is_warm=is_warm
+    )
     if updates.epsilon:
         if updates.masked is False or task == CUSTOM:
             raise ConfigError(_NOT_PRIVATE)
-        defaults = private_sections(updates.epsilon, narrowest_layer=sections.narrowest, task=task)
+        defaults = private_sections(updates.epsilon, narrowest_layer=narrowest, task=task, per_rank=per_rank)
         rounds = private_rounds(len(chosen["model"].get("labels", ())))
     if masked and fewest > MIN_ORGANISATIONS:
         defaults["aggregation"] += f"min_organisations = {fewest}\n"
     usual_rate = tomllib.loads(defaults["training"])["learning_rate"]
-    if "initial" in chosen["adapter"]:
+    if is_warm:
         defaults["adapter"] = re.sub(r"(?m)^head = .*\n", "", defaults["adapter"])  # a warm start never computes it
         warm_rate = _WARM_RATE.format(rate=f"{usual_rate / 3:.0e}".replace("e-0", "e-"))
         defaults["training"] = re.sub(r"(?m)^learning_rate = \S+", warm_rate, defaults["training"])

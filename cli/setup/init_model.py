@@ -4,7 +4,7 @@ import json
 import re
 import tomllib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -87,6 +87,7 @@ class ModelSections:
 
     text: str
     narrowest: int = 0  # the width of the narrowest adapted layer, which bounds the rank; 0 if unknown
+    per_rank: int = 0  # the number of LoRA parameters per rank, which also bounds it; 0 if unknown
 
 
 def narrowest_layer_of(model: str) -> int:
@@ -151,7 +152,7 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
         *_target_lines(layers),
         *([head] if head else []),
     ]
-    return ModelSections("\n".join(lines) + "\n", layers.narrowest)
+    return ModelSections("\n".join(lines) + "\n", layers.narrowest, layers.per_rank)
 
 
 def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
@@ -197,7 +198,9 @@ def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLa
             f"--model {model}: a {about.family} model cannot be used for {order.task}; choose another --task, or "
             f"--task custom with a custom training script ({reason})"
         ) from None
-    return layers_by_width({each.name: min(each.in_features, each.out_features) for each in modules}, about.narrowest)
+    widths = {each.name: min(each.in_features, each.out_features) for each in modules}
+    per_rank = sum(each.in_features + each.out_features for each in modules)
+    return replace(layers_by_width(widths, about.narrowest), per_rank=per_rank)
 
 
 def _target_lines(layers: AdaptedLayers) -> list[str]:

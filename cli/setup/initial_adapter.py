@@ -108,7 +108,8 @@ def warm_sections(folder: AdapterFolder, subject: ModelOptions) -> ModelSections
         *(line for line in adapter.splitlines() if not line.startswith(_REPLACED)),
     ]
     narrowest = min(min(len(f.lora_B), f.lora_A.shape[1]) for f in given.factors.modules.values())
-    return ModelSections("\n".join(lines) + "\n", narrowest)
+    per_rank = sum(len(f.lora_B) + f.lora_A.shape[1] for f in given.factors.modules.values())
+    return ModelSections("\n".join(lines) + "\n", narrowest, per_rank)
 
 
 def rehearse(given: GivenAdapter, config: CoordinatorConfig, model: str) -> WarmStart:

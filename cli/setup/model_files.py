@@ -37,6 +37,7 @@ class ModelMetadata:
     narrowest: int = 0  # width of the narrowest linear layer; 0 if unknown
     is_encoder_decoder: bool = False
     is_decoder: bool = False  # an encoder family that is configured to attend only to earlier tokens
+    per_rank: int = 0  # LoRA parameters per rank on all linear layers, rather too many than too few; 0 if unknown
 
 
 def read_metadata(model: str) -> ModelMetadata:
@@ -52,21 +53,39 @@ def read_metadata(model: str) -> ModelMetadata:
         _narrowest(content),
         is_encoder_decoder=content.get("is_encoder_decoder") is True,
         is_decoder=content.get("is_decoder") is True or content.get("causal") is True,
+        per_rank=_per_rank(content),
     )
 
 
 def _narrowest(config: Mapping[str, Any]) -> int:
     """Return the narrowest layer width. With grouped-query attention, keys and values are narrower than the model."""
+    width, _, shared = _attention_widths(config)
+    names = "intermediate_size", "hidden_dim", "n_inner", "shared_expert_intermediate_size"
+    return min((size for size in (width, shared, *(_number(config, name) for name in names)) if size), default=0)
+
+
+def _per_rank(config: Mapping[str, Any]) -> int:
+    """Return the sum of both sides of all linear layers, as if the blocks were LLaMA's. Others have fewer layers."""
+    width, queries, shared = _attention_widths(config)
+    inner = _number(config, "intermediate_size", "hidden_dim", "n_inner", "d_ff", "ffn_dim") or 4 * width
+    attention = 2 * (width + queries) + 2 * (width + (shared or queries))
+    blocks = _number(config, "num_hidden_layers", "n_layers", "n_layer", "num_layers")
+    decoder_blocks = _number(config, "num_decoder_layers", "decoder_layers")  # these also have cross-attention
+    return (blocks + decoder_blocks) * (attention + 3 * (width + inner)) + decoder_blocks * attention
+
+
+def _attention_widths(config: Mapping[str, Any]) -> tuple[int, int, int]:
+    """Return the width of the model, of its queries, and of grouped keys and values. 0 means unknown."""
+    width = _number(config, "hidden_size", "dim", "d_model", "n_embd")
+    heads = _number(config, "num_attention_heads", "n_heads", "n_head")
+    head = _number(config, "head_dim") or (width // heads if heads else 0)
+    return width, heads * head or width, _number(config, "num_key_value_heads") * head
+
+
+def _number(config: Mapping[str, Any], *names: str) -> int:
     text_config = config.get("text_config")  # present in multimodal models
     fields = text_config if isinstance(text_config, dict) else config
-
-    def number(*names: str) -> int:
-        return next((value for name in names if isinstance(value := fields.get(name), int) and value > 0), 0)
-
-    width, heads = number("hidden_size", "dim", "d_model", "n_embd"), number("num_attention_heads", "n_heads", "n_head")
-    shared = number("num_key_value_heads") * (number("head_dim") or (width // heads if heads else 0))
-    inner = (number(name) for name in ("intermediate_size", "hidden_dim", "n_inner", "shared_expert_intermediate_size"))
-    return min((size for size in (width, shared, *inner) if size), default=0)
+    return next((value for name in names if isinstance(value := fields.get(name), int) and value > 0), 0)
 
 
 def read_settings(model: str, name: str) -> Mapping[str, Any]:

@@ -31,13 +31,16 @@ class AdaptedLayers:
     targets: tuple[str, ...] = ALL_LINEAR
     narrowest: int = 0  # 0: unknown
     is_checked: bool = True  # False: a layer may be narrower than `narrowest`
+    per_rank: int = 0  # LoRA parameters per rank; 0: unknown
 
 
 def layers_by_family(about: ModelMetadata) -> AdaptedLayers:
     """Choose the layers from config.json alone."""
     if about.family in GATED_FAMILIES:
-        return AdaptedLayers(_BESIDE_GATES, about.narrowest)
-    return AdaptedLayers(ALL_LINEAR, about.narrowest, is_checked=about.family in PLAIN_FAMILIES)
+        return AdaptedLayers(_BESIDE_GATES, about.narrowest, per_rank=about.per_rank)
+    return AdaptedLayers(
+        ALL_LINEAR, about.narrowest, is_checked=about.family in PLAIN_FAMILIES, per_rank=about.per_rank
+    )
 
 
 def layers_by_width(widths: Mapping[str, int], usual: int) -> AdaptedLayers:

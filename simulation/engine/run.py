@@ -103,7 +103,8 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
         return finished.runs[0]
     work = material.work(max(run.arm.global_rank, *(client.rank for client in population)))
     narrowest = min((min(module.in_features, module.out_features) for module in work.spec.modules), default=0)
-    config = coordinator_config(run, material, population, narrowest_layer=narrowest)
+    per_rank = sum(module.in_features + module.out_features for module in work.spec.modules)
+    config = coordinator_config(run, material, population, narrowest_layer=narrowest, per_rank=per_rank)
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
     manifest = replace(manifest, recipe_name=run.arm.recipe_name or manifest.recipe_name)
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy, not run.experiment.model.script)
@@ -119,7 +120,12 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
 
 
 def coordinator_config(
-    run: RunPlan, material: RunResources, population: Sequence[SimulatedClient], *, narrowest_layer: int = 0
+    run: RunPlan,
+    material: RunResources,
+    population: Sequence[SimulatedClient],
+    *,
+    narrowest_layer: int = 0,
+    per_rank: int = 0,
 ) -> CoordinatorConfig:
     """Return the settings with which a coordinator would run this federation. Raises ConfigError."""
     experiment, arm = run.experiment, run.arm
@@ -127,7 +133,8 @@ def coordinator_config(
     adapter: dict[str, Any] = {"global_rank": arm.global_rank, **arm.adapter_settings}
     aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
     if arm.preset:
-        preset = preset_settings(arm.preset, experiment.model.task, narrowest_layer, experiment.privacy.epsilon or 8.0)
+        epsilon = experiment.privacy.epsilon or 8.0
+        preset = preset_settings(arm.preset, experiment.model.task, narrowest_layer, epsilon, per_rank=per_rank)
         adapter, aggregation = (preset[name] | arm.overrides_of(name) for name in ("adapter", "aggregation"))
     if arm.preset != "init-private":  # its cores are small, whatever the clients could train
         adapter["global_rank"] = max(adapter["global_rank"], *(client.rank for client in population))
