@@ -18,8 +18,12 @@ from raflora.cli.planning.footprint import (
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec
+from raflora.common.lora.head_statistics import output_layer_for
+from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
+from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.aggregation.svd.iterated import is_large
@@ -93,6 +97,8 @@ class LevelPlan:
     transfer_seconds: float = 0.0  # download plus upload, while the rest of the cohort also transfers; estimated
     training_seconds: float = 0.0  # of the slowest site, at its measured speed; 0 if unknown
     remainder_bytes: int = 0  # downloaded with the slice; exact
+    statistics_bytes: int = 0  # uploaded once, for a closed-form head; exact
+    drift_disk_bytes: int = 0  # the files of drift correction; exact
 
     @property
     def download_bytes(self) -> int:
@@ -119,7 +125,7 @@ class Traffic:
     down_round: int  # for one round's cohort
     up_round: int
     down_total: int  # over all rounds, including evaluations
-    up_total: int
+    up_total: int  # including head statistics
     is_exact: bool  # every site trains in every round; otherwise these are expected values under sampling
 
 
@@ -175,9 +181,32 @@ def _slice_bytes(question: PlanInputs, rank: int) -> int:
 
 def _update_bytes(question: PlanInputs, rank: int) -> int:
     spec = trained_spec(question.spec, rank, question.setting)
+    if question.config.aggregation.epsilon:
+        return WIDE_WORD_BYTES * gradient_size(question.spec, rank)
     if question.config.aggregation.masked:
         return vector_bytes(spec if question.config.adapter.core else question.trained_spec, rank)
     return Layout(spec, rank, WireDtype(question.config.adapter.wire_dtype)).size_bytes
+
+
+def _statistics_bytes(question: PlanInputs) -> int:
+    """Return what a site uploads for a closed-form head. A site with DP-SGD sends nothing."""
+    config = question.config
+    layer = output_layer_for(question.spec, config.model.task, len(config.model.labels))
+    if config.adapter.head != "closed-form" or layer is None or layer.width > MAX_WIDTH:
+        return 0
+    if config.aggregation.epsilon:
+        return WIDE_WORD_BYTES * sum(head_size(query, layer) for query in HEAD_QUERIES)
+    layout = StatisticsLayout(layer, sums_impurity=config.adapter.core)
+    size_bytes = WIDE_WORD_BYTES * layout.num_words if config.aggregation.masked else layout.size_bytes
+    return 0 if question.setting.is_private else size_bytes
+
+
+def _drift_disk_bytes(question: PlanInputs) -> int:
+    """Return the size of the two results and the drift that a site keeps (worker/drift_store.py)."""
+    training, rank, spec = question.config.training, question.setting.core_beside, AdapterSpec(question.spec.modules)
+    if not (rank and training.core_optimizer == "muon" and training.drift_correction) or question.setting.is_private:
+        return 0
+    return 2 * Layout(spec, rank).size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
 
 
 def _remainder_bytes(question: PlanInputs, rank: int) -> int:
@@ -210,6 +239,8 @@ def _level(question: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Le
         slice_bytes=size_bytes,
         remainder_bytes=remainder_bytes,
         update_bytes=update_bytes,
+        statistics_bytes=_statistics_bytes(question),
+        drift_disk_bytes=_drift_disk_bytes(question),
         footprint=step,
         least_bytes=one_by_one.total_bytes,
         measured_bytes=max((each.base_bytes + rank * each.bytes_per_rank for each in measured), default=0),
@@ -274,7 +305,7 @@ def _traffic(question: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> 
         down_round=round(down),
         up_round=round(up),
         down_total=round(down * only_trained + everybody * evaluated),
-        up_total=round(up * last),
+        up_total=round(up * last) + number * levels[0].statistics_bytes,
         is_exact=cohort == number,
     )
 

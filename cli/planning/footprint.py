@@ -5,7 +5,7 @@ estimated.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Self
 
 from raflora.common.errors import ConfigError
@@ -20,12 +20,14 @@ DTYPE_BYTES: Mapping[str, int] = {"float32": 4, "bfloat16": 2, "float16": 2}
 QUANTIZED_BYTES: Mapping[str, float] = {"8bit": 1.0, "4bit": 0.5 + 1 / 64 + FLOAT32_BYTES / (64 * 256)}
 FRAMEWORK_BYTES = 600 << 20  # the CUDA context, library kernels and workspaces; an order-of-magnitude estimate
 
-# Bytes that a transformer layer saves for its backward pass, per token and hidden unit, in 16 bits and excluding the
-# attention matrix (arXiv 2205.05198, section 4.1). This doubles in float32.
-_LAYER_BYTES = 34
-_LAYER_INPUT_BYTES = 2  # saved per layer instead with gradient checkpointing
+# For its backward pass, a transformer layer saves the float32 inputs of its two norms, and about one value for each
+# row of its weights if these are cut into rows of the hidden size. That is 34 bytes per token and hidden unit for
+# LLaMA-8B in 16 bits, as in arXiv 2205.05198, section 4.1. The attention matrix is not kept (SDPA, flash).
+_NORM_BYTES = 2 * FLOAT32_BYTES
+_USUAL_ROWS, _FEWEST_ROWS, _MOST_ROWS = 13, 10, 32  # per hidden unit; the limits are for mixtures of experts
 # Per token and vocabulary entry: 16-bit logits, float32 logits, their log-softmax and its gradient.
 _LOGITS_BYTES = 14
+_TILE_WORDS = 32768  # the width of trl's tile of logits
 # The float32 logits held at once. Above this limit (its own MAX_LOGITS_BYTES), the worker computes them in tiles.
 MAX_LOGITS_BYTES = 256 << 20
 
@@ -68,6 +70,7 @@ class StepSetting:
     freezes_lora_A: bool = False
     trains_core: bool = False
     core_beside: int = 0  # the rank of the core matrix that is trained along with the factors; 0 if there is none
+    is_private: bool = False  # gradients are computed per example
 
 
 @dataclass(frozen=True)
@@ -81,6 +84,7 @@ class Footprint:
     activation_bytes: int  # estimated; 0 if unknown
     is_base_exact: bool
     remainder_bytes: int = 0  # exact: directions that are used but not trained, in the base model's dtype
+    example_gradient_bytes: int = 0  # estimated: the per-example gradients of differential privacy
 
     @property
     def trained_bytes(self) -> int:
@@ -97,13 +101,16 @@ class Footprint:
         """The estimated total, or 0 if it is unknown."""
         if not self.is_known:
             return 0
-        return self.trained_bytes + self.remainder_bytes + self.base_bytes + self.activation_bytes + FRAMEWORK_BYTES
+        step_bytes = self.activation_bytes + self.example_gradient_bytes
+        return self.trained_bytes + self.remainder_bytes + self.base_bytes + step_bytes + FRAMEWORK_BYTES
 
 
 def footprint_of(
     spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetting, *, frozen_ranks: int = 0
 ) -> Footprint:
     """Compute the footprint of a step at this rank. `frozen_ranks` additional ranks are used but not trained."""
+    if setting.is_private:  # no core matrix is trained beside a slice, and the check of the model needs two examples
+        setting = replace(setting, core_beside=0, micro_batch=max(2, setting.micro_batch))
     full_spec = trained_spec(spec, rank, setting)
     trained = count_trained_parameters(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
     return Footprint(
@@ -114,6 +121,7 @@ def footprint_of(
         activation_bytes=_activation_bytes(spec, rank, base, setting),
         remainder_bytes=DTYPE_BYTES[setting.dtype] * _count_frozen_parameters(spec, rank, setting, frozen_ranks),
         is_base_exact=setting.quantization == "none",
+        example_gradient_bytes=FLOAT32_BYTES * trained * setting.micro_batch * setting.is_private,
     )
 
 
@@ -151,24 +159,33 @@ def _base_bytes(base: BaseFacts, setting: StepSetting) -> int:
 
 
 def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetting) -> int:
-    """Estimate the activations saved for the backward pass, assuming no attention matrix is kept (SDPA, flash).
-
-    A language model's logits cost 3.5 times their float32 size (16-bit logits, float32 logits, log-softmax and its
-    gradient). This is capped at 3.5 times MAX_LOGITS_BYTES, or 896 MiB, because larger logits are computed in tiles.
-    """
+    """Estimate the peak of the activations in a step."""
     if not (base.hidden_size and base.layers):
         return 0
-    tokens = setting.micro_batch * (base.tokens or setting.tokens)
-    wide = DTYPE_BYTES[setting.dtype] // 2  # twice as much in float32
-    layer_bytes = _LAYER_BYTES * wide * base.hidden_size
-    # For every adapted layer, PEFT makes a float32 copy of lora_A's input and saves lora_A's output.
-    adapted_bytes = FLOAT32_BYTES * sum(module.in_features + rank for module in spec.modules)
-    if setting.trains_core:  # the frozen bases use the input without copying it
-        adapted_bytes = DTYPE_BYTES[setting.dtype] * rank * len(spec.modules)
-    adapted_bytes += DTYPE_BYTES[setting.dtype] * setting.core_beside * len(spec.modules)
-    if setting.checkpoints_gradients:
-        kept = base.layers * _LAYER_INPUT_BYTES * wide * base.hidden_size + layer_bytes + adapted_bytes // base.layers
-    else:
-        kept = base.layers * layer_bytes + adapted_bytes
-    logits = tokens * base.vocabulary if setting.is_language_model else 0
-    return tokens * kept + _LOGITS_BYTES * min(logits, MAX_LOGITS_BYTES // FLOAT32_BYTES)
+    tokens, each = setting.micro_batch * (base.tokens or setting.tokens), DTYPE_BYTES[setting.dtype]
+    rows = base.linear_parameters / (base.layers * base.hidden_size**2) or _USUAL_ROWS
+    layer_bytes = round(base.hidden_size * (_NORM_BYTES + each * min(_MOST_ROWS, max(_FEWEST_ROWS, rows))))
+    saved = tokens * (base.layers * layer_bytes + _adapted_bytes(spec, rank, setting))
+    logits = _logits_bytes(tokens, base.vocabulary, setting) if setting.is_language_model else 0
+    if not setting.checkpoints_gradients:
+        return saved + logits
+    # Only the layers' inputs are kept. The logits are gone when the first layer is recomputed.
+    return tokens * base.layers * each * base.hidden_size + max(logits, saved // base.layers)
+
+
+def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
+    """Return the bytes per token that the adapter saves: its inputs, and their projections."""
+    each = DTYPE_BYTES[setting.dtype]
+    if setting.trains_core:  # frozen bases need no input
+        return FLOAT32_BYTES * rank * len(spec.modules)
+    inputs = [(module.name.rpartition(".")[0], module.in_features) for module in spec.modules]
+    projections = each * (rank + setting.core_beside) * len(spec.modules)
+    if setting.core_beside or each == FLOAT32_BYTES:  # siblings share an input, unless PEFT converts it for each
+        return each * sum(width for _, width in set(inputs)) + projections
+    return (FLOAT32_BYTES if setting.is_private else each) * sum(width for _, width in inputs) + projections
+
+
+def _logits_bytes(tokens: int, vocabulary: int, setting: StepSetting) -> int:
+    if setting.is_private or FLOAT32_BYTES * tokens * vocabulary > MAX_LOGITS_BYTES:
+        return _LOGITS_BYTES * min(tokens * _TILE_WORDS, MAX_LOGITS_BYTES // FLOAT32_BYTES)
+    return _LOGITS_BYTES * tokens * vocabulary

@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -136,7 +136,7 @@ def plan(
         config=config,
         spec=spec,
         base=base,
-        setting=_setting_of(config, base, step, worker),
+        setting=replace(_setting_of(config, base, step, worker), is_private=budget is not None),
         sites=census.sites,
         links=Links(links.mbit, links.coordinator_mbit),
     )

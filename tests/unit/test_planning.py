@@ -197,7 +197,7 @@ def test_more_of_anything_needs_no_less_memory(
     least = footprint_of(spec, rank, LLAMA, setting).total_bytes
     assert least < footprint_of(spec, rank + 1, LLAMA, setting).total_bytes
     assert least < footprint_of(spec, rank, LLAMA, replace(setting, micro_batch=micro_batch + 1)).total_bytes
-    assert least < footprint_of(spec, rank, LLAMA, replace(setting, is_language_model=True)).total_bytes
+    assert least <= footprint_of(spec, rank, LLAMA, replace(setting, is_language_model=True)).total_bytes
     assert least >= footprint_of(spec, rank, LLAMA, replace(setting, checkpoints_gradients=True)).total_bytes
     assert least >= footprint_of(spec, rank, LLAMA, replace(setting, quantization="4bit")).total_bytes
     assert least < footprint_of(spec, rank, LLAMA, replace(setting, dtype="float32")).total_bytes
@@ -215,7 +215,7 @@ def logits_bytes(micro_batch: int, **changes: Any) -> int:
 def test_logits_memory_grows_until_the_logits_are_tiled() -> None:
     # 512 tokens of 128,256 words are 250.5 MiB in float32: held at once, unlike those of two examples.
     assert logits_bytes(1) == 14 * 512 * LLAMA.vocabulary
-    assert logits_bytes(2) == logits_bytes(64) == logits_bytes(2, tokens=4096) == 896 << 20
+    assert logits_bytes(2) < logits_bytes(8) == logits_bytes(64) == logits_bytes(2, tokens=4096) == 896 << 20
 
 
 @pytest.mark.torch
@@ -227,7 +227,7 @@ def test_the_trainer_makes_logits_in_tiles_above_the_same_size() -> None:
 def test_what_checkpointing_keeps_is_counted_by_hand() -> None:
     base = BaseFacts(parameters=1000, hidden_size=64, layers=2)
     setting = StepSetting(micro_batch=2, tokens=16)
-    adapted = 4 * ((12 + 4) + (20 + 4))  # lora_A's input and output in float32, of both layers
+    adapted = 2 * ((12 + 4) + (20 + 4))  # lora_A's input and output, of both layers
     assert footprint_of(SMALL, 4, base, setting).activation_bytes == 32 * (2 * 34 * 64 + adapted)
     # The input of every layer, plus the activations of one layer and its half of the adapted modules.
     checkpointed = replace(setting, checkpoints_gradients=True)
