@@ -19,6 +19,7 @@ _SIZES = (
 )
 SHAPES: Mapping[str, tuple[int, ...]] = {
     "llama-3.2-3b": (3072, 28, 24, 8, 8192, 128256),
+    "llama-3.1-8b": (4096, 32, 32, 8, 14336, 128256),
     "small": (256, 6, 8, 4, 768, 2560),  # similar proportions (an eighth of the weights in the head), for a CPU
     # A few layers each, for costs that depend only on the layer width.
     "wide-768": (768, 3, 12, 4, 2048, 2560),
@@ -51,18 +52,22 @@ def write_out(given: argparse.Namespace, **measured: Sequence[Mapping[str, Any]]
     given.out.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
 
 
+def config_of(shape: str) -> LlamaConfig:
+    """Return the configuration of a model of this shape."""
+    sizes: dict[str, Any] = dict(zip(_SIZES, SHAPES[shape], strict=True))
+    return LlamaConfig(
+        **sizes, tie_word_embeddings=True, max_position_embeddings=LONGEST, bos_token_id=0, eos_token_id=1
+    )
+
+
 def save_model(folder: Path, shape: str, device: str, dtype: torch.dtype) -> Path:
     """Create a model of this shape on the device, and save it with a byte-level tokenizer."""
     torch.manual_seed(0)
-    sizes: dict[str, Any] = dict(zip(_SIZES, SHAPES[shape], strict=True))
-    config = LlamaConfig(
-        **sizes, tie_word_embeddings=True, max_position_embeddings=LONGEST, bos_token_id=0, eos_token_id=1
-    )
     before = torch.get_default_dtype()
     torch.set_default_dtype(dtype)
     try:
         with torch.device(device):
-            model = LlamaForCausalLM(config)
+            model = LlamaForCausalLM(config_of(shape))
     finally:
         torch.set_default_dtype(before)
     model.save_pretrained(folder)

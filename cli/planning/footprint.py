@@ -25,9 +25,8 @@ FRAMEWORK_BYTES = 600 << 20  # the CUDA context, library kernels and workspaces;
 # LLaMA-8B in 16 bits, as in arXiv 2205.05198, section 4.1. The attention matrix is not kept (SDPA, flash).
 _NORM_BYTES = 2 * FLOAT32_BYTES
 _USUAL_ROWS, _FEWEST_ROWS, _MOST_ROWS = 13, 10, 32  # per hidden unit; the limits are for mixtures of experts
-# Per token and vocabulary entry: 16-bit logits, float32 logits, their log-softmax and its gradient.
-_LOGITS_BYTES = 14
-_TILE_WORDS = 32768  # the width of trl's tile of logits
+_LOGITS_BYTES = 3 * FLOAT32_BYTES  # per token and vocabulary entry: the log-softmax, its gradient and the logits'
+_TILE_WORDS, _TILE_BYTES = 32768, 14  # the width of trl's tile of logits, and an allowance per entry
 # The float32 logits held at once. Above this limit (its own MAX_LOGITS_BYTES), the worker computes them in tiles.
 MAX_LOGITS_BYTES = 256 << 20
 
@@ -187,5 +186,5 @@ def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
 
 def _logits_bytes(tokens: int, vocabulary: int, setting: StepSetting) -> int:
     if setting.is_private or FLOAT32_BYTES * tokens * vocabulary > MAX_LOGITS_BYTES:
-        return _LOGITS_BYTES * min(tokens * _TILE_WORDS, MAX_LOGITS_BYTES // FLOAT32_BYTES)
+        return _TILE_BYTES * min(tokens * _TILE_WORDS, MAX_LOGITS_BYTES // FLOAT32_BYTES)
     return _LOGITS_BYTES * tokens * vocabulary
