@@ -147,9 +147,8 @@ def train(
         trainer.begin_anew(model.live, examples, seed=seed, learning_rate=rate)
         trainer.remove_callback(_ProgressCallback)
         trainer.add_callback(_ProgressCallback(report))
-    trainer.extra_loss = None
-    if pruning is not None and shrunk_rank(model.rank, pruning.share) > 0:
-        trainer.extra_loss = lambda: _pruning_loss(model, pruning)
+    prunes = pruning is not None and shrunk_rank(model.rank, pruning.share) > 0
+    trainer.extra_loss = (lambda: _pruning_loss(model, pruning)) if pruning and prunes else None
     started = time.monotonic()
     # A run with its own decay is personalization, which should learn the site's class mix.
     adjusts = plan.freezes_head and not decays
