@@ -33,6 +33,7 @@ from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
+from raflora.worker.trainer.model.core_with_slice import fused_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_cores
@@ -146,9 +147,8 @@ def train(
         trainer.begin_anew(model.live, examples, seed=seed, learning_rate=rate)
         trainer.remove_callback(_ProgressCallback)
         trainer.add_callback(_ProgressCallback(report))
-    trainer.extra_loss = None
-    if pruning is not None and shrunk_rank(model.rank, pruning.share) > 0:
-        trainer.extra_loss = lambda: _pruning_loss(model, pruning)
+    prunes = pruning is not None and shrunk_rank(model.rank, pruning.share) > 0
+    trainer.extra_loss = (lambda: _pruning_loss(model, pruning)) if pruning and prunes else None
     started = time.monotonic()
     # A run with its own decay is personalization, which should learn the site's class mix.
     adjusts = plan.freezes_head and not decays
@@ -156,6 +156,7 @@ def train(
     is_squared_error = task_spec(model.task.name).is_squared_error
     with (
         frozen_by_plan(model, plan),
+        fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         adjusted as full_loss,
         muon_for_cores(trainer, model.live, plan, full_loss, is_squared_error=is_squared_error),
     ):
