@@ -236,7 +236,7 @@ def origin_of_published(published: "PublishedAdapter", asked_of_sites: Sequence[
         protection=published.protection,
         chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
         temperature=published.temperature,
-        privacy=published.privacy and privacy_section(published.privacy, asked_of_sites),
+        privacy=privacy_section(published.privacy, asked_of_sites) if published.privacy else None,
     )
 
 

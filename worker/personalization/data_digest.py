@@ -23,7 +23,7 @@ class DataDigests:
 
 def digests_of(data: DataConfig) -> DataDigests:
     """Read the data files and return their digests."""
-    opt_outs = _digest(data.opt_out and str(data.opt_out))
+    opt_outs = _digest(str(data.opt_out or ""))
     return DataDigests(*(own and own + opt_outs for own in (_digest(data.train), _digest(data.test))))
 
 

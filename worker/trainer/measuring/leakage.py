@@ -108,7 +108,7 @@ def _records(
         own = [pairs[number] for number in numbers]
         losses = np.nan_to_num(np.mean([[each.loss for each in pair] for pair in own], axis=0)).clip(1e-9, 1e9)
         # The log-odds, unlike the loss, keep apart the many records that a classifier is sure of (arXiv 2112.03570).
-        confidences = -losses - (np.log(-np.expm1(-losses)) if target is Target.CLASS else 0.0)
+        of_model, of_base = (-losses - (np.log(-np.expm1(-losses)) if target is Target.CLASS else 0.0)).tolist()
         rare = (
             tokenizer.decode(trained.tokens[passage.start : passage.stop])
             for trained, base in own
@@ -118,4 +118,4 @@ def _records(
         record = units.records[numbers[0]] if units.records else numbers[0]
         by_model, by_base = (any(any(pair[side].passages()) for pair in own) for side in (0, 1))
         where = units.places[record] if units.places else ""
-        yield Measured(where, persons[numbers[0]], *confidences.tolist(), by_model, by_base, next(rare, ""))
+        yield Measured(where, persons[numbers[0]], of_model, of_base, by_model, by_base, next(rare, ""))
