@@ -259,7 +259,8 @@ def data_folder(environ: Mapping[str, str] | None = None) -> Path | None:
 def hub_address(environ: Mapping[str, str] | None = None) -> str:
     """Return the Hub URL that the Hugging Face libraries use, or an empty string in offline mode."""
     environment = os.environ if environ is None else environ
-    if environment.get("HF_HUB_OFFLINE", "").upper() in {"1", "ON", "YES", "TRUE"}:
+    offline = environment.get("HF_HUB_OFFLINE") or environment.get("TRANSFORMERS_OFFLINE", "")
+    if offline.upper() in {"1", "ON", "YES", "TRUE"}:
         return ""
     address = environment.get("HF_ENDPOINT", "").rstrip("/")
     return address if address.startswith(("http://", "https://")) else "https://huggingface.co"

@@ -85,7 +85,7 @@ def cases_for(device: torch.device) -> list[Case]:
         Case("core matrix", has_core=True),
         Case("Muon", has_core=True, uses_muon=True),
         Case("drift correction", has_core=True, uses_muon=True, corrects_drift=True),
-        Case("checkpointing", {"gradient_checkpointing": True}),
+        Case("checkpointing", {"gradient_checkpointing": True}, has_core=True),
         Case("DP language model", noise=0.0),
         Case("DP classifier", order=CLASSIFIER, noise=0.0),
         Case("DP noise", noise=1.0),

@@ -196,8 +196,11 @@ def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         labels = inputs["labels"][:, 1:]
         logits = live(**{name: inputs[name] for name in inputs if name != "labels"}).logits[:, :-1]
         sums = functional.cross_entropy(logits.transpose(1, 2).float(), labels, reduction="none").sum(dim=1)
-    else:
-        sums = -text_log_probs(live, base, inputs)
+    elif base.get_output_embeddings().weight.dtype == torch.float32:
+        sums = -text_log_probs(live, base, inputs)  # faster, but its path depends on the other examples' lengths
+    else:  # the two paths round differently, and one record must not affect another's gradient
+        with fused_head(base):
+            sums = -live(**inputs, fused_lm_head=True).log_probs.float().sum(dim=1)
     return torch.div(sums, inputs["labels"][:, 1:].ne(IGNORE_INDEX).sum(dim=1))
 
 
