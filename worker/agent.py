@@ -257,6 +257,7 @@ class Agent:
             summed := summary_to_sum(offer, config.policy, loaded.summary, welcome)
         ):
             data = DataSummary(test_digest=summed.test_digest, status=CountsStatus.SUMMED.value)
+        data = DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if welcome.epsilon and data is None else data
         used = await asyncio.to_thread(preprocessing_to_send, config, welcome, loaded.preprocessing)
         enrolment = JoinDetails(welcome.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
         await record_egress(self._context, _join_entry(enrolment, offer.marks))

@@ -82,7 +82,7 @@ def log(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "table") -
     """List the operators' actions and the exports, with who made them.
 
     Without the built-in certificate authority, FOLDER is the coordinator's state_dir. The exit code is 1 if the log's
-    hash chain is broken.
+    hash chain is broken. Only a copy in syslog shows entries that were cut from the end.
     """
     file = (folder if (folder / ACTIONS_FILE).exists() else open_authority(folder).folder) / ACTIONS_FILE
     lines, columns = (

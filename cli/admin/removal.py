@@ -87,4 +87,4 @@ def report_of(removed: admin_pb2.RemoveSiteResponse) -> Iterator[str]:
     if is_in_head:
         yield "kept: its statistics in the closed-form head, even after `raflora rollback 0`"
     yield "kept: its name and the records of its rounds, in the journal and in backups"
-    yield f"to train without it: raflora site remove {plain(removed.site)} --retrain"
+    yield f"to train without it, unless the federation is private: raflora site remove {plain(removed.site)} --retrain"

@@ -133,6 +133,10 @@ def _caveats(past: TrainingHistory, measured: Measurements) -> Iterator[str]:
     data = past.settings.data
     if not measured.has_persons:
         yield "There is no result per person, because neither data.group_column nor data.group_by is set."
+    if budget := past.settings.policy.privacy:
+        yield f"This site's privacy budget, epsilon {budget.epsilon:g}, bounds every attack whatever this test finds."
+    if data.opt_out:
+        yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
     if data.test:
         yield "If data.test is from another source or period than data.train, the difference counts as leakage."
     if past.spared not in (None, held_out(data)):

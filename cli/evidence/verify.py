@@ -21,6 +21,8 @@ from raflora.v1 import status_pb2
 from raflora.worker.auth.certificates import identity_in
 from raflora.worker.guard import egress
 
+_MAX_SHOWN = 10  # problems
+
 
 @dataclass(frozen=True)
 class Receipts:
@@ -74,7 +76,7 @@ async def verify(
         print(json.dumps({"verdict": verdict, "problems": ordered, "notes": notes}, indent=2))
     else:
         first = f"{ordered[0]} ({counted(len(ordered), 'problem')} in all)" if ordered else "no difference was found"
-        print("\n".join([f"{plain(str(file))}: {verdict}: {first}", *map(plain, notes)]))
+        print("\n".join([f"{plain(str(file))}: {verdict}: {first}", *ordered[1:_MAX_SHOWN], *map(plain, notes)]))
     return ExitCode.FAILED if ordered else ExitCode.OK
 
 
@@ -135,7 +137,7 @@ def _differences(lines: Sequence[Line], receipts: Receipts) -> Iterator[tuple[fl
 
 def _notes(lines: Sequence[Line], sources: Sequence[Receipts], *, has_authority: bool) -> Iterator[str]:
     entries, signers = [line for line in lines if line.entry], [line.signer for line in lines if line.signer]
-    yield f"{sum('signature' in line.entry for line in entries)} of {len(entries)} entries are signed."
+    yield f"{len(signers)} of {len(entries)} entries have a valid signature."
     if signers:
         issued = "The federation's CA issued it." if has_authority else "Its issuer was not checked: pass --ca-file."
         yield f"The certificate is that of {signers[-1].subject}, with the key {signers[-1].key_digest}. {issued}"
@@ -145,5 +147,5 @@ def _notes(lines: Sequence[Line], sources: Sequence[Receipts], *, has_authority:
         yield f"Compared with {receipts.source}, which has {counted(len(receipts.updates), 'update')} of this site."
     unseen = "after the last update" if sources else "without --export or --identity"
     yield f"Entries that were cut from the end may go unnoticed {unseen}. Only updates are compared by their content."
-    for line in [line for line in entries if line.entry.get("kind") == egress.OPT_OUT][-1:]:
+    for line in [line for line in entries if line.entry.get("kind") == egress.OPT_OUT and not line.problem][-1:]:
         yield f"Since {line.entry.get('time')}: {line.entry.get('words')}."

@@ -5,8 +5,7 @@ from dataclasses import dataclass
 from raflora.cli.planning.cost import PlanInputs, weights_of
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.privacy.noise import Budget, whole_variance
-from raflora.common.recipe.rules import kept_gain
-from raflora.coordinator.global_adapter.noised_sums import signal_of_head
+from raflora.coordinator.global_adapter.noised_sums import expected_gain
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.privacy.budget import sum_delta
 
@@ -27,7 +26,8 @@ class SumsForecast:
         return (
             f"With epsilon {self.epsilon:g} at every site, expect about {100 * self.gain_kept:.0f} % of the gain over "
             f"chance that training without privacy reaches, and {100 * self.gain_kept_with_shared_noise:.0f} % with "
-            "shared noise. The estimate is fitted to a few classifiers, and can be 20 points off."
+            "shared noise. The estimate is fitted to a few classifiers, and can be far off. With a budget per person, "
+            "give --examples in persons."
         )
 
 
@@ -43,5 +43,5 @@ def forecast_sums(question: PlanInputs, budget: PrivacyPolicy) -> SumsForecast |
         for shares in (False, True)
     )
     return SumsForecast(
-        budget.epsilon, *(kept_gain(signal_of_head(layer, model.task, sum(records), each)) for each in (own, shared))
+        budget.epsilon, *(expected_gain(layer, model.task, sum(records), each) for each in (own, shared))
     )

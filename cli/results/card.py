@@ -17,6 +17,7 @@ from raflora.cli.results.preprocessing import describe_preprocessing, preprocess
 from raflora.cli.results.privacy_section import privacy_facts, privacy_tables
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
+from raflora.common.privacy import scores
 from raflora.common.tasks import Target, task_spec
 
 CARD_FILE = "README.md"
@@ -168,6 +169,10 @@ def _evaluation(origin: Origin) -> Iterator[str]:
         yield from (f"Results for {when}{note}:", "")
         yield from _metrics_table({"Clients (federated)": measured.federated, "Evaluators (central)": measured.central})
         yield from _levels_table(measured.levels)
+        if {scores.LOW, scores.CHANCE} <= measured.federated.keys():
+            is_chance = measured.federated[scores.LOW] <= measured.federated[scores.CHANCE]
+            warning = "**Warning:** the model is no better than chance. " * is_chance
+            yield from (f"{warning}The score is from noised counts: {scores.describe_score(measured.federated)}.", "")
     if best is not None:
         which = "this adapter" if best.round == origin.round else f"round {best.round}"
         value = value_of({best.metric: best.value}, best.metric)

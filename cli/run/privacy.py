@@ -18,6 +18,7 @@ from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
+from raflora.worker.personalization.history import read_history
 from raflora.worker.privacy.report import PrivacyReport, report_on
 
 _SHOWN = 20  # number of most recent rounds in the table
@@ -45,7 +46,9 @@ def privacy(
     if state is not None:
         if not state.is_dir():
             raise ConfigError(f"{state.absolute()}: there is no such folder; a worker's state_dir is expected")
-        report = report_on(state, None)
+        last = past.settings if (past := read_history(state)) else None  # the worker's, when it last joined
+        has_groups = last is not None and last.data.has_groups and not last.trainer.script
+        report = report_on(state, last.policy.privacy if last else None, has_groups=has_groups)
     else:
         set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
         settings, caveats = _with_policy(site_settings_of(config, set_))

@@ -16,7 +16,8 @@ import numpy as np
 from raflora.common.recipe.versions import FIRST, Recipe
 
 MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
-_MOST_KEPT, _HALF_KEPT = 0.92, 0.45  # fitted to docs/results/epsilon.csv
+_MOST_KEPT, _HALF_KEPT = 0.85, 0.47  # fitted to docs/results/epsilon.csv
+FORECAST_CLASSES = 64  # fewer count as this many, because two classes can be as hard to tell apart as many
 
 
 def muon_step(recipe: Recipe, learning_rate: float, *, corrected_sites: int = 0) -> float:
@@ -119,4 +120,4 @@ def private_step(recipe: Recipe, learning_rate: float, signal: float, slope: flo
 
 def kept_gain(signal: float) -> float:
     """Estimate the share of the gain over chance that a private federation keeps, from its `head_signal`."""
-    return _MOST_KEPT * signal / (signal + _HALF_KEPT)
+    return _MOST_KEPT * signal**2 / (signal**2 + _HALF_KEPT**2)

@@ -37,7 +37,7 @@ def without_identity(state: State, client_id: str, reason: str) -> State:
 
 
 def withdrawn(state: State, client_id: str) -> State:
-    """Erase a client, except for its ID, rank and weight in the published adapters.
+    """Erase a client, except for its ID, rank, weight and privacy budget in the published adapters.
 
     Its evaluations are anonymized and still count toward the means of their rounds.
     """
@@ -46,6 +46,7 @@ def withdrawn(state: State, client_id: str) -> State:
         max_rank=known.rank,
         num_examples=known.profile.num_examples if known.rounds_contributed else 0,
         evaluates_only=known.profile.evaluates_only,
+        privacy=known.profile.privacy if known.rounds_contributed else None,  # it still covers those updates
     )
     kept = Client(
         client_id=client_id,

@@ -16,7 +16,7 @@ from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.privacy.head_sums import Whitening
 from raflora.common.privacy.noise import Budget, whole_variance
 from raflora.common.privacy.queries import HEAD_QUERIES, MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest
-from raflora.common.recipe.rules import head_shares, head_signal, private_step, step_signal
+from raflora.common.recipe.rules import FORECAST_CLASSES, head_shares, head_signal, kept_gain, private_step, step_signal
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import Member
 from raflora.common.tasks import Target, task_spec
@@ -59,11 +59,16 @@ def announced(sites: Sequence[Client]) -> tuple[int, float]:
     return sum(site.profile.num_examples for site in sites), _whole_variance(budgets)
 
 
-def signal_of_head(layer: OutputLayer, task: str, records: int, variance: float) -> float:
-    """Return the `head_signal` of an output layer. A number counts as two classes."""
+def signal_of_head(layer: OutputLayer, task: str, records: int, variance: float, *, fewest: int = 2) -> float:
+    """Return the `head_signal` of an output layer, with at least `fewest` classes. A number counts as two."""
     classes = max(2, layer.num_classes, layer.num_targets)
     classes *= _TAG_DILUTION if task_spec(task).target is Target.TAGS else 1
-    return head_signal(records, classes, layer.num_features, variance)
+    return head_signal(records, max(fewest, classes), layer.num_features, variance)
+
+
+def expected_gain(layer: OutputLayer, task: str, records: int, variance: float) -> float:
+    """Estimate the share of the gain over chance that a private federation keeps."""
+    return kept_gain(signal_of_head(layer, task, records, variance, fewest=FORECAST_CLASSES))
 
 
 def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, total: Unmasked) -> tuple[Adapter, bytes]:

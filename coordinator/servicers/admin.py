@@ -45,7 +45,8 @@ def _recorded(method: _Method) -> _Method:
     async def recorded(self: "AdminServicer", request: Any, context: _Context) -> Any:
         outcome = "interrupted"
         try:
-            response, outcome = await method(self, request, context), "done"
+            response = await method(self, request, context)
+            outcome = "previewed" if getattr(request, "preview", False) else "done"
             return response
         except RafloraError as error:
             outcome = f"refused: {error}"

@@ -2,10 +2,10 @@
 
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.privacy.scores import CHANCE, LOW, describe_score
-from raflora.common.recipe.rules import kept_gain, step_signal
+from raflora.common.recipe.rules import step_signal
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.global_adapter.noised_sums import announced, signal_of_head
+from raflora.coordinator.global_adapter.noised_sums import announced, expected_gain
 from raflora.coordinator.manifest import Manifest
 
 TOO_FEW = "the data are too few for the privacy budget"
@@ -38,7 +38,7 @@ def size_warning(manifest: Manifest | None, state: State) -> str:
         return ""
     records, variance = announced(sites)
     if (layer := manifest.closed_form_layer) is not None:
-        is_enough = kept_gain(signal_of_head(layer, manifest.model.task, records, variance)) >= 0.5
+        is_enough = expected_gain(layer, manifest.model.task, records, variance) >= 0.5
     else:
         size = gradient_size(manifest.spec, manifest.adapter.global_rank)
         is_enough = step_signal(records, size, variance) >= manifest.recipe.half_step_signal

@@ -138,7 +138,7 @@ async def site_a_withdraws(run, config, sites, *, is_secure):
     assert "returned to the initial adapter" in said
     assert ("the head is trained" if is_secure else "the head is computed again") in said
     assert "may hold data of a site that has been removed" in await run("rollback", "2", *OPERATOR, code=None)
-    Path("opt-outs.csv").write_text("patient;date\r\n7;2026-01-01\r\n008;2026-01-02\r\n", encoding="utf-8-sig")
+    Path("opt-outs.csv").write_text("Patient_ID;date\r\n7;2026-01-01\r\n008;2026-01-02\r\n", encoding="utf-8-sig")
     sites[1] = sites[1].model_copy(update={"data": sites[1].data.model_copy(update={"opt_out": Path("opt-outs.csv")})})
     working = asyncio.gather(*map(work, sites[1:]))
     while is_secure and "second secure sum from the adapter" not in await run("status", *OPERATOR):
@@ -148,7 +148,7 @@ async def site_a_withdraws(run, config, sites, *, is_secure):
     assert "warning: holds data" not in await run("export", "without-a", "--with-client-names", *OPERATOR)
     a, b, *_ = read_origin(Path("without-a")).privacy.sites
     assert (a.has_withdrawn, a.updates, a.is_in_head, b.updates, b.is_in_head) == (True, 0, False, 2, not is_secure)
-    assert "persons who opted out: 2, with 4 records; listed but not found: 1" in await run("verify", "b", *OPERATOR)
+    assert "persons who opted out: 2, with 4 records; listed but not found: 0" in await run("verify", "b", *OPERATOR)
     sums = [entry for entry in egress.read_entries(Path("b"))[0] if entry["kind"] == egress.STATISTICS]
     assert len(sums) == (1 if is_secure else 2)
     assert stored(config).head.counted == (() if is_secure else ("b", "c", "d"))

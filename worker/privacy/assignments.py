@@ -18,6 +18,7 @@ from raflora.common.lora.codec import digest_of
 from raflora.common.privacy import scores
 from raflora.common.privacy.noise import noise_part, with_noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest, gradient_size, head_size
+from raflora.common.reports.counts import CountsStatus
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.worker.assignment import Assignment
 from raflora.worker.config import WorkerConfig
@@ -197,7 +198,7 @@ class NoisedEvaluation(_ClippedSum, SummedEvaluation):
         blob, mark = Blob(task.adapter.digest, 0), paid.mark if paid else ""
         await self._record_egress("evaluation", blob, num_examples, {}, egress.MASKED, training=mark, report=values)
         await self._record_egress("masking", Blob(digest_of(keys), len(keys)), 0, {}, task.masked.step.value)
-        return Evaluation(task, num_examples, {}, keys=keys)
+        return Evaluation(task, num_examples, {}, counts_status=CountsStatus.DIFFERENTIAL_PRIVACY.value, keys=keys)
 
 
 def _terms_of(digest: str, noise: float = 0.0, planned: LedgerEntry | None = None, attempt: int = 0) -> str:

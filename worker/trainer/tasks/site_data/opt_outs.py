@@ -24,8 +24,12 @@ def without_opt_outs(train: Sequence[Row], test: Sequence[Row], config: DataConf
         lines = read_text(config.opt_out.expanduser()).splitlines()
     except (OSError, NoText) as error:
         raise DataError(f"data.opt_out: {config.opt_out}: {getattr(error, 'strerror', error)}") from None
-    # An ID may hold a separator itself, so both the line and its first cell count.
-    listed = {frozenset(map(_key, (line, re.split("[,;\t]", line)[0]))) - {""} for line in lines} - {frozenset()}
+    cells = [[_key(cell) for cell in re.split("[,;\t]", line)] for line in lines]
+    header = cells[0] if cells and config.group_column and _key(config.group_column) in cells[0] else []
+    place = header.index(_key(config.group_column or "")) if header else 0
+    # An ID may hold a separator itself, so both the line and its cell count.
+    entries = list(zip(lines, cells, strict=True))[bool(header) :]
+    listed = {frozenset([_key(line), *own[place : place + 1]]) - {""} for line, own in entries if any(own)}
     wanted = frozenset[str]().union(*listed)
     keys = [[_key(group or "") for group in groups_of(rows, config)] for rows in (train, test)]
     kept, tested = (
