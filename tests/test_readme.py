@@ -51,4 +51,24 @@ def test_the_dirichlet_table_has_every_setting_of_its_csv_file():
 
 @pytest.mark.parametrize("page", ["README.md", RESULTS])
 def test_the_table_of_real_sources_has_every_source_of_its_csv_file(page):
-    assert [row[1:] for row in table_rows(page, "Model, sites and metric")] == [real_row(each) for each in SOURCES]
+    assert [row[1:7] for row in table_rows(page, "Model, sites and metric")] == [real_row(each) for each in SOURCES]
+
+
+def test_the_tables_of_private_federations_have_the_figures_of_their_csv_file():
+    rows = {(row["experiment"].removeprefix("epsilon-"), row["arm"]): row for row in measured("epsilon.csv")}
+
+    def score(*key):
+        return f"{100 * float(rows[key]['score']):.1f}" if rows[key]["score"] else f"{float(rows[key]['loss']):.2f}"
+
+    assert table_rows(RESULTS, "Epsilon") == [
+        [epsilon, *(score("intents", f"{noise}-{epsilon}") for noise in ("own", "shared", "curator"))]
+        for epsilon in "831"
+    ]
+    others = [(name, arm) for name, arm in rows if name != "intents" and arm in ("own-8", "shared-8")]
+    assert sorted(row[1:] for row in table_rows(RESULTS, "Model, records and metric")) == sorted(
+        [arm.removesuffix("-8"), score(name, "default"), score(name, arm)] for name, arm in others
+    )
+    ratios = (rows.get((source.removeprefix("real-"), "own-8")) for source in SOURCES[:3])
+    assert [row[7] for row in table_rows("README.md", "Model, sites and metric")[:3]] == [
+        f"{float(row['score_over_default']):.2f}" if row else "not run" for row in ratios
+    ]

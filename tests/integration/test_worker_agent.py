@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -75,6 +76,7 @@ async def test_the_egress_report_says_exactly_what_left(site: Site) -> None:
         "metrics": {"train_loss": 0.25},
         "words": "",
         "training": "",
+        "previous": sha256((site.state_dir / "egress.jsonl").read_bytes().splitlines(True)[0]).hexdigest(),
     }
     assert (evaluation["kind"], evaluation["size_bytes"], evaluation["metrics"]) == ("evaluation", 0, {"accuracy": 0.5})
 
