@@ -13,6 +13,8 @@ from raflora.coordinator.stores import backup as backup_module
 from raflora.coordinator.stores.backup import JOURNAL_FILE, MANIFEST_FILE, BackupSource, back_up, read_backup, restore
 from raflora.coordinator.stores.blobs import FileBlobs
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4}
 
 

@@ -6,6 +6,8 @@ import sys
 import pytest
 from canned_coordinator import Canned, serving
 
+pytestmark = pytest.mark.search
+
 HEAVY = {"torch", "transformers", "peft", "datasets", "sqlalchemy", "accelerate"}
 PROBE = """
 import sys

@@ -16,6 +16,8 @@ from raflora.cli.main import main
 from raflora.cli.support.connection import Connection
 from raflora.cli.watching.status import LiveView, watch_status
 
+pytestmark = pytest.mark.search
+
 SECONDS = 60
 
 

@@ -19,7 +19,7 @@ from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.privacy.ledger import trainings_in
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 FOR_ONE_ROUND = "[policy.privacy]\nepsilon = 1\nrounds = 1"
 

@@ -23,6 +23,8 @@ from raflora.worker.supervision.process import TaskFailed
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, EvaluationPlan, Load, Loaded, Train
 
+pytestmark = pytest.mark.search
+
 
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
@@ -167,7 +169,6 @@ def test_an_evaluator_needs_no_training_data_and_may_have_some() -> None:
         assert WorkerConfig.model_validate_json(config.model_dump_json()) == config, "as the trainer reads it"
 
 
-@pytest.mark.search
 @pytest.mark.torch
 @pytest.mark.timeout(300)
 async def test_an_evaluators_trainer_reads_only_the_test_data(tmp_path: Path) -> None:

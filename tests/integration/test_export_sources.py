@@ -14,6 +14,8 @@ from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
 from raflora.worker.peft_format import read_peft_folder
 
+pytestmark = pytest.mark.search
+
 
 @dataclass(frozen=True)
 class Federation:

@@ -18,6 +18,8 @@ from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.messages import Outcome, Task
 
+pytestmark = pytest.mark.search
+
 SEED = int(os.environ.get("RAFLORA_TEST_SEED", "20261123"))
 TRIALS = 96
 
@@ -27,7 +29,6 @@ def ruin(tmp_path_factory: pytest.TempPathFactory) -> Ruin:
     return asyncio.run(make_ruin(tmp_path_factory.mktemp("ruin")))
 
 
-@pytest.mark.search
 def test_no_flipped_byte_makes_a_wrong_adapter_in_silence(ruin: Ruin, tmp_path: Path) -> None:
     made = list(trials(ruin, SEED, TRIALS, tmp_path))
     assert [str(trial) for trial in made if not trial.is_good] == []

@@ -14,6 +14,8 @@ from raflora.coordinator.federation.state import Rules
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.messages import Outcome, Task
 
+pytestmark = pytest.mark.search
+
 
 async def insist(client: NumpyClient, task: Task, content: bytes) -> Outcome:
     """Retry while there is no disk space, as a worker does."""

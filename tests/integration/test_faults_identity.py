@@ -13,6 +13,8 @@ from raflora.common.errors import IdentityConflict
 from raflora.coordinator.membership.sessions import ALARM_SECONDS, REMEMBERED_SESSIONS, Sessions
 from raflora.worker.messages import Outcome, Progress
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4}
 ALARM = "two workers act as 'ada'"
 

@@ -25,6 +25,8 @@ from raflora.coordinator.engine import Engine, FederationClock
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.messages import Outcome, Progress, Task
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 LEASE_SECONDS, DEADLINE_SECONDS, HOUR = 90.0, 36_000.0, 3600.0
 SHORTEST_LEASE_SECONDS = 1.0

@@ -13,6 +13,8 @@ from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, encode
 from raflora.v1 import status_pb2
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 
 

@@ -19,7 +19,7 @@ from raflora.worker.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Load, ModelOrder, Train, Trained
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(240)]
 
 MEMBER = (sys.executable, tiny_member.__file__)
 PLAN = TrainingPlan(0.1, 1, 0.0, 4, 0.0, 1.0, 0, 1)
@@ -80,7 +80,6 @@ async def trainer(environment: None) -> AsyncIterator[TrainerProcess]:
         await trainer.stop()
 
 
-@pytest.mark.search
 async def test_a_group_outlives_what_fails_in_one_process_and_ends_with_one_that_is_killed(
     trainer: TrainerProcess, tmp_path: Path
 ) -> None:
@@ -121,7 +120,6 @@ async def stop_while_it_waits(trainer: TrainerProcess) -> None:
     assert working.cancelled()
 
 
-@pytest.mark.search
 def test_a_group_ends_with_its_agent(tmp_path: Path) -> None:
     agent = f"""
         import asyncio, os, signal
@@ -142,7 +140,6 @@ def test_a_group_ends_with_its_agent(tmp_path: Path) -> None:
     assert have_ended(tmp_path)
 
 
-@pytest.mark.search
 @pytest.mark.parametrize(
     "model",
     [

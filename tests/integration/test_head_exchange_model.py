@@ -19,7 +19,7 @@ from raflora.coordinator.aggregation.closed_form_head import label_impurity, ske
 from raflora.worker.config import CoordinatorAddress, DataConfig, LaunchConfig, ModelConfig, WorkerConfig
 from raflora.worker.run import work
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 CLASSES = {"ada": (0, 1), "bob": (1, 2)}  # each site lacks one
 

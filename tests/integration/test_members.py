@@ -39,6 +39,8 @@ from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import Blob, JoinDetails, Outcome, RankProfile
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
+pytestmark = pytest.mark.search
+
 
 @asynccontextmanager
 async def eve_at(folder: Path, **changes: Any) -> AsyncIterator[tuple[CoordinatorConfig, NumpyClient]]:

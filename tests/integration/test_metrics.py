@@ -19,6 +19,8 @@ from raflora.cli.main import main
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 BOARD = Path(__file__).resolve().parents[2] / "examples" / "grafana" / "board.json"
 PROMTOOL = shutil.which("promtool")
 

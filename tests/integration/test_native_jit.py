@@ -10,7 +10,7 @@ import pytest
 
 from raflora.worker.trainer_protocol import SOCKET_OPTION
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 VARIABLE = "TORCH_DISABLE_NATIVE_JIT"
 # torch reads the variable once, on import, so the program exits at that point and prints the value.

@@ -40,6 +40,8 @@ from raflora.worker.transport.client import CoordinatorClient, Credentials
 from raflora.worker.transport.retry import Clock, Retrier
 from raflora.worker.transport.wire_messages import task_of
 
+pytestmark = pytest.mark.search
+
 PLAN = TrainingPlan(
     learning_rate=0.1,
     local_steps=10,

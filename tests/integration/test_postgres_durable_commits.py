@@ -20,7 +20,7 @@ CREATE TABLE commits (written text, setting text);
 CREATE FUNCTION record_commit() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN INSERT INTO commits VALUES (TG_TABLE_NAME, current_setting('synchronous_commit')); RETURN NULL; END $$
 """
-pytestmark = needs_postgres
+pytestmark = [pytest.mark.search, needs_postgres]
 
 
 def connect(url: str) -> sql.Connection:

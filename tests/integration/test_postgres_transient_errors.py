@@ -12,7 +12,7 @@ from raflora.common.errors import Unavailable
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.leader_lock import LeaderLock
 
-pytestmark = needs_postgres
+pytestmark = [pytest.mark.search, needs_postgres]
 
 
 def connect(url: str) -> sql.Connection:

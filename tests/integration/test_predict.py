@@ -29,7 +29,7 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.prediction import tally
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 TEXTS, TAGS = "sequence-classification", ("O", "B-THING", "I-THING")
 Capture = pytest.CaptureFixture[str]
 
@@ -211,7 +211,6 @@ def test_answers_are_generated_from_the_training_prompt(tmp_path: Path, capsys: 
     assert report["metrics"]["exact_match"]["value"] == 0.5
 
 
-@pytest.mark.search
 def test_a_tally_does_not_keep_the_scores_of_a_million_records() -> None:
     found, rows = tally.ClassTally(lambda _: 1), [Row("", Path(), {})] * 1000
     scores = np.random.default_rng(0).dirichlet(np.ones(20), 1000)

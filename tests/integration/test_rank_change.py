@@ -22,6 +22,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.messages import JoinDetails, JoinResult, MemoryMeasurement, Outcome, RankProfile
 
+pytestmark = pytest.mark.search
+
 GIB = 1 << 30
 # 1 GiB plus 1 GiB per rank: the levels 2, 4 and 8 take 3, 5 and 9 GiB.
 MEASURED = MemoryMeasurement(base_bytes=GIB, bytes_per_rank=GIB, micro_batch=2, quantization="4bit")

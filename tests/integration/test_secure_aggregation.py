@@ -31,6 +31,8 @@ from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.privacy.report import report_on
 from raflora.worker.run import work
 
+pytestmark = pytest.mark.search
+
 
 async def played(folder: Path, **changes: object) -> tuple[Adapter, State]:
     """Run a federation to the end. Return its last adapter and its final state."""

@@ -19,6 +19,8 @@ from raflora.common.secure_aggregation.signatures import member_of, sign_offer, 
 from raflora.worker.auth.certificates import identity_in
 from raflora.worker.config import SitePolicy
 
+pytestmark = pytest.mark.search
+
 ATTEMPT = Attempt("m", 1, 1)
 
 

@@ -14,7 +14,7 @@ from raflora.cli.main import main
 from raflora.worker.trainer.self_test.cases import cases_for, run_case
 from raflora.worker.trainer.self_test.models import save_models
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 CASES = {case.name: case for case in cases_for(torch.device("cpu"))}
 # A broken bfloat16 kernel, for every process that starts with this file on its path. The forward pass stays correct.
@@ -73,7 +73,6 @@ def test_a_crash_is_reported_for_the_case_that_was_running() -> None:
     assert found == [("float32", Verdict.OK), ("4bit", Verdict.FAILED)]
 
 
-@pytest.mark.search
 def test_the_command_fails_only_the_path_with_a_broken_kernel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -23,6 +23,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.config import SitePolicy
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 
 
@@ -111,7 +113,6 @@ async def test_the_first_round_after_a_rollback_has_no_momentum(tmp_path: Path) 
     np.testing.assert_allclose(*found, atol=1e-5)
 
 
-@pytest.mark.search
 async def test_real_workers_follow_changes_under_secure_aggregation_as_far_as_their_policy_allows(
     tmp_path: Path, capsys
 ) -> None:
@@ -131,7 +132,6 @@ async def test_real_workers_follow_changes_under_secure_aggregation_as_far_as_th
     assert "learning rate 0.75; at most 0.5" in stored(config).clients["ada"].last_failure
 
 
-@pytest.mark.search
 @pytest.mark.timeout(900)
 async def test_a_crash_after_any_commit_gives_the_same_adapters(tmp_path: Path) -> None:
     """Copy the state after every commit, as a kill -9 would leave it, and play every copy to the end."""

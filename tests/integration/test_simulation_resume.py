@@ -14,6 +14,8 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.engine.run import execute_run
 from raflora.simulation.results import read_results
 
+pytestmark = pytest.mark.search
+
 
 def kill_in_the_middle(folder: Path, method: str, at_training: int) -> None:
     """Start the run in a subprocess and send it SIGKILL while a client trains."""

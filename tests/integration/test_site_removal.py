@@ -23,6 +23,8 @@ from raflora.worker.config import CoordinatorAddress
 from raflora.worker.messages import Outcome
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
+pytestmark = pytest.mark.search
+
 
 def flags_of(folder: Path, pem: Pem) -> list[str]:
     """Write the TLS files and return the command-line flags that name them."""

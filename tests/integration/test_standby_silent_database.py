@@ -22,7 +22,7 @@ from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.leader_lock import LeaderLock
 
 TAKEOVER_SECONDS = 12.0
-pytestmark = needs_postgres
+pytestmark = [pytest.mark.search, needs_postgres]
 
 
 class Relay:

@@ -15,6 +15,8 @@ from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores.leader_lock import LeaderLock
 from raflora.coordinator.stores.object_store.bucket import Bucket, new_copy
 
+pytestmark = pytest.mark.search
+
 URL = f"s3://{BUCKET}/digits"
 END_FIRST_PLACE = (
     "SELECT pg_terminate_backend(pid, 30000) FROM pg_locks WHERE locktype = 'advisory'"

@@ -23,6 +23,8 @@ from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 from raflora.v1 import admin_pb2
 from raflora.worker.messages import Blob, Outcome
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 2, "bob": 4}
 
 

@@ -15,6 +15,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.transport.channel import Keepalive, Tls, client_channel, rotating_server_credentials, server_options
 from raflora.v1 import status_pb2, status_pb2_grpc
 
+pytestmark = pytest.mark.search
+
 CALL_SECONDS = 30.0
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")

@@ -16,6 +16,8 @@ from raflora.worker.config import SitePolicy
 from raflora.worker.messages import Evaluation, TaskKind
 from raflora.worker.run import work as run_worker
 
+pytestmark = pytest.mark.search
+
 RANKS = {"ada": 4, "bob": 2, "eve": 2}
 
 

@@ -37,7 +37,7 @@ from raflora.worker.trainer_protocol import (
     to_line,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 RANK = 4
 
@@ -340,7 +340,6 @@ raise SystemExit(sorted(name for name in sys.modules if name == "grpc" or name.s
 """
 
 
-@pytest.mark.search
 def test_the_trainer_never_loads_grpc() -> None:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     done = subprocess.run(

@@ -22,6 +22,8 @@ from raflora.coordinator.servicers.access import MAX_CALLS
 from raflora.coordinator.servicers.requests import MAX_REQUEST_BYTES
 from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc
 
+pytestmark = pytest.mark.search
+
 linux = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="asks /proc")
 JOIN = "/raflora.v1.FederationService/Join"
 LITTLE = 256  # descriptors
@@ -60,7 +62,6 @@ def huge_join() -> bytes:
 
 
 @linux
-@pytest.mark.search
 async def test_silent_connections_leave_room_for_members_the_status_and_the_journal(tmp_path: Path) -> None:
     settings = settings_of(tmp_path / "federation", rounds__min_clients=1)
     with process(tmp_path / "federation", settings, LITTLE) as coordinator:

@@ -26,6 +26,8 @@ from raflora.cli.web.adapters import ExportCache
 from raflora.cli.web.follower import CoordinatorEndpoint
 from raflora.cli.web.web import DashboardOptions, settings_for
 
+pytestmark = pytest.mark.search
+
 SECONDS = 60.0
 
 

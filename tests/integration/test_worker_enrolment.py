@@ -22,6 +22,8 @@ from raflora.worker.config import CoordinatorAddress, TlsConfig
 from raflora.worker.run import work
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 
+pytestmark = pytest.mark.search
+
 
 @pytest.fixture
 def identities(tmp_path: Path) -> Identities:

@@ -24,7 +24,7 @@ from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.training import Diverged, Pruning, WorkOutcome, evaluate, train
 from raflora.worker.trainer_protocol import ModelOrder
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 EXACT: dict[str, Any] = {"learning_rate": 1e-2, "max_grad_norm": 1e9}
 

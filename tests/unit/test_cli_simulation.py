@@ -30,6 +30,8 @@ from raflora.simulation.results import Results, write_results
 from raflora.simulation.runner import ExperimentOutcome
 from raflora.simulation.schedule import first_plans
 
+pytestmark = pytest.mark.search
+
 SETTINGS = """
 name = "tiny"
 [model]

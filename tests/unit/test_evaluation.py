@@ -41,7 +41,7 @@ from raflora.worker.trainer_protocol import (
     to_line,
 )
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 PACE = EvaluationOptions(memory_batch=4, report=lambda *_: None)
 CITIES = ["Rome", "Paris or Lyon", "Oslo"]

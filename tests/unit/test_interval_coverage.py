@@ -11,6 +11,8 @@ from raflora.common.reports.report import report_of
 from raflora.worker.personalization.selection import difference, difference_of_counts
 from raflora.worker.trainer.measuring.record_scores import class_scores
 
+pytestmark = pytest.mark.search
+
 TRIALS = 300
 LEAST = 0.92  # 95 % minus 2.4 standard errors of so many trials
 LIMITS = CountLimits()

@@ -17,6 +17,8 @@ from raflora.coordinator.stores import journal as journal_module
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import SqlJournal, head_file
 
+pytestmark = pytest.mark.search
+
 REAL_EVERY, EVERY = journal_module.CHECKPOINT_EVERY, 8
 BODY = '"' + "x" * 20_000 + '"'
 # Fails every fsync of the database file (not of its log) once the file "broken" exists.

@@ -17,6 +17,8 @@ from raflora.cli.planning.dp_forecast import LORA, PrivateForecast, forecast_pri
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.privacy.accounting import noise_for
 
+pytestmark = pytest.mark.search
+
 SITES = tuple(site(name, 8, 1170) for name in "abcde")
 
 

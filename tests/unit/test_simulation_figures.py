@@ -16,6 +16,8 @@ from raflora.simulation.report.figures import draw_all, energy_above_smallest, g
 from raflora.simulation.report.plotting import Plot, inline_svg, styles_for, svg_of, write_png
 from raflora.simulation.results import GainRow, Results
 
+pytestmark = pytest.mark.search
+
 SVG = "{http://www.w3.org/2000/svg}"
 MIXED = {"raflora", "flexlora", "flora"}
 REFERENCES = {"all-rank-4", "all-rank-16"}

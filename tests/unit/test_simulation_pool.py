@@ -23,6 +23,8 @@ from raflora.simulation.results import RunRow, read_results
 from raflora.simulation.runner import RunsFailed, run_experiment
 from raflora.simulation.schedule import RunPlan, first_plans
 
+pytestmark = pytest.mark.search
+
 
 class PointsTrainer(Trainer):
     """An in-process trainer for the numpy_site model. It dies at request number `dies_at`."""

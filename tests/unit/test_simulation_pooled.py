@@ -20,6 +20,8 @@ from raflora.simulation.report.summary import rivals_of, summarize
 from raflora.simulation.results import Results, read_results
 from raflora.simulation.schedule import best_plans, check_arms, choices_of, first_plans
 
+pytestmark = pytest.mark.search
+
 POOLED, PRESET = {"pooled": True}, {"preset": "init"}
 
 

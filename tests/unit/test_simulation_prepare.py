@@ -26,7 +26,7 @@ from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import evaluate, train
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.search, pytest.mark.torch]
 
 
 @pytest.fixture

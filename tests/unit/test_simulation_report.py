@@ -11,6 +11,8 @@ from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.report.render import ExperimentReport, render
 from raflora.simulation.schedule import TuningChoice
 
+pytestmark = pytest.mark.search
+
 VOID = {"meta", "br", "hr", "img", "input", "link"}
 
 
