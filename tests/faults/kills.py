@@ -160,6 +160,7 @@ class _Federation:
         self._lives: Counter[str] = Counter()
         self._plans: dict[str, str] = {}  # for the running processes
         self._died_at: dict[str, float] = {}
+        self._is_listening = False  # until then, the coordinator does not handle SIGTERM
         write_settings(folder, setting)
 
     async def run(self) -> None:
@@ -194,6 +195,7 @@ class _Federation:
         what, key, status = await self._place.event(self._setting.stuck_seconds)
         match what:
             case "ready":
+                self._is_listening |= key == COORDINATOR
                 self._note_recovery(key)
             case "breach":
                 self.outcome.breaches += [
@@ -219,15 +221,15 @@ class _Federation:
             self._breach(f"{key} ended by itself with status {status}: {self._last_words(key)}")
 
     async def _until_ready(self) -> None:
-        while self._plans and not self.outcome.breaches:
+        while self._plans and not self.outcome.breaches and not self._is_listening:
             what, key, status = await self._place.event(self._setting.stuck_seconds)
-            if what == "ready":
-                return
+            self._is_listening |= (what, key) == ("ready", COORDINATOR)
             if what == "ended":
                 self._bury(key, status)
 
     async def _stop_coordinator(self) -> None:
         """Stop the coordinator with SIGTERM. If a planned kill comes first, restart it and try again."""
+        await self._until_ready()  # it may have been killed as the last site left
         while not self.outcome.breaches:
             self._place.signal(COORDINATOR, signal.SIGTERM)
             what, key, status = await self._place.event(self._setting.stuck_seconds)
@@ -242,6 +244,7 @@ class _Federation:
     def _start(self, key: str, plan: str | None = None) -> None:
         life = self._lives[key]
         self._lives[key] += 1
+        self._is_listening &= key != COORDINATOR
         text = self._plan_of(key, life) if plan is None else plan
         trace = f"trace={self._trace_of(key, life)}"
         self._plans[key] = ",".join(part for part in (text, trace) if part)
