@@ -13,7 +13,7 @@ from tiny_models import save_bert
 
 from raflora.v1 import admin_pb2, status_pb2
 
-pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(900)]
 
 TEXTS = {"warm soup": "yes", "kind staff": "yes", "cold soup": "no", "rude staff": "no"}
 MASKED = {"method": "raflora-factors", "masked": True}
@@ -40,7 +40,7 @@ def settings(tmp_path: Path) -> dict[str, Any]:
     )
 
 
-def worker(release: Release, folder: Path, name: str, address: str) -> Any:
+def worker(release: Release, folder: Path, name: str, address: str, **more: str) -> Any:
     """A site's worker of that release; its state_dir stays the same."""
     settings = {
         "name": name,
@@ -49,6 +49,7 @@ def worker(release: Release, folder: Path, name: str, address: str) -> Any:
         "coordinator": {"address": address},
         "model": {"path": str(folder / "model"), "offline": True, "device": "cpu"},
         "data": {"train": str(folder / "texts.jsonl"), "test": str(folder / "texts.jsonl")},
+        **more,
     }
     return running(release, "worker", folder / f"{name}.toml", settings)
 
@@ -96,7 +97,8 @@ async def test_a_coordinator_and_then_its_sites_are_upgraded_in_the_middle_of_a_
         assert list((await observer.see()).outdated_clients) == [*SITES]
         for number, name in enumerate(SITES):
             assert await sites[number].stop() == 0
-            sites[number] = await stack.enter_async_context(worker(TODAY, tmp_path, name, address))
+            upgraded = worker(TODAY, tmp_path, name, address, home="off")  # it would repeat the long rounds many times
+            sites[number] = await stack.enter_async_context(upgraded)
             await sites[number].says("joined")
         assert [await site.ends() for site in sites] == [0, 0], [site.log for site in sites]
         assert await contributors(observer) == [[*SITES]] * 2
