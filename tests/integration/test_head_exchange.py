@@ -27,6 +27,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, initial_adapter
 from raflora.common.lora.codec import Layout, decode
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
+from raflora.common.recipe.versions import LATEST, VERSIONS
 from raflora.common.system import failpoints
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.aggregation.closed_form_head import with_closed_form_head
@@ -50,7 +51,8 @@ def federation(folder: Path, **changes: Any) -> CoordinatorConfig:
 
 
 def head_of(parts: Iterable[HeadStatistics], layer: OutputLayer) -> Mapping[str, np.ndarray]:
-    solved = with_closed_form_head(Adapter(initial_adapter(SPEC, 1, seed=0).modules, {}), layer, reduce(add, parts))
+    headless = Adapter(initial_adapter(SPEC, 1, seed=0).modules, {})
+    solved = with_closed_form_head(headless, layer, reduce(add, parts), recipe=VERSIONS[LATEST])
     assert solved is not None
     return solved.tensors
 

@@ -174,6 +174,7 @@ async def test_a_join_sends_the_documented_profile_and_nothing_else(site: Watche
         "follows_conventions",
         "masks_cores",
         "sums_reports",
+        "adds_noised_sums",
     }
     profile = {field.name: value for field, value in join.profile.ListFields()}
     told_of_data = {"num_examples": 40, "num_eval_examples": 40}
