@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
+import numpy as np
 import pytest
 import torch
 from browser import DRIVER, browsing
@@ -74,9 +75,11 @@ def check_against_scikit_learn(report: pb.MetricsReport, folder: Path, records: 
         (row, column): matrix[row, column] for row, column in zip(*matrix.nonzero(), strict=True)
     }
     for index, one in enumerate(report.classes[:3]):
-        is_own = [label == index for label in true]
-        areas = [f(is_own, scores[:, index]) for f in (reference.roc_auc_score, reference.average_precision_score)]
-        assert [one.metrics["auroc"].value, one.metrics["pr_auc"].value] == pytest.approx(areas, abs=0.005)
+        is_own = np.equal(true, index)
+        for name, area in (("auroc", reference.roc_auc_score), ("pr_auc", reference.average_precision_score)):
+            # Sites evaluate a quantized download, which may order nearly equal scores differently from the export.
+            low, high = (area(is_own, scores[:, index] + shift * is_own) for shift in (-0.001, 0.001))
+            assert low - 0.005 <= one.metrics[name].value <= high + 0.005
     assert not report.classes[3].metrics
 
 
