@@ -124,7 +124,7 @@ def step_costs(width: int, turns: int) -> dict[Core, list[StepCost]]:
         if core.rank and not core.is_beside:
             return replace(run, lora_rank=core.rank, order=replace(order, trains_core=True))
         frozen_ranks = (core.rank or GLOBAL_RANK) - SITE_RANK
-        return replace(run, frozen_ranks=frozen_ranks, order=replace(order, core_beside=core.rank))
+        return replace(run, frozen_ranks=frozen_ranks, order=replace(order, extra_core_rank=core.rank))
 
     def stepping(core: Core) -> StepCost:
         ends: list[float] = []
@@ -168,7 +168,7 @@ def uploaded(manifest: Manifest, blobs: FileBlobs) -> Aggregate:
     def trained(own: int) -> Adapter:
         if not manifest.trains_core:
             slice_ = trained_adapter(first, own, rng)
-            return shaken(with_zero_cores(slice_, rank)) if manifest.core_beside else slice_
+            return shaken(with_zero_cores(slice_, rank)) if manifest.extra_core_rank else slice_
         return shaken(first)
 
     def shaken(adapter: Adapter) -> Adapter:

@@ -158,7 +158,7 @@ def _download(folder: Path, manifest: Manifest) -> Train:
     path.write_bytes(encode(manifest.first_adapter() if manifest.trains_core else own, adapter.wire_dtype))
     plan = replace(manifest.plan(2, "site"), local_steps=2, local_epochs=0.0)
     request = Train(str(path), str(folder / "update"), rank, manifest.scaling(rank), adapter.wire_dtype.value, plan)
-    request = replace(request, trains_core=manifest.trains_core, core_beside=manifest.core_beside)
+    request = replace(request, trains_core=manifest.trains_core, extra_core_rank=manifest.extra_core_rank)
     if not manifest.remainder_bytes(rank):
         return request
     codes = {
@@ -170,9 +170,9 @@ def _download(folder: Path, manifest: Manifest) -> Train:
 
 def _correct_drift(folder: Path, manifest: Manifest, request: Train) -> tuple[Train, dict[str, int]]:
     """Store the results of two rounds as the agent does, and return the third round's request with its drift."""
-    layout, rank = manifest.update_layout(RANK), manifest.core_beside
+    layout, rank = manifest.update_layout(RANK), manifest.extra_core_rank
     Path(request.update_path).write_bytes(layout.header.ljust(layout.size_bytes, b"\0"))
-    terms = JoinTerms(manifest.spec, manifest.digest, layout.dtype, RANK, 1, 1, 1.0, rank, core_beside=rank)
+    terms = JoinTerms(manifest.spec, manifest.digest, layout.dtype, RANK, 1, 1, 1.0, rank, extra_core_rank=rank)
     task = Task(TaskKind.TRAIN, 1, 1, 1, RANK, request.scaling, Blob("", 0), request.plan, manifest.digest)
     stores = [DriftStore(folder, terms, replace(task, round=number)) for number in (1, 2, 3)]
     stores[0].keep(request)
@@ -198,8 +198,8 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
     with meter:
         meter.count(model.live.parameters())
         own, remainder, drift = (read(request, model.spec) for read in (read_slice, read_remainder, read_drift))
-        has_core = bool(request.core_beside) and not variant.uses_dp_sgd
-        write_adapter(model, own, scaling=request.scaling, remainder=remainder, core_beside=has_core, drift=drift)
+        has_core = bool(request.extra_core_rank) and not variant.uses_dp_sgd
+        write_adapter(model, own, scaling=request.scaling, remainder=remainder, has_extra_core=has_core, drift=drift)
         if request.trains_core:
             summed = Summed(examples, [[number] for number in range(len(examples))], collator)
             values = clipped_sum(model, summed, SumRequest(Query.GRADIENTS, 1.0), given.batch, report)
@@ -217,7 +217,7 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
                 before = meter.live_bytes
                 _held = ClippedGradients(model, collator, collected, 1)._gradients(examples[:1])
                 found["one example's gradients"] = meter.live_bytes - before
-    update = read_update(model, core_beside=request.core_beside)
+    update = read_update(model, extra_core_rank=request.extra_core_rank)
     return {"upload": len(encode(update, WireDtype(request.wire_dtype)))} | found
 
 

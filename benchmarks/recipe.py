@@ -88,7 +88,7 @@ def step_ratio(width: int, turns: int) -> Median:
     examples = [{"input_ids": ids, "labels": ids} for ids in texts]
 
     def round_of(plan: TrainingPlan) -> None:
-        write_adapter(model, own, scaling=1.0, remainder=rest, core_beside=True)
+        write_adapter(model, own, scaling=1.0, remainder=rest, has_extra_core=True)
         train(model, examples, plan, collator=collator, memory_batch=None, report=lambda *_: None)
 
     plans = {"adamw": PLAN, "muon": replace(PLAN, muon_step=0.01)}

@@ -77,18 +77,18 @@ def kept_rounds(state: State, keep_rounds: int) -> list[int]:
     return [number for number in kept if may_return_to(state, number)]
 
 
-async def roll_back(foundation: CoordinatorContext, number: int) -> Transition:
+async def roll_back(context: CoordinatorContext, number: int) -> Transition:
     """Make a kept adapter the global one. Raises InvalidRequest if it is gone, or CorruptStore if it is damaged."""
-    state = foundation.engine.state
-    kept = kept_rounds(state, foundation.config.store.keep_rounds)
+    state = context.engine.state
+    kept = kept_rounds(state, context.config.store.keep_rounds)
     wanted = {number, *state.lineage_of(number)} if number in kept else set()  # any of them may become the best one
     digests = {each: record.adapter_digest for each in kept if each in wanted and (record := state.record_of(each))}
     with ExitStack() as pins:
         for digest in digests.values():
-            pins.enter_context(foundation.pinned(digest))
+            pins.enter_context(context.pinned(digest))
         for each, digest in digests.items():
             try:
-                await foundation.in_store(foundation.blobs.verify, digest)
+                await context.in_store(context.blobs.verify, digest)
             except UnknownBlob:  # store.keep_rounds was lower when the adapter was due for deletion
                 kept.remove(each)
             except CorruptStore:
@@ -96,8 +96,8 @@ async def roll_back(foundation: CoordinatorContext, number: int) -> Transition:
                     raise
                 kept.remove(each)
         if number in kept:
-            initial = training_of(foundation.known_manifest.training)
-            return await foundation.engine.submit(RollBack(initial, number, tuple(sorted(wanted.intersection(kept)))))
+            initial = training_of(context.known_manifest.training)
+            return await context.engine.submit(RollBack(initial, number, tuple(sorted(wanted.intersection(kept)))))
     why = "has not been published" if number > state.round else "is no longer kept (store.keep_rounds)"
     why = why if may_return_to(state, number) else "may hold data of a site that has been removed"
     others = f"the kept rounds are {', '.join(map(str, kept))}" if kept else "no round is kept yet"

@@ -265,8 +265,8 @@ class CoordinatorContext:
     def warnings(self) -> list[str]:
         """Return a warning for each storage problem. docs/how-to/troubleshooting.md explains what to do."""
         refusal = f"uploads are refused: {self.disk.refusal}" if self.disk.refusal else ""
-        trouble = "" if self.blobs.trouble in self.obstacle else self.blobs.trouble
-        return [warning for warning in (self.obstacle, refusal, trouble) if warning]
+        last_error = "" if self.blobs.last_error in self.obstacle else self.blobs.last_error
+        return [warning for warning in (self.obstacle, refusal, last_error) if warning]
 
     def _granted_ranks(self) -> set[int]:
         return {client.rank for client in self.engine.state.clients.values()}

@@ -221,7 +221,7 @@ class Manifest:
         return core_spec(self.spec, self.adapter.global_rank) if self.trains_core else self.spec
 
     @property
-    def core_beside(self) -> int:
+    def extra_core_rank(self) -> int:
         """The rank of the core matrix that every client trains alongside its slice, or 0 if there is none."""
         return self.adapter.global_rank if self.adapter.core else 0
 
@@ -243,7 +243,7 @@ class Manifest:
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
-        return slice_and_core_spec(self.spec, self.core_beside) if self.core_beside else self.trained_spec
+        return slice_and_core_spec(self.spec, self.extra_core_rank) if self.extra_core_rank else self.trained_spec
 
     def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update at this rank."""
@@ -314,7 +314,7 @@ class Manifest:
 
     def slice_of(self, adapter: Adapter, rank: int) -> Adapter:
         """Return the slice of an effective global adapter that a client of this rank trains."""
-        if self.core_beside:
+        if self.extra_core_rank:
             adapter = Adapter({name: balanced(name, f) for name, f in adapter.modules.items()}, adapter.tensors)
         return slice_adapter(adapter, rank, scaling=self.scaling(rank))
 

@@ -146,10 +146,10 @@ class CoordinatorService:
         self.sessions = Sessions()
         self.engine = Engine(config.name, journal, self._start_command, replayed=replayed)
         self._cached_explanation: tuple[object, str] | None = None  # (cache key, text), for large cohorts
-        self.foundation = CoordinatorContext(config, self.engine, blobs, read_adapter)
-        self.intake = Intake(self.foundation, self.known_member, self.security.organisation_of)
-        self.masked = MaskedRounds(self.foundation, self.known_member, self.intake.ledger.check_examples)
-        self._publisher = Publisher(self.foundation, on_published, on_best)
+        self.context = CoordinatorContext(config, self.engine, blobs, read_adapter)
+        self.intake = Intake(self.context, self.known_member, self.security.organisation_of)
+        self.masked = MaskedRounds(self.context, self.known_member, self.intake.ledger.check_examples)
+        self._publisher = Publisher(self.context, on_published, on_best)
         self._revocation = Revocation(self.engine, self.security.gate)
         self._invitations = Invitations(self.engine, self.security.registry, self.counters.loading)
         self.removal = Removal(self.engine, self.security, self._publisher.after_removal)
@@ -167,21 +167,21 @@ class CoordinatorService:
                 self._commands.create_task(self._invitations.watch())
             self._commands.create_task(self._publisher.watch_best())
             self._commands.create_task(self._publisher.watch_attempts())
-            await self.foundation.when_there_is_room("startup is not finished", self._start)
+            await self.context.when_there_is_room("startup is not finished", self._start)
 
     def close(self) -> None:
         """Shut down the background processes and threads."""
         self.intake.close()
         self._publisher.close()
-        self.foundation.close()
+        self.context.close()
 
     async def _start(self) -> None:
         try:
             await self._apply_rules()
         finally:
             self.has_rules.set()
-        await self.foundation.on_disk(self.blobs.settle, self.engine.state.required_blobs)
-        await self.foundation.found_from_file()
+        await self.context.on_disk(self.blobs.settle, self.engine.state.required_blobs)
+        await self.context.found_from_file()
         await self._publisher.sweep()
 
     def _start_command(self, command: Command) -> None:
@@ -190,7 +190,7 @@ class CoordinatorService:
     async def _merge(self, command: Command) -> None:
         # Apply revocations first: a site revoked before the round closed is never aggregated, even in a fast round.
         what = f"round {command.number} is closed but not yet aggregated"
-        await self.foundation.when_there_is_room(what, self._revocation.apply)
+        await self.context.when_there_is_room(what, self._revocation.apply)
         await self._publisher.carry_out(command)
 
     # ------------------------------------------------------------ membership
@@ -205,11 +205,11 @@ class CoordinatorService:
             client_id, max(request.profile.num_examples, request.profile.num_eval_examples)
         )
         check_digest(base_model_digest, whose)
-        if self.foundation.manifest is None:
+        if self.context.manifest is None:
             check_adapter_size(self.config.limits, spec, self.config.adapter.global_rank, whose)
-        await self.foundation.found_if_new(spec, base_model_digest, whose)
-        check_base_model(self.foundation.known_manifest.base_model_digest, base_model_digest, whose)
-        check_spec(self.foundation.known_manifest, spec, whose)
+        await self.context.found_if_new(spec, base_model_digest, whose)
+        check_base_model(self.context.known_manifest.base_model_digest, base_model_digest, whose)
+        check_spec(self.context.known_manifest, spec, whose)
         request = replace(request, profile=self._with_checked_offer(client_id, profile))
         await self._invitations.note()  # before this client can complete the first cohort
         known = self.engine.state.clients.get(client_id)
@@ -326,7 +326,7 @@ class CoordinatorService:
         """Check that the client may download this blob, and return its digest. Raises UnknownBlob."""
         await self.known_member(client_id, enrol_key)
         check_digest(digest, f"client {client_id!r}")
-        state, slices = self.engine.state, self.foundation.slices
+        state, slices = self.engine.state, self.context.slices
         assignment = state.open.assignment_of(client_id) if state.open else None
         # An assigned slice stays valid after a restart, when the slice cache is still empty.
         is_own = assignment is not None and (
@@ -353,7 +353,7 @@ class CoordinatorService:
         return self._cached_explanation[1]
 
     def _explained(self, *, to_sites: bool) -> str:
-        if self.foundation.is_founding:
+        if self.context.is_founding:
             return "initializing from adapter.spec"
         known = self.engine.state, self.engine.now
         return explain(*known) + self.counters.loading.beside(*known, to_sites=to_sites)
@@ -369,7 +369,7 @@ class CoordinatorService:
 
         Raises NothingPublished, NoBestAdapter, InvalidRequest or WrongRank.
         """
-        manifest, state = self.foundation.known_manifest, self.engine.state
+        manifest, state = self.context.known_manifest, self.engine.state
         if state.round == 0 and manifest.warm_start is None:
             raise NothingPublished("round 1 is not finished, so there is no trained adapter yet")
         if best and state.best is None:
@@ -383,13 +383,13 @@ class CoordinatorService:
                 raise InvalidRequest(f"round {round} is not among the kept rounds, {listed} (store.keep_rounds)")
             digest, number = state.history[round - 1].adapter_digest, round
         rank = rank or manifest.adapter.global_rank
-        return PublishedSlice(await self.foundation.slices.to_keep(digest, rank), rank, number)
+        return PublishedSlice(await self.context.slices.to_keep(digest, rank), rank, number)
 
     # ------------------------------------------------------------ inside
 
     def _with_checked_offer(self, client_id: str, profile: Profile) -> Profile:
         """Keep a client's offer of head statistics only if the federation can use it, and note its organization."""
-        layer = self.foundation.known_manifest.closed_form_layer
+        layer = self.context.known_manifest.closed_form_layer
         sends = profile.sends_statistics and layer is not None and layer.width <= MAX_WIDTH
         needs_organisation = sends or self.config.recovery.max_rollbacks or caps_rare_ranks(self.config)
         organisation = self.security.organisation_of(client_id) if needs_organisation else ""
@@ -403,7 +403,7 @@ class CoordinatorService:
 
     async def _apply_rules(self) -> None:
         """Apply the settings that may change with a restart, such as round scheduling."""
-        manifest = self.foundation.manifest
+        manifest = self.context.manifest
         if manifest is not None:
             configured = Manifest.of(self.config, manifest.spec, manifest.base_model_digest)
             wanted = replace(configured, warm_start=manifest.warm_start).rules
@@ -413,17 +413,17 @@ class CoordinatorService:
     async def _rebuild_slice(self, assignment: Assignment) -> None:
         """Rebuild a corrupt slice, so that neither the retry nor other clients of this rank receive corrupt bytes."""
         try:
-            await self.foundation.slices.mend(self.engine.state.start_digest, assignment.rank, assignment.slice_digest)
+            await self.context.slices.mend(self.engine.state.start_digest, assignment.rank, assignment.slice_digest)
         except CorruptStore as error:  # from now on, every task request gets this error
             log.error("the global adapter is damaged, so no slice can be made of it", why=str(error))
 
     async def _claim(self, opened: OpenRound, assignment: Assignment, session: str, takes_fine: bool) -> Task | None:
-        manifest, client_id = self.foundation.known_manifest, assignment.client_id
+        manifest, client_id = self.context.known_manifest, assignment.client_id
         held_token = self.sessions.lease_of(client_id, session)
         is_first = not assignment.lease_token and not assignment.failures
         if not is_first and assignment.lease_token != held_token:
             self._check_rate_limit(client_id)
-        state, slices = self.engine.state, self.foundation.slices
+        state, slices = self.engine.state, self.context.slices
         reference = await slices.slice_of(state.start_digest, assignment.rank)
         is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
         remainder = None
@@ -472,4 +472,4 @@ class CoordinatorService:
     def _sum_request(self, state: State, opened: OpenRound) -> SumRequest:
         digest = state.head.statistics_digest if state.head and opened.kind is Kind.STATISTICS else ""
         whitening = self.blobs.verify(digest).read_bytes() if digest else b""
-        return sum_request(self.foundation.known_manifest, state, opened, whitening)
+        return sum_request(self.context.known_manifest, state, opened, whitening)

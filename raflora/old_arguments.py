@@ -1,4 +1,4 @@
-"""The keyword arguments of earlier releases, mapped to the current ones. `old_names.py` applies this table.
+"""The keyword arguments and members of earlier releases, mapped to the current ones. `old_names.py` applies the tables.
 
 A function in the table is wrapped when its module is imported, so that its own code knows only the current names.
 `tests/unit/test_old_signatures.py` makes the old calls.
@@ -7,6 +7,7 @@ A function in the table is wrapped when its module is imported, so that its own 
 from collections.abc import Callable, Mapping
 from copy import copy
 from functools import wraps
+from inspect import iscoroutinefunction
 from operator import attrgetter
 from types import ModuleType
 from typing import Any, TypeAlias
@@ -22,34 +23,75 @@ def _update_options(masked: bool) -> Keywords:
     return {"updates": UpdateOptions(masked=masked)}
 
 
+_CORE_RANK: Mapping[str, Replacement] = {"core_beside": "extra_core_rank"}
+_HAS_CORE: Mapping[str, Replacement] = {"core_beside": "has_extra_core"}
+_CONTEXT: Mapping[str, Replacement] = {"foundation": "context"}
+
 # Current module, without `raflora.`: {function, class or method: {old keyword: replacement}}.
 ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
+    "cli.diagnosis.self_test": {"checks_in": {"trouble": "failure"}},
+    "cli.planning.budget_costs": {"utility_curve_for": {"has_core_beside": "has_extra_core"}},
+    "cli.planning.footprint": {"StepSetting": _CORE_RANK},
     "cli.setup.init": {"init": {"masked": _update_options}},
     "cli.setup.init_model": {"model_settings": {"asks": "ask"}},
     "common.lora.tensor_file": {"check_header": {"layout": "expected"}},
+    "common.text.disclosure": {"describe_update": _HAS_CORE},
+    "coordinator.adjustments": {"roll_back": _CONTEXT},
     "coordinator.aggregation.method": {"Method": {"merge_taught": "merge_with_core"}},
     "coordinator.aggregation.stacking": {name: {"taught": "core_change"} for name in ("combine", "truncated_stack")},
     "coordinator.federation.transitions.operating": {name: {"_now": "now"} for name in ("evict", "revoke", "withdraw")},
     "coordinator.federation.rounds": {"Tally": {"updates": "done"}},
+    "coordinator.global_adapter.publishing": {"Publisher.__init__": _CONTEXT},
+    "coordinator.incoming.intake": {"Intake.__init__": _CONTEXT},
+    "coordinator.incoming.updates": {
+        f"{name}.__init__": _CONTEXT for name in ("MaskedUpdates", "UnmaskedUpdates", "StatisticsUploads")
+    },
     "coordinator.membership.loading": {"PendingJoins.beside": {"tells_reasons": lambda tells: {"to_sites": not tells}}},
+    "coordinator.secure_aggregation.relay": {"MaskedRounds.__init__": _CONTEXT},
     "coordinator.service": {"Counters": {"refusals": None}},
+    "simulation.clients.local_work": {"LocalTask": _CORE_RANK},
     "simulation.engine.federation": {name: {"standing": "checkpoint"} for name in ("CheckpointUpdate", "publish_next")},
     "simulation.engine.personalization": {"FinishedFederation": {"standing": "checkpoint"}},
-    "worker.messages": {"HandshakeResult": {"hands_out_remainder": "gives_whole_adapter"}},
+    "worker.context": {"JoinTerms": _CORE_RANK},
+    "worker.messages": {
+        "HandshakeResult": {"hands_out_remainder": "gives_whole_adapter", "has_core_beside": "has_extra_core"}
+    },
+    "worker.personalization.on_demand": {"request_personalization": {"on_standing": "on_progress"}},
+    "worker.trainer.measuring.dry_run": {"put_adapter": _HAS_CORE},
+    "worker.trainer.model.adapter": {"write_adapter": _HAS_CORE, "read_update": _CORE_RANK},
+    "worker.trainer_protocol": {"ModelOrder": _CORE_RANK, "Train": _CORE_RANK},
+}
+# The same for methods and attributes that are no keywords: {module: {class: {old name: current name}}}.
+MEMBERS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
+    "coordinator.federation.state": {"Client": {"standing": "status"}, "State": {"standing_of": "status_of"}},
+    "coordinator.manifest": {"Manifest": {"core_beside": "extra_core_rank"}},
+    "coordinator.service": {"CoordinatorService": {"foundation": "context"}},
+    "coordinator.stores.blobs": {"FileBlobs": {"trouble": "last_error"}},
+    "coordinator.stores.object_store.bucket": {"Bucket": {"trouble": "last_error"}},
+    "simulation.engine.run_store": {"RunStore": {"standing": "checkpoint"}},
+    "worker.messages": {"HandshakeResult": {"core_beside": "extra_core_rank"}},
+    "worker.trainer.tasks.language.tokens": {"Tokens": {"said": "reference_text"}},
 }
 
 
 def accept_old_arguments(module: ModuleType) -> None:
-    """Wrap the module's functions that are in the table. A class also gets its renamed fields as properties."""
-    for path, replacements in ARGUMENTS[module.__name__.removeprefix("raflora.")].items():
+    """Wrap the module's functions that are in the table. A class also gets its renamed members as properties."""
+    key = module.__name__.removeprefix("raflora.")
+    for name, members in MEMBERS.get(key, {}).items():
+        _add_aliases(getattr(module, name), members)
+    for path, replacements in ARGUMENTS.get(key, {}).items():
         parent, _, name = path.rpartition(".")
         owner = getattr(module, parent) if parent else module
         if isinstance(found := getattr(owner, name), type):
             owner, name = found, "__init__"
-            for old, new in replacements.items():
-                if isinstance(new, str):
-                    setattr(owner, old, property(attrgetter(new)))
+            _add_aliases(owner, replacements)
         setattr(owner, name, _translating(getattr(owner, name), replacements))
+
+
+def _add_aliases(owner: type, replacements: Mapping[str, Replacement]) -> None:
+    for old, new in replacements.items():
+        if isinstance(new, str):
+            setattr(owner, old, property(attrgetter(new)))
 
 
 def plan_of(plan: object) -> object:
@@ -64,7 +106,11 @@ def _translating(function: Callable[..., Any], replacements: Mapping[str, Replac
             keywords = _current_keywords(keywords, replacements)
         return function(*arguments, **keywords)
 
-    return call
+    @wraps(function)
+    async def call_async(*arguments: Any, **keywords: Any) -> Any:
+        return await call(*arguments, **keywords)
+
+    return call_async if iscoroutinefunction(function) else call
 
 
 def _current_keywords(keywords: Keywords, replacements: Mapping[str, Replacement]) -> Keywords:

@@ -116,7 +116,7 @@ def _spec_of(old: str, imported_as: str) -> ModuleSpec | None:
 
 def _with_old_names(found: ModuleSpec | None, module: str) -> ModuleSpec | None:
     """Give the module a `__getattr__` that resolves its old names, and its functions their old arguments."""
-    from raflora.old_arguments import ARGUMENTS, accept_old_arguments  # noqa: PLC0415
+    from raflora.old_arguments import ARGUMENTS, MEMBERS, accept_old_arguments  # noqa: PLC0415
 
     if found is None or found.loader is None:
         return found
@@ -133,7 +133,7 @@ def _with_old_names(found: ModuleSpec | None, module: str) -> ModuleSpec | None:
         accept_old_arguments(created)
 
     loader.create_module = create_module
-    if module in ARGUMENTS:
+    if module in ARGUMENTS or module in MEMBERS:
         loader.exec_module = exec_module
     return found
 

@@ -167,7 +167,7 @@ class NumpyClient:
     wire_dtype: WireDtype = WireDtype.FLOAT32
     is_too_old: bool = False  # acts as an old release that ignores the plan's `freezes_lora_A`
     trains_core: bool = False
-    core_beside: int = 0  # the rank of the core matrices that it sends with its slice
+    extra_core_rank: int = 0  # the rank of the core matrices that it sends with its slice
     sent: dict[int, bytes] = field(default_factory=dict)  # by round
     received: dict[int, bytes] = field(default_factory=dict)  # by round
     scalings: dict[int, float] = field(default_factory=dict)
@@ -212,8 +212,8 @@ class NumpyClient:
             name: Factors(f.lora_A if is_frozen else _shaken(f.lora_A, noise), _shaken(f.lora_B, noise))
             for name, f in start.modules.items()
         }
-        if self.core_beside:
-            start = with_zero_cores(start, self.core_beside)
+        if self.extra_core_rank:
+            start = with_zero_cores(start, self.extra_core_rank)
         tensors = {name: _shaken(tensor, noise) for name, tensor in start.tensors.items()}
         content = encode(Adapter(modules, tensors), self.wire_dtype)
         self.sent[task.round], self.scalings[task.round] = content, task.scaling

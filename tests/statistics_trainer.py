@@ -96,8 +96,8 @@ def main() -> None:
             case Train():
                 given = decode(Path(request.slice_path).read_bytes(), Layout(SPEC, request.lora_rank), "slice")
                 head = {name: tensor + 0.5 for name, tensor in given.tensors.items()}
-                if request.core_beside:
-                    cores = with_zero_cores(Adapter(given.modules, {}), request.core_beside).tensors
+                if request.extra_core_rank:
+                    cores = with_zero_cores(Adapter(given.modules, {}), request.extra_core_rank).tensors
                     head |= {name: core + 1 for name, core in cores.items()}
                 Path(request.update_path).write_bytes(encode(Adapter(tiny_trainer.trained(given).modules, head)))
                 answer = to_line(Trained(NUM_EXAMPLES, 1.5, {"train_loss": 0.25}, request.privacy is not None))

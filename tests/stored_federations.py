@@ -47,7 +47,7 @@ async def play(config, stop_at_round=0, interventions=False):
     """Let five clients work until a round's first update is in, or to the end. Return the plans and the adapter."""
     plans = []
     async with serving(config) as address, observing(address) as observer:
-        clients = [NumpyClient(address, name, rank, 40, core_beside=8) for name, rank in RANKS.items()]
+        clients = [NumpyClient(address, name, rank, 40, extra_core_rank=8) for name, rank in RANKS.items()]
         try:
             for client in clients:
                 profile = RankProfile(client.rank, "cpu", 1 << 30, 40, sends_statistics=True)

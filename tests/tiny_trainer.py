@@ -94,8 +94,8 @@ def _work(request: Train | Evaluate | DryRun, mishap: str) -> Answer:
     if mishap == "by_chance":
         noise = request.plan.seed % 997 / 1e4
         after = Adapter({name: Factors(f.lora_A, f.lora_B + noise) for name, f in after.modules.items()}, after.tensors)
-    if request.core_beside:
-        idle = with_zero_cores(Adapter(after.modules, {}), request.core_beside).tensors
+    if request.extra_core_rank:
+        idle = with_zero_cores(Adapter(after.modules, {}), request.extra_core_rank).tensors
         cores = {name: core + (request.privacy is None) for name, core in idle.items()}
         after = Adapter(after.modules, {**after.tensors, **cores})
     if mishap == "thousandfold":

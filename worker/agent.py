@@ -276,7 +276,7 @@ class Agent:
             data_stamp=self._data_stamp,
             min_organisations=welcome.min_organisations,
             trains_core=welcome.trains_core,
-            core_beside=welcome.core_beside,
+            extra_core_rank=welcome.extra_core_rank,
             statistics_layer=layer,
             class_counts=offer.counts,
             sums=tuple(name for name in offer.sent if QUANTITIES[name].size),

@@ -148,7 +148,7 @@ class Assignment:
             remainder=remainder,
             round=task.round,
             trains_core=self._terms.trains_core,
-            core_beside=self._terms.core_beside,
+            extra_core_rank=self._terms.extra_core_rank,
         )
         return await self._train_or_reuse(request, self._update_path)
 
@@ -219,7 +219,7 @@ class Assignment:
     def _participant(self, request: MaskedTask) -> Participant:
         config, client = self._context.config, self._context.client
         site = config.state_dir, client.client_id, client.papers, config.policy
-        return Participant(*site, self._task, request, has_cores=bool(self._terms.core_beside))
+        return Participant(*site, self._task, request, has_cores=bool(self._terms.extra_core_rank))
 
     @property
     def _upload_bytes(self) -> int:
@@ -239,7 +239,7 @@ class Assignment:
             log.info("trained already; sent now", round=task.round)
             return cached
         mark, drift = "", DriftStore(state_dir, self._terms, task)
-        corrects_drift = task.plan.corrects_drift and bool(request.core_beside) and privacy is None
+        corrects_drift = task.plan.corrects_drift and bool(request.extra_core_rank) and privacy is None
         if corrects_drift:
             request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
         async with self._context.trainer.turn("train", self._lease.seconds_left, self._lease.wait_for):

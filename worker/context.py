@@ -39,7 +39,7 @@ class JoinTerms:
     data_stamp: str = ""  # fingerprint of the training data; empty: the data cannot be identified
     min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
     trains_core: bool = False  # train core matrices of the global rank instead of LoRA factors
-    core_beside: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
+    extra_core_rank: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
     statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
     class_counts: CountsStatus | None = None  # as in ReportOffer
     sums: tuple[str, ...] = ()  # the offered quantities that come with an evaluation in a format that all share
@@ -55,9 +55,9 @@ class JoinTerms:
 
     def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update of this rank."""
-        if not self.core_beside:
+        if not self.extra_core_rank:
             return self.layout(rank)
-        return Layout(slice_and_core_spec(self.spec, self.core_beside), rank, self.wire_dtype)
+        return Layout(slice_and_core_spec(self.spec, self.extra_core_rank), rank, self.wire_dtype)
 
 
 @dataclass(frozen=True)

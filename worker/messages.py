@@ -78,7 +78,7 @@ class HandshakeResult:
     rank_levels: tuple[int, ...] = ()  # ranks that may be granted; empty: the rank policy has no levels
     memory_share: float = 0.0  # fraction of device memory that a training step may use; 0: not reported
     trains_core: bool = False  # all clients train core matrices of the global rank instead of LoRA factors
-    has_core_beside: bool = False  # all clients train a core matrix of the global rank in addition to their slices
+    has_extra_core: bool = False  # all clients train a core matrix of the global rank in addition to their slices
     gives_whole_adapter: bool = False  # clients also receive the frozen remainder of the global adapter
     min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
     software_version: str = ""  # the coordinator's
@@ -100,9 +100,9 @@ class HandshakeResult:
         return asked_sums(self.model.task, statistics=self.wants_statistics, reports=reports, others=self.wants_sums)
 
     @property
-    def core_beside(self) -> int:
+    def extra_core_rank(self) -> int:
         """The rank of the core matrix trained in addition to the slice; 0 if there is none."""
-        return self.model.global_rank if self.has_core_beside else 0
+        return self.model.global_rank if self.has_extra_core else 0
 
     def order_for(self, rank: int) -> ModelOrder:
         """Return the model description that the trainer loads for a worker of this rank."""
@@ -115,7 +115,7 @@ class HandshakeResult:
             lora_rank=min(rank, model.global_rank),
             seed=model.seed,
             trains_core=self.trains_core,
-            core_beside=self.core_beside,
+            extra_core_rank=self.extra_core_rank,
             prefers_chat=model.prefers_chat,
             chat_template=model.chat_template,
             has_reference=model.has_reference,

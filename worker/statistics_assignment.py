@@ -37,7 +37,7 @@ class StatisticsAssignment(Assignment):
         """The layout of this site's statistics. Raises PolicyRefused if the site did not offer any when it joined."""
         if self._terms.statistics_layer is None:
             raise PolicyRefused("site policy: head statistics are requested, but this site does not send any")
-        return StatisticsLayout(self._terms.statistics_layer, sums_impurity=bool(self._terms.core_beside))
+        return StatisticsLayout(self._terms.statistics_layer, sums_impurity=bool(self._terms.extra_core_rank))
 
     @property
     def _upload_bytes(self) -> int:

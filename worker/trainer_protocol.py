@@ -34,7 +34,7 @@ class ModelOrder:
     lora_rank: int  # the maximum rank that this worker will be assigned
     seed: int
     trains_core: bool = False  # train a core matrix of this rank per layer instead of LoRA factors
-    core_beside: int = 0  # rank of the core matrix trained in addition to the factors; 0: none
+    extra_core_rank: int = 0  # rank of the core matrix trained in addition to the factors; 0: none
     prefers_chat: bool = False  # the default of data.chat, if the tokenizer has a chat template
     chat_template: str = ""  # replaces the base model's; empty: none
     has_reference: bool = False  # DPO's reference is the adapter that REFERENCE_FILE names, not the base model
@@ -98,7 +98,7 @@ class Train:
     remainder: RemainderFile | None = None
     round: int = 0  # for display only
     trains_core: bool = False  # the slice holds core matrices of this rank instead of LoRA factors
-    core_beside: int = 0  # rank of the core matrices that the update also contains; 0: none
+    extra_core_rank: int = 0  # rank of the core matrices that the update also contains; 0: none
     examples: tuple[int, ...] = ()  # in a simulation, the rows of the training data that belong to this client
     privacy: Privacy | None = None  # None: train without DP-SGD
     decays: bool = False  # decay the learning rate to zero, for runs without the coordinator's schedule over rounds

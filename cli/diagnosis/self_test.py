@@ -39,24 +39,28 @@ def run_self_test(device: str) -> Iterator[Check]:
             command, capture_output=True, env=environment, timeout=ends_at - time.monotonic(), check=False
         )
         last_words = "".join(done.stderr.decode(errors="replace").strip().splitlines()[-1:])
-        output, trouble = done.stdout, f"ended with status {done.returncode}: {last_words}" if done.returncode else ""
+        output, failure = done.stdout, f"ended with status {done.returncode}: {last_words}" if done.returncode else ""
     except subprocess.TimeoutExpired as error:
-        output, trouble = error.stdout or b"", f"did not finish within {SELF_TEST_SECONDS:.0f} s"
-    yield from checks_in(output, trouble)
+        output, failure = error.stdout or b"", f"did not finish within {SELF_TEST_SECONDS:.0f} s"
+    yield from checks_in(output, failure)
 
 
-def checks_in(output: bytes, trouble: str) -> Iterator[Check]:
-    """Yield the results in the subprocess's output. `trouble` says why it ended early, and is empty if it did not."""
+def checks_in(output: bytes, failure: str) -> Iterator[Check]:
+    """Yield the results in the subprocess's output. `failure` says why it ended early, and is empty if it did not."""
     running = "self-test"
     for line in output.splitlines():
         if not line.startswith(b'{"name"'):  # printed by a library
             continue
-        said = json.loads(line)
-        running = "self-test" if "found" in said else said["name"]
-        if "found" in said:
-            yield ok(said["name"], said["found"]) if said["is_ok"] else failed(said["name"], said["found"], _REPORT)
-    if trouble:
-        yield failed(running, f"the process {trouble}", _REPORT)
+        result = json.loads(line)
+        running = "self-test" if "found" in result else result["name"]
+        if "found" in result:
+            yield (
+                ok(result["name"], result["found"])
+                if result["is_ok"]
+                else failed(result["name"], result["found"], _REPORT)
+            )
+    if failure:
+        yield failed(running, f"the process {failure}", _REPORT)
 
 
 def _version_of(package: str) -> str:

@@ -8,6 +8,7 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
+from raflora.common.privacy.noise import DEFAULT_DELTA
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
@@ -79,7 +80,7 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
         yield plain(
             disclosure.describe_update(
                 trains_core=welcome.trains_core,
-                core_beside=welcome.has_core_beside,
+                has_extra_core=welcome.has_extra_core,
                 modules_to_save=welcome.model.modules_to_save,
                 fewest=welcome.min_organisations,
             )
@@ -110,6 +111,8 @@ def privacy_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[st
     per_person = is_per_person(trainings_in(config.state_dir), config)
     unit = f"person, by {plain(config.data.group_column or str(config.data.group_by))}" if per_person else "record"
     yield f"differential privacy with epsilon {budget.epsilon:g} per {unit}, for all that this worker ever trains"
+    usual = f"at most {DEFAULT_DELTA:g}" if welcome.epsilon else "a tenth of 1 / records"
+    yield f"delta, the probability that the guarantee fails, is {format(budget.delta, 'g') if budget.delta else usual}"
     if welcome.epsilon:
         yield f"the federation proposes epsilon {welcome.epsilon:g} (for another budget: --epsilon N; 0 for none)"
         yield (
@@ -118,6 +121,7 @@ def privacy_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[st
             else "this site adds the whole noise itself (for a better model, if you trust most other sites: --set "
             "policy.privacy.shared_noise=true)"
         )
+        yield "what was sent stays in the model if the site withdraws; leave out opt-outs now, with data.opt_out"
 
 
 def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str]:

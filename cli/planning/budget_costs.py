@@ -15,7 +15,7 @@ UNTRAINED, TRAINING_TEXTS = 62.2, 5850  # accuracy and size for BANKING77, from 
 _CORE = "core"
 _LEAST, _MOST = 0.02, 0.98  # shares outside this range carry no further information, and are clamped
 _CORE_ONLY_NOTE = "The privacy estimate is based on measurements with LoRA factors, not with core matrices."
-_CORE_BESIDE = (
+_EXTRA_CORE = (
     "adapter.core: a site with a privacy budget trains only its rank slice, so the privacy estimate, which is based on "
     "measurements with LoRA factors, describes that slice."
 )
@@ -47,12 +47,12 @@ def rows_in(table: Path) -> list[Mapping[str, str]]:
     return list(csv.DictReader(line for line in lines if not line.startswith("#")))
 
 
-def utility_curve_for(table: Path, *, trains_core: bool, has_core_beside: bool) -> tuple[UtilityCurve, tuple[str, ...]]:
+def utility_curve_for(table: Path, *, trains_core: bool, has_extra_core: bool) -> tuple[UtilityCurve, tuple[str, ...]]:
     """Return the utility curve for the trained parameters, and notes on how well it applies."""
     if trains_core:
         measured = _fitted(tuple(costs_in(table, _CORE))) if table.is_file() else None
         return (LORA, (_CORE_ONLY_NOTE,)) if measured is None else (measured, ())
-    return LORA, ((_CORE_BESIDE,) if has_core_beside else ())
+    return LORA, ((_EXTRA_CORE,) if has_extra_core else ())
 
 
 def _fitted(costs: tuple[BudgetCost, ...]) -> UtilityCurve | None:

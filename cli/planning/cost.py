@@ -203,7 +203,11 @@ def _statistics_bytes(question: PlanInputs) -> int:
 
 def _drift_disk_bytes(question: PlanInputs) -> int:
     """Return the size of the two results and the drift that a site keeps (worker/drift_store.py)."""
-    training, rank, spec = question.config.training, question.setting.core_beside, AdapterSpec(question.spec.modules)
+    training, rank, spec = (
+        question.config.training,
+        question.setting.extra_core_rank,
+        AdapterSpec(question.spec.modules),
+    )
     if not (rank and training.core_optimizer == "muon" and training.drift_correction) or question.setting.is_private:
         return 0
     return 2 * Layout(spec, rank).size_bytes + Layout(core_spec(spec, rank), rank).size_bytes

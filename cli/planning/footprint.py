@@ -26,7 +26,8 @@ FRAMEWORK_BYTES = 600 << 20  # the CUDA context, library kernels and workspaces;
 _NORM_BYTES = 2 * FLOAT32_BYTES
 _USUAL_ROWS, _FEWEST_ROWS, _MOST_ROWS = 13, 10, 32  # per hidden unit; the limits are for mixtures of experts
 _LOGITS_BYTES = 3 * FLOAT32_BYTES  # per token and vocabulary entry: the log-softmax, its gradient and the logits'
-_TILE_WORDS, _TILE_BYTES = 32768, 14  # the width of trl's tile of logits, and an allowance per entry
+TILE_WORDS, _TILE_BYTES = 4096, 14  # the width of the worker's tile of logits, and an allowance per entry
+_TILE_TOKENS = 4096  # its largest height
 # The float32 logits held at once. Above this limit (its own MAX_LOGITS_BYTES), the worker computes them in tiles.
 MAX_LOGITS_BYTES = 256 << 20
 
@@ -68,7 +69,7 @@ class StepSetting:
     is_language_model: bool = False
     freezes_lora_A: bool = False
     trains_core: bool = False
-    core_beside: int = 0  # the rank of the core matrix that is trained along with the factors; 0 if there is none
+    extra_core_rank: int = 0  # the rank of the core matrix that is trained along with the factors; 0 if there is none
     is_private: bool = False  # gradients are computed per example
 
 
@@ -109,7 +110,7 @@ def footprint_of(
 ) -> Footprint:
     """Compute the footprint of a step at this rank. `frozen_ranks` additional ranks are used but not trained."""
     if setting.is_private:  # no core matrix is trained beside a slice, and the check of the model needs two examples
-        setting = replace(setting, core_beside=0, micro_batch=max(2, setting.micro_batch))
+        setting = replace(setting, extra_core_rank=0, micro_batch=max(2, setting.micro_batch))
     full_spec = trained_spec(spec, rank, setting)
     trained = count_trained_parameters(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
     return Footprint(
@@ -128,13 +129,13 @@ def trained_spec(spec: AdapterSpec, rank: int, setting: StepSetting) -> AdapterS
     """Return the shapes of everything that a site of this rank trains."""
     if setting.trains_core:
         return core_spec(spec, rank)
-    return slice_and_core_spec(spec, setting.core_beside) if setting.core_beside else spec
+    return slice_and_core_spec(spec, setting.extra_core_rank) if setting.extra_core_rank else spec
 
 
 def _count_frozen_parameters(spec: AdapterSpec, rank: int, setting: StepSetting, frozen_ranks: int) -> int:
     """Count the adapter's frozen parameters. A core matrix needs the frozen bases of all its directions."""
-    if setting.core_beside:
-        return count_lora_parameters(spec, setting.core_beside) + len(spec.modules) * setting.core_beside**2
+    if setting.extra_core_rank:
+        return count_lora_parameters(spec, setting.extra_core_rank) + len(spec.modules) * setting.extra_core_rank**2
     return count_lora_parameters(spec, rank if setting.trains_core else frozen_ranks)
 
 
@@ -178,13 +179,13 @@ def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
     if setting.trains_core:  # frozen bases need no input
         return FLOAT32_BYTES * rank * len(spec.modules)
     inputs = [(module.name.rpartition(".")[0], module.in_features) for module in spec.modules]
-    projections = each * (rank + setting.core_beside) * len(spec.modules)
-    if setting.core_beside or each == FLOAT32_BYTES:  # siblings share an input, unless PEFT converts it for each
+    projections = each * (rank + setting.extra_core_rank) * len(spec.modules)
+    if setting.extra_core_rank or each == FLOAT32_BYTES:  # siblings share an input, unless PEFT converts it for each
         return each * sum(width for _, width in set(inputs)) + projections
     return (FLOAT32_BYTES if setting.is_private else each) * sum(width for _, width in inputs) + projections
 
 
 def _logits_bytes(tokens: int, vocabulary: int, setting: StepSetting) -> int:
     if setting.is_private or FLOAT32_BYTES * tokens * vocabulary > MAX_LOGITS_BYTES:
-        return _TILE_BYTES * min(tokens * _TILE_WORDS, MAX_LOGITS_BYTES // FLOAT32_BYTES)
+        return _TILE_BYTES * min(tokens, _TILE_TOKENS) * min(vocabulary, TILE_WORDS)
     return _LOGITS_BYTES * tokens * vocabulary

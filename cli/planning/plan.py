@@ -151,7 +151,7 @@ def _print_plan(question: PlanInputs, census: ResolvedSites, budget: PrivacyPoli
     elif budget is not None:
         setting, table = question.setting, pages_folder() / TABLE
         curve, caveats = utility_curve_for(
-            table, trains_core=setting.trains_core, has_core_beside=setting.core_beside > 0
+            table, trains_core=setting.trains_core, has_extra_core=setting.extra_core_rank > 0
         )
         private = forecast_private(question, budget, answer.cohort, curve)
         notes += () if private is None else (*caveats, _DESIGN_NOTE)
@@ -201,7 +201,7 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
         is_language_model=spec.target in (Target.TEXT, Target.PREFERENCE),
         freezes_lora_A=make_method(config.aggregation.options).freezes_lora_A,
         trains_core=make_method(config.aggregation.options).trains_core,
-        core_beside=config.adapter.global_rank if config.adapter.core else 0,
+        extra_core_rank=config.adapter.global_rank if config.adapter.core else 0,
     )
 
 

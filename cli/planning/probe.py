@@ -209,7 +209,7 @@ async def run_measurements(bench: ProbeContext, question: SearchSpace, screen: P
         lora_rank=question.levels[0],
         seed=model.seed,
         trains_core=bench.welcome.trains_core,
-        core_beside=bench.welcome.core_beside,
+        extra_core_rank=bench.welcome.extra_core_rank,
     )
 
     async def measure(attempt: Attempt) -> DryRunDone:

@@ -1,27 +1,38 @@
 """`raflora privacy`: reports what a site has sent, the epsilon it has spent, and what epsilon does not cover."""
 
 import json
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 from rich.console import Group, RenderableType
+from rich.table import Table
 from rich.text import Text
 
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, open_table, print_screen
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
+from raflora.common.privacy.queries import Query
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.config import WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
 from raflora.worker.personalization.history import read_history
+from raflora.worker.privacy.ledger import LedgerEntry
 from raflora.worker.privacy.report import PrivacyReport, report_on
 
-_SHOWN = 20  # number of most recent rounds in the table
+_SHOWN = 25  # the most recent releases in the table
+_RELEASED: Mapping[str, str] = {
+    Query.MEAN: "head: mean features",
+    Query.MOMENTS: "head: second moments",
+    Query.CLASSES: "head: class sums",
+    Query.GRADIENTS: "sum of gradients",
+    Query.TEST: "test counts",
+}
 _EIGHT_BITS = (
     "rounds trained with 8-bit weights, which these settings select: on a GPU their true epsilon can be larger than "
     "recorded, and the worker rejects these settings"
@@ -87,21 +98,23 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
         Text(f"Based on the files in {plain(str(folder))}."),
     ]
     if report.trainings:
-        table = open_table()
-        for heading in ("time", "federation", "round", "steps", "records", "sampling rate", "noise"):
-            table.add_column(heading, justify="left" if heading in {"time", "federation"} else "right")
-        for each in report.trainings[-_SHOWN:]:
-            rate = f"{100 * each.sampling_rate:.1f} %"
-            cells = (
-                plain(each.time),
-                plain(each.manifest_digest[:12]),
-                f"{each.round}",
-                plain(each.query) or f"{each.steps}",
-            )
-            table.add_row(*cells, f"{each.num_examples}", rate, f"{each.noise:.2f}")
-        parts += [Text(), table]
+        parts += [Text(), _table(report.trainings[-_SHOWN:])]
+    if earlier := len(report.trainings[:-_SHOWN]):
+        parts.append(Text(f"Not shown: {counted(earlier, 'earlier release')}; --format json lists all."))
     parts += [Text(), Text("Not covered by epsilon:"), *(Text(f"  - {plain(what)}") for what in report.not_covered)]
     return Group(*parts)
+
+
+def _table(entries: Sequence[LedgerEntry]) -> Table:
+    table = open_table()
+    for heading in ("time", "federation", "round", "released", "noise multiplier"):
+        table.add_column(heading, justify="right" if heading in {"round", "noise multiplier"} else "left")
+    for each in entries:
+        sampled = f"{counted(each.steps, 'DP-SGD step')} on {100 * each.sampling_rate:.1f} % of {each.num_examples:,}"
+        released = _RELEASED.get(each.query, each.query) or sampled
+        cells = each.time[:16].replace("T", " "), each.manifest_digest[:12], f"{each.round}", released
+        table.add_row(*(Text(plain(cell)) for cell in cells), f"{each.noise:.2f}")
+    return table
 
 
 def _budget_summary(report: PrivacyReport) -> str:

@@ -43,10 +43,10 @@ def describe_noised_sums(*, has_head: bool, has_counts: bool) -> list[str]:
     return [*[head] * has_head, steps, *[counts] * has_counts]
 
 
-def describe_update(*, trains_core: bool, core_beside: bool, modules_to_save: Sequence[str], fewest: int) -> str:
+def describe_update(*, trains_core: bool, has_extra_core: bool, modules_to_save: Sequence[str], fewest: int) -> str:
     """Describe what a site's training sends. `fewest` is the number of organizations in a secure sum, or 0."""
     what = "a small core matrix per layer" if trains_core else "LoRA factors"
-    if core_beside and not trains_core:
+    if has_extra_core and not trains_core:
         what += " and a small core matrix per layer"
     head = f"; also all weights of the head or other fully trained modules ({', '.join(modules_to_save)})"
     reader = f", with secure aggregation: the coordinator sees only sums over at least {fewest} organizations"

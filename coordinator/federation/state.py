@@ -206,7 +206,7 @@ class Client:
         return self.membership is Membership.ACTIVE
 
     @property
-    def standing(self) -> str:
+    def status(self) -> str:
         """The membership status for display, which distinguishes a revoked client from one that left."""
         is_revoked = self.membership is Membership.LEFT and self.last_failure == REVOKED
         return "revoked" if is_revoked else self.membership.value
@@ -214,7 +214,7 @@ class Client:
     @property
     def is_shut_out(self) -> bool:
         """Whether the client was revoked or evicted, or has withdrawn."""
-        return self.standing in ("revoked", Membership.EVICTED, Membership.WITHDRAWN)
+        return self.status in ("revoked", Membership.EVICTED, Membership.WITHDRAWN)
 
 
 @dataclass(frozen=True)
@@ -344,13 +344,13 @@ class State:
         newer = self.head.adapter_digest if self.head is not None and not is_published else ""
         return newer or self.adapter_digest
 
-    def standing_of(self, client: Client) -> str:
+    def status_of(self, client: Client) -> str:
         """Return a client's status for display. A client that goes silent after the last round is done, not lost."""
         is_done = self.phase is Phase.FINISHED and client.membership is Membership.LOST
         if is_done and client.heard_at is not None and self.history:
             last = self.history[-1]
             is_done = client.heard_at >= (last.evaluated_at or last.published_at)
-        return "done" if is_done else client.standing
+        return "done" if is_done else client.status
 
     @cached_property
     def active_clients(self) -> tuple[Client, ...]:

@@ -80,14 +80,14 @@ class Publisher:
 
     def __init__(
         self,
-        foundation: CoordinatorContext,
+        context: CoordinatorContext,
         on_published: Callable[[PublishedAdapter], None] | None,
         on_best: Callable[[PublishedAdapter], None] | None = None,
     ) -> None:
-        self._foundation = foundation
+        self._context = context
         self._on_published = on_published
         self._on_best = on_best
-        self._pool = make_pool(foundation.config.aggregation.processes)
+        self._pool = make_pool(context.config.aggregation.processes)
         self._merging = self._removals = 0
         self._exporting = asyncio.Lock()  # allows only one writer of the export folder
         self._exported: tuple[int, int, float | None, int] = (0, 0, None, 0)  # `_newest` at this process's last export
@@ -103,9 +103,9 @@ class Publisher:
         try:
             if isinstance(command, SumStatistics):
                 what = "head statistics are collected but the head is not yet published"
-                await self._foundation.when_there_is_room(what, lambda: self._publish_head(command))
+                await self._context.when_there_is_room(what, lambda: self._publish_head(command))
             elif isinstance(command, SumReports):
-                await self._foundation.when_there_is_room(
+                await self._context.when_there_is_room(
                     "an evaluation is not yet summed", lambda: self._publish_sums(command)
                 )
             else:
@@ -122,21 +122,19 @@ class Publisher:
         Deletes unreferenced blobs and obsolete uploads, and exports the latest adapter unless this process has already
         done so.
         """
-        foundation = self._foundation
-        if foundation.manifest is None:
+        context = self._context
+        if context.manifest is None:
             return
-        await foundation.slices.settle()  # a slice that is being written has no digest yet to protect it
+        await context.slices.settle()  # a slice that is being written has no digest yet to protect it
         # Skip the cleanup during an aggregation: its output is unprotected too, and it cleans up when it finishes.
         if not self._merging:
-            aside = foundation.sweep()
-            await foundation.on_disk(foundation.blobs.remove, aside)
-        clients = foundation.engine.state.clients.values()
+            aside = context.sweep()
+            await context.on_disk(context.blobs.remove, aside)
+        clients = context.engine.state.clients.values()
         gone = [c.client_id for c in clients if c.membership not in (Membership.ACTIVE, Membership.LOST)]
-        await foundation.on_disk(
-            foundation.uploads.sweep, foundation.expected_uploaders(), gone, foundation.expects_upload
-        )
-        foundation.deliveries.sweep(foundation.expects_upload)
-        await foundation.on_disk(foundation.disk.measure)
+        await context.on_disk(context.uploads.sweep, context.expected_uploaders(), gone, context.expects_upload)
+        context.deliveries.sweep(context.expects_upload)
+        await context.on_disk(context.disk.measure)
         if self._on_published is not None:
             await self._export_newest(self._on_published)
 
@@ -145,13 +143,13 @@ class Publisher:
 
         Also exports the latest adapter again once its evaluation has given it a temperature, or a test a result.
         """
-        engine, version, swept = self._foundation.engine, -1, 1
+        engine, version, swept = self._context.engine, -1, 1
         changes = len(engine.state.changes)
         while not engine.is_stopping:
             version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
             attempt, has_changed = engine.state.attempt, len(engine.state.changes) > changes
             changes = len(engine.state.changes)
-            if (attempt > 1 and attempt != swept) or has_changed or self._foundation.blobs.is_behind:
+            if (attempt > 1 and attempt != swept) or has_changed or self._context.blobs.is_behind:
                 await self.sweep_if_possible()
             elif self._on_published is not None and any(self._newest[2:]) and self._newest != self._exported:
                 await self._export_newest(self._on_published)
@@ -173,32 +171,32 @@ class Publisher:
         """Export the best adapter once at startup and whenever it changes. Runs until stopped."""
         if self._on_best is None:
             return
-        engine, version, exported = self._foundation.engine, -1, ("", 0)
+        engine, version, exported = self._context.engine, -1, ("", 0)
         while not engine.is_stopping:
             version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
             best = engine.state.best
-            if best is None or (best.adapter_digest, self._records) == exported or self._foundation.manifest is None:
+            if best is None or (best.adapter_digest, self._records) == exported or self._context.manifest is None:
                 continue
             exported = best.adapter_digest, self._records
-            with self._foundation.pinned(best.adapter_digest):  # the best adapter may change during the export
+            with self._context.pinned(best.adapter_digest):  # the best adapter may change during the export
                 await self._export(self._on_best, best.round, best.adapter_digest)
 
     async def _publish_round(self, command: Aggregate) -> None:
-        wait, what = self._foundation.when_there_is_room, f"round {command.number} is closed but not yet published"
+        wait, what = self._context.when_there_is_room, f"round {command.number} is closed but not yet published"
         merged = await wait(what, lambda: self._merge(command))
         if merged is not None:
-            with self._foundation.slices.holding(merged.adapter_digest, merged.adapter):
+            with self._context.slices.holding(merged.adapter_digest, merged.adapter):
                 await wait(what, lambda: self._publish(command, merged))
                 await self._make_slices(merged.adapter_digest)
 
     async def _publish_head(self, command: SumStatistics) -> None:
         """Compute and publish the head, or end the exchange with a reason."""
-        foundation, engine = self._foundation, self._foundation.engine
+        context, engine = self._context, self._context.engine
         if command not in pending(engine.state):  # aborted while waiting for storage
             return
         compute = compute_head if command.inputs else restore_head
         try:
-            head = await foundation.on_disk(compute, command, foundation.known_manifest, foundation.blobs)
+            head = await context.on_disk(compute, command, context.known_manifest, context.blobs)
         except (StorageFailed, TooBusy):
             raise
         except (RafloraError, OSError, MemoryError) as error:
@@ -213,58 +211,58 @@ class Publisher:
     async def _publish_sums(self, command: SumReports) -> None:
         """Close the evaluation with its secure sum, or with the reason why that is unusable."""
         try:
-            request = await self._foundation.on_disk(sum_reports, command, self._foundation)
+            request = await self._context.on_disk(sum_reports, command, self._context)
         except (StorageFailed, TooBusy):
             raise
         except (RafloraError, OSError, MemoryError) as error:
             if shortage := shortage_of(error):
                 raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
             request = PublishSums(command.number, command.attempt, SecureSum(f"the secure sum is unusable: {error}"))
-        await self._foundation.engine.submit(request)
+        await self._context.engine.submit(request)
 
     async def _merge(self, command: Aggregate) -> MergedRound | None:
-        foundation = self._foundation
-        manifest, state = foundation.known_manifest, foundation.engine.state
+        context = self._context
+        manifest, state = context.known_manifest, context.engine.state
         rule = change_rule(manifest, state)
-        merging = partial(merge, command, manifest, state.rank_levels, foundation.blobs, rule=rule)
+        merging = partial(merge, command, manifest, state.rank_levels, context.blobs, rule=rule)
         if command not in pending(state):  # aborted while waiting for storage
             return None
         try:
             try:
-                return await foundation.on_disk(merging, self._pool)
+                return await context.on_disk(merging, self._pool)
             except BrokenExecutor:
                 log.warning("a helper process died; merging once more with new ones", round=command.number)
                 self.close()
-                self._pool = make_pool(foundation.config.aggregation.processes)
-                return await foundation.on_disk(merging, self._pool)
+                self._pool = make_pool(context.config.aggregation.processes)
+                return await context.on_disk(merging, self._pool)
         except (StorageFailed, TooBusy):
             raise
         except (RafloraError, OSError, MemoryError, BrokenExecutor) as error:
             if shortage := shortage_of(error):
                 raise TooBusy(f"the coordinator is out of resources: {shortage}") from error
             log.error("aggregation failed", round=command.number, error=str(error))
-            opened = foundation.engine.state.open
+            opened = context.engine.state.open
             if opened is not None and (opened.number, opened.attempt) == (command.number, command.attempt):
                 reason = str(error) if isinstance(error, AdapterDiverged) else f"the aggregation failed: {error}"
                 has_diverged = isinstance(error, AdapterDiverged | NotFinite)
-                await foundation.engine.submit(AbortRound(command.number, reason, has_diverged))
+                await context.engine.submit(AbortRound(command.number, reason, has_diverged))
             return None
 
     async def _publish(self, command: Aggregate, merged: MergedRound) -> None:
         reach("round.publishing")
         publish = Publish(command.number, command.attempt, merged.adapter_digest, merged.to_json())
-        outcome = (await self._foundation.engine.submit(publish)).outcome
+        outcome = (await self._context.engine.submit(publish)).outcome
         reach("round.published")
         if outcome is not Outcome.ACCEPTED:
             log.info("the round was aborted while it was merged", round=command.number, attempt=command.attempt)
 
     async def _make_slices(self, adapter_digest: str) -> None:
         """Build the slices for a round that has opened on this adapter, since its clients are about to request them."""
-        opened = self._foundation.engine.state.open
-        if opened is None or self._foundation.engine.state.start_digest != adapter_digest:
+        opened = self._context.engine.state.open
+        if opened is None or self._context.engine.state.start_digest != adapter_digest:
             return
         try:
-            await self._foundation.slices.make(adapter_digest, {a.rank for a in opened.assignments})
+            await self._context.slices.make(adapter_digest, {a.rank for a in opened.assignments})
         except StorageFailed:
             raise
         except (RafloraError, OSError, MemoryError) as error:  # the next request rebuilds the slice or gets the error
@@ -272,32 +270,32 @@ class Publisher:
 
     @property
     def _records(self) -> int:
-        state = self._foundation.engine.state
+        state = self._context.engine.state
         return len(state.audits) + len(state.retrainings) + self._removals
 
     @property
     def _newest(self) -> tuple[int, int, float | None, int]:
         """The latest round, the global adapter's round, its temperature, and a count of changes to its record."""
-        state, manifest = self._foundation.engine.state, self._foundation.manifest
+        state, manifest = self._context.engine.state, self._context.manifest
         temperature = temperature_of(manifest, state, state.adapter_round) if manifest else None
         return state.round, state.adapter_round, temperature, state.round and self._records
 
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
         async with self._exporting:
-            foundation, state = self._foundation, self._foundation.engine.state
+            context, state = self._context, self._context.engine.state
             if self._newest == self._exported:
                 return
             self._exported = self._newest
-            with foundation.pinned(state.adapter_digest):
+            with context.pinned(state.adapter_digest):
                 await self._export(export, state.adapter_round, state.adapter_digest)
 
     async def _export(self, export: Callable[[PublishedAdapter], None], number: int, digest: str) -> None:
-        foundation, manifest = self._foundation, self._foundation.known_manifest
+        context, manifest = self._context, self._context.known_manifest
         try:
-            read = await foundation.on_disk(read_global_adapter, foundation.blobs, manifest, digest)
-            adapter = await foundation.on_disk(published_form, manifest, read)
+            read = await context.on_disk(read_global_adapter, context.blobs, manifest, digest)
+            adapter = await context.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
-            state = foundation.engine.state
+            state = context.engine.state
             used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
             num_rounds, protection = state.known_rules.num_rounds, protection_of(manifest, state)
             published = PublishedAdapter(
@@ -312,7 +310,7 @@ class Publisher:
                 temperature_of(manifest, state, number),
                 privacy_record(state, number),
             )
-            await foundation.on_disk(export, published)
+            await context.on_disk(export, published)
             reach("adapter.exported")
         except StorageFailed:
             raise

@@ -70,25 +70,25 @@ class Intake:
 
     def __init__(
         self,
-        foundation: CoordinatorContext,
+        context: CoordinatorContext,
         known_member: Callable[[str, str], Awaitable[Client]],
         organisation_of: Callable[[str], str] = str,  # without certificates, each client is its own organization
         inspectors: Inspectors | None = None,
     ) -> None:
-        limits = foundation.config.limits
-        self.ledger = UploadLedger(limits, organisation_of, foundation.engine.state, foundation.engine.now)
+        limits = context.config.limits
+        self.ledger = UploadLedger(limits, organisation_of, context.engine.state, context.engine.now)
         self._inspectors = inspectors or Inspectors(
             InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes)
         )
-        is_masked = foundation.config.aggregation.masked
-        self._statistics = StatisticsUploads(foundation)
+        is_masked = context.config.aggregation.masked
+        self._statistics = StatisticsUploads(context)
         self._updates: ExpectedUpdates = (
-            MaskedUpdates(foundation) if is_masked else UnmaskedUpdates(foundation, self.ledger, self._inspectors)
+            MaskedUpdates(context) if is_masked else UnmaskedUpdates(context, self.ledger, self._inspectors)
         )
-        self._foundation = foundation
-        self._engine = foundation.engine
+        self._context = context
+        self._engine = context.engine
         self._known_member = known_member
-        self._uploads = foundation.uploads
+        self._uploads = context.uploads
         self._writers = ThreadPoolExecutor(MAX_WRITES, thread_name_prefix="write")
         self._small_writers = ThreadPoolExecutor(MAX_SMALL_WRITES, thread_name_prefix="write-small")
         self._unfinished: set[asyncio.Task[Any]] = set()
@@ -117,7 +117,7 @@ class Intake:
         self._expected.check_size(self._task_held_by(client_id, lease_token), reference.size_bytes)
         self.ledger.announce(client_id, reference.digest, reference.size_bytes, self._engine.now)
         self._announced[client_id] = (reference, lease_token)
-        return await self._foundation.on_disk(self._uploads.begin, client_id, reference.digest, reference.size_bytes)
+        return await self._context.on_disk(self._uploads.begin, client_id, reference.digest, reference.size_bytes)
 
     async def receive(
         self, client_id: str, enrol_key: str, digest: str, offset: int, chunks: AsyncIterator[bytes | memoryview]
@@ -129,10 +129,10 @@ class Intake:
         """
         reference = await self._announced_by(client_id, enrol_key, digest)
         committed = await self._receive(client_id, digest, offset, chunks)
-        if committed == reference.size_bytes and self._foundation.config.store.blobs:
-            self._foundation.deliveries.end(client_id)
+        if committed == reference.size_bytes and self._context.config.store.blobs:
+            self._context.deliveries.end(client_id)
             # Upload to the object store now: the submission that follows is a small call with a short timeout.
-            await self._foundation.in_store(self._send_ahead, client_id, digest)
+            await self._context.in_store(self._send_ahead, client_id, digest)
         return committed
 
     async def collect(self, client_id: str, enrol_key: str, digest: str) -> DeliveryProgress:
@@ -144,23 +144,23 @@ class Intake:
         return await self._run_shielded(self._collect(client_id, reference))
 
     async def _collect(self, client_id: str, reference: BlobReference) -> DeliveryProgress:
-        digest, size_bytes, foundation = reference.digest, reference.size_bytes, self._foundation
+        digest, size_bytes, context = reference.digest, reference.size_bytes, self._context
         stream = partial(self._uploads.open, client_id, digest, self._uploads.announcements(client_id))
-        before = committed = await foundation.on_disk(self._uploads.committed_bytes, client_id, digest)
-        delivery = foundation.deliveries.of(client_id, digest)
+        before = committed = await context.on_disk(self._uploads.committed_bytes, client_id, digest)
+        delivery = context.deliveries.of(client_id, digest)
         if delivery is None:
             if not committed:  # an upload that started over gRPC continues over gRPC
-                delivery = await foundation.in_store(foundation.blobs.expect_delivery, digest, size_bytes)
+                delivery = await context.in_store(context.blobs.expect_delivery, digest, size_bytes)
             if delivery is None:
                 return DeliveryProgress(committed)
-            foundation.deliveries.begin(client_id, delivery)
+            context.deliveries.begin(client_id, delivery)
         elif committed < size_bytes:
             with self.ledger.stream(client_id):
-                committed = await foundation.in_store(self._read_delivery, client_id, delivery, stream, committed)
+                committed = await context.in_store(self._read_delivery, client_id, delivery, stream, committed)
             self._engine.hear(client_id)
         if committed == size_bytes:
             return DeliveryProgress(committed, committed - before)
-        addresses = await foundation.in_store(delivery.addresses, committed)
+        addresses = await context.in_store(delivery.addresses, committed)
         return DeliveryProgress(committed, committed - before, addresses, delivery.piece_bytes)
 
     def _read_delivery(self, client_id: str, delivery: Delivery, stream: Callable[[], Upload], offset: int) -> int:
@@ -172,16 +172,16 @@ class Intake:
                 offset += len(piece)
             committed = upload.finish()
         except CorruptTransfer:
-            self._foundation.deliveries.end(client_id)  # the retry uses new object names
+            self._context.deliveries.end(client_id)  # the retry uses new object names
             self.ledger.forget(client_id)
             raise
         finally:
             upload.close()
         if committed == delivery.size_bytes and delivery.is_whole:
-            self._foundation.blobs.keep_delivery(delivery)
-            self._foundation.deliveries.keep(client_id)
+            self._context.blobs.keep_delivery(delivery)
+            self._context.deliveries.keep(client_id)
         elif committed == delivery.size_bytes:
-            self._foundation.deliveries.end(client_id)
+            self._context.deliveries.end(client_id)
             self._send_ahead(client_id, delivery.digest)
         return committed
 
@@ -197,7 +197,7 @@ class Intake:
     async def _receive(
         self, client_id: str, digest: str, offset: int, chunks: AsyncIterator[bytes | memoryview]
     ) -> int:
-        on_disk, whose = self._foundation.on_disk, f"client {client_id!r}"
+        on_disk, whose = self._context.on_disk, f"client {client_id!r}"
         arrival = self._uploads.arrival(client_id, digest)
         ends_at = asyncio.get_running_loop().time() + STREAM_SECONDS
         writing = OneBehind(self._writers)  # each chunk is hashed and written while the next one arrives
@@ -209,7 +209,7 @@ class Intake:
                     raise InvalidRequest(f"{whose}: an empty chunk at byte {offset}")
                 # Small chunks are I/O-bound, not CPU-bound, and the disk can serve many at once.
                 writers = self._writers if len(chunk) > SMALL_CHUNK_BYTES else self._small_writers
-                await writing.start(self._foundation.watched(partial(arrival.take, offset, chunk)), writers)
+                await writing.start(self._context.watched(partial(arrival.take, offset, chunk)), writers)
                 offset += len(chunk)
                 del chunk  # do not keep a megabyte in memory for a sender that stalls
                 self._engine.hear(client_id)  # upload progress counts as a heartbeat
@@ -223,18 +223,18 @@ class Intake:
 
     def _send_ahead(self, client_id: str, digest: str) -> None:
         with suppress(UnknownBlob):  # the client has started another upload
-            self._foundation.blobs.send_ahead(self._uploads.completed_path(client_id, digest), digest)
+            self._context.blobs.send_ahead(self._uploads.completed_path(client_id, digest), digest)
 
     async def _clean_up(self, writing: OneBehind, arrival: ChunkReceiver, slot: ExitStack) -> None:
         with slot:
             await writing.abandon()
             if arrival.has_to_be_closed:
-                await self._foundation.on_disk(arrival.close)
+                await self._context.on_disk(arrival.close)
 
     async def committed_bytes(self, client_id: str, enrol_key: str, digest: str) -> int:
         """Return how many bytes of an upload are durable."""
         await self._known_member(client_id, enrol_key)
-        return await self._foundation.on_disk(self._uploads.committed_bytes, client_id, digest)
+        return await self._context.on_disk(self._uploads.committed_bytes, client_id, digest)
 
     async def submit_update(self, request: SubmitUpdate, enrol_key: str) -> Outcome:
         """Validate an update, store it durably and record it. An invalid update is discarded and changes no state."""
@@ -261,7 +261,7 @@ class Intake:
             lock.release()
 
     async def _submit(self, request: SubmitUpdate) -> Outcome:
-        client_id, update, on_disk = request.client_id, request.update, self._foundation.on_disk
+        client_id, update, on_disk = request.client_id, request.update, self._context.on_disk
         state = self._engine.state
         assignment = state.takeable_by(client_id)
         opened, asked = state.open, (request.number, kind_of_upload(request.number))
@@ -284,8 +284,8 @@ class Intake:
 
     async def _commit(self, request: SubmitUpdate) -> Outcome:
         client_id, digest = request.client_id, request.update.digest
-        with self._foundation.pinned(digest):
-            await self._foundation.in_store(self._uploads.commit, client_id, digest)
+        with self._context.pinned(digest):
+            await self._context.in_store(self._uploads.commit, client_id, digest)
             reach("update.stored")
             outcome = (await self._engine.submit(request)).outcome
         reach("update.recorded")
@@ -295,7 +295,7 @@ class Intake:
             else:
                 log.info("update accepted", client=client_id, round=request.number, digest=digest[:12])
             self.ledger.forget(client_id)
-            await self._foundation.on_disk(self._uploads.discard, client_id, digest)
+            await self._context.on_disk(self._uploads.discard, client_id, digest)
         return outcome
 
     @property

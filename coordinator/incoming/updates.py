@@ -31,12 +31,12 @@ class ExpectedUpdates(Protocol):
 class MaskedUpdates:
     """ExpectedUpdates for secure aggregation, where any bytes of the right length may be a masked update."""
 
-    def __init__(self, foundation: CoordinatorContext) -> None:
-        self._foundation = foundation
+    def __init__(self, context: CoordinatorContext) -> None:
+        self._context = context
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """See ExpectedUpdates."""
-        rank, expected = assignment.rank, self._foundation.known_manifest.update_bytes(assignment.rank)
+        rank, expected = assignment.rank, self._context.known_manifest.update_bytes(assignment.rank)
         if size_bytes != expected:
             raise WrongSize(
                 f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced, but a masked update "
@@ -45,20 +45,20 @@ class MaskedUpdates:
 
     async def inspect(self, _: Path, __: SubmitUpdate, assignment: Assignment) -> int:
         """See ExpectedUpdates."""
-        return self._foundation.known_manifest.update_bytes(assignment.rank)
+        return self._context.known_manifest.update_bytes(assignment.rank)
 
 
 class UnmaskedUpdates:
     """ExpectedUpdates without secure aggregation, where a separate process checks every value."""
 
-    def __init__(self, foundation: CoordinatorContext, ledger: UploadLedger, inspectors: Inspectors) -> None:
-        self._foundation = foundation
+    def __init__(self, context: CoordinatorContext, ledger: UploadLedger, inspectors: Inspectors) -> None:
+        self._context = context
         self._ledger = ledger
         self._inspectors = inspectors
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """See ExpectedUpdates."""
-        manifest, rank = self._foundation.known_manifest, assignment.rank
+        manifest, rank = self._context.known_manifest, assignment.rank
         expected = manifest.update_bytes(rank)
         if size_bytes == expected:
             return
@@ -66,7 +66,9 @@ class UnmaskedUpdates:
         if manifest.trains_core:
             cores = f"one core matrix of rank {rank} per layer, in {manifest.adapter.wire_dtype}, is exactly {expected}"
             raise WrongSize(f"{announced}, but {cores}; LoRA factors and core matrices of other ranks are not accepted")
-        besides = f" with one core matrix of rank {manifest.core_beside} per layer" if manifest.core_beside else ""
+        besides = (
+            f" with one core matrix of rank {manifest.extra_core_rank} per layer" if manifest.extra_core_rank else ""
+        )
         needed = f"rank {rank}{besides} in {manifest.adapter.wire_dtype} is exactly {expected}"
         # The size is linear in the rank, except for a few header digits, so at most three ranks can match.
         # Trying every rank would let a bad request block the event loop.
@@ -79,13 +81,13 @@ class UnmaskedUpdates:
 
     async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
         """See ExpectedUpdates."""
-        manifest = self._foundation.known_manifest
+        manifest = self._context.known_manifest
         keeps_lora_A = manifest.freezes_lora_A and assignment.slice_digest
         inspection = Inspection(
             path=path,
             layout=manifest.update_layout(assignment.rank),
             whose=f"client {request.client_id!r}, round {request.number}",
-            handed_out=await self._foundation.path_of(assignment.slice_digest) if keeps_lora_A else None,
+            handed_out=await self._context.path_of(assignment.slice_digest) if keeps_lora_A else None,
             bounds=self._bounds(assignment.rank),
             scaling=manifest.scaling(assignment.rank),
         )
@@ -94,17 +96,17 @@ class UnmaskedUpdates:
         return inspection.layout.size_bytes
 
     def _bounds(self, rank: int) -> tuple[int, ...]:
-        if self._foundation.config.limits.max_partition_norm is None:
+        if self._context.config.limits.max_partition_norm is None:
             return ()
-        clients = self._foundation.engine.state.clients.values()
+        clients = self._context.engine.state.clients.values()
         return partition_bounds([client.rank for client in clients if not client.profile.evaluates_only], rank)
 
 
 class StatisticsUploads:
     """ExpectedUpdates for an exchange of head statistics. Masked statistics are checked only as a sum."""
 
-    def __init__(self, foundation: CoordinatorContext) -> None:
-        self._foundation = foundation
+    def __init__(self, context: CoordinatorContext) -> None:
+        self._context = context
         self._checking = asyncio.Lock()  # a check holds several copies of the second moment in memory
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
@@ -120,25 +122,25 @@ class StatisticsUploads:
         self.check_size(assignment, (await asyncio.to_thread(path.stat)).st_size)  # it may be a round's upload
         if not self._is_masked:
             async with self._checking:
-                await self._foundation.on_disk(self._check, path, request)
+                await self._context.on_disk(self._check, path, request)
         return self._size_bytes
 
     def _check(self, path: Path, request: SubmitUpdate) -> None:
-        whose, task = f"client {request.client_id!r}, head statistics", self._foundation.known_manifest.model.task
+        whose, task = f"client {request.client_id!r}, head statistics", self._context.known_manifest.model.task
         statistics = decode_statistics(path.read_bytes(), self._layout, whose)
         # The state machine rejects a submission with more examples than the client declared.
         check_statistics(statistics, max_count_of(task, request.update.num_examples), whose)
 
     @property
     def _is_masked(self) -> bool:
-        return self._foundation.known_manifest.aggregation.masked
+        return self._context.known_manifest.aggregation.masked
 
     @property
     def _layout(self) -> StatisticsLayout:
-        return self._foundation.known_manifest.statistics_layout
+        return self._context.known_manifest.statistics_layout
 
     @property
     def _size_bytes(self) -> int:
-        if query := self._foundation.engine.state.head_query:
+        if query := self._context.engine.state.head_query:
             return WIDE_WORD_BYTES * head_size(Query(query), self._layout.layer)
         return WIDE_WORD_BYTES * self._layout.num_words if self._is_masked else self._layout.size_bytes

@@ -54,19 +54,19 @@ class MaskedRounds:
 
     def __init__(
         self,
-        foundation: CoordinatorContext,
+        context: CoordinatorContext,
         known_member: Callable[[str, str], Awaitable[Client]],
         check_examples: Callable[[str, int], None],
     ) -> None:
         """Create the relay. `check_examples` must raise TooManyExamples for a weight above the client's limit."""
-        self._foundation = foundation
+        self._context = context
         self._known_member = known_member
         self._check_examples = check_examples
         self._cache: _MessageCache | None = None  # for the open round
 
     async def task(self, opened: OpenRound, client_id: str) -> MaskedTask | None:
         """Return the client's secure aggregation task, or None if the round does not use secure aggregation."""
-        state, manifest = self._foundation.engine.state, self._foundation.known_manifest
+        state, manifest = self._context.engine.state, self._context.known_manifest
         if not is_masked(state.known_rules, opened):
             return None
         task = MaskedTask(opened.step, manifest.aggregation.min_organisations)
@@ -76,30 +76,30 @@ class MaskedRounds:
         letters = await asyncio.to_thread(cache.letters, client_id, opened)  # also loads the roster
         if isinstance(cache.roster, ReportRoster) and not cache.roster.parts:
             nothing = SecureSum(cache.roster.withheld(()))
-            await self._foundation.engine.submit(PublishSums(opened.number, opened.attempt, nothing))
+            await self._context.engine.submit(PublishSums(opened.number, opened.attempt, nothing))
             return None
         if not cache.roster.opens(0, cache.roster.places):
             reason = (
                 f"its {len(letters)} sites belong to too few organizations for secure aggregation: let more join, "
                 f"at least {task.min_organisations} are required"
             )
-            await self._foundation.engine.submit(AbortRound(opened.number, reason))
+            await self._context.engine.submit(AbortRound(opened.number, reason))
             return None
         return replace(task, letters=letters)
 
     async def answer(self, request: AnswerStep, enrol_key: str, content: bytes) -> Outcome:
         """Validate, store and record an answer. The digest of `request` is computed here from `content`."""
         client = await self._known_member(request.client_id, enrol_key)
-        state = self._foundation.engine.state
+        state = self._context.engine.state
         opened, part = state.open, state.takeable_by(request.client_id)
         request = replace(request, digest=digest_of(content))
-        with self._foundation.pinned(request.digest):
+        with self._context.pinned(request.digest):
             # An unexpected answer is not stored. The engine determines its outcome.
             is_asked = part is not None and part.step is request.step and part.lease_token
             if opened is not None and is_asked and request.of_evaluation == (opened.kind is Kind.EVALUATE):
-                await self._foundation.on_disk(self._store_answer, request, content, opened, client)
+                await self._context.on_disk(self._store_answer, request, content, opened, client)
                 reach("step.stored")
-            outcome = (await self._foundation.engine.submit(request)).outcome
+            outcome = (await self._context.engine.submit(request)).outcome
         reach("step.recorded")
         return outcome
 
@@ -111,9 +111,9 @@ class MaskedRounds:
         submit: Callable[[SubmitEvaluation], Awaitable[Outcome]],
     ) -> Outcome:
         """Validate and store the keys that come with an evaluation, and then submit it."""
-        client, state = await self._known_member(request.client_id, enrol_key), self._foundation.engine.state
+        client, state = await self._known_member(request.client_id, enrol_key), self._context.engine.state
         opened, digest = state.open, digest_of(content)
-        with self._foundation.pinned(digest):
+        with self._context.pinned(digest):
             if opened is None or (opened.kind, opened.number, opened.attempt) != (
                 Kind.EVALUATE,
                 request.number,
@@ -124,14 +124,14 @@ class MaskedRounds:
                 step = AnswerStep(
                     client.client_id, request.lease_token, opened.number, opened.attempt, opened.step, digest
                 )
-                await self._foundation.on_disk(self._store_answer, step, content, opened, client)
+                await self._context.on_disk(self._store_answer, step, content, opened, client)
             return await submit(replace(request, keys=digest))
 
     def warnings(self, organisation_of: Callable[[str], str]) -> list[str]:
         """Return a warning for each rank partition that has too few organizations for its sum to be unmasked."""
-        state, config = self._foundation.engine.state, self._foundation.config.aggregation
+        state, config = self._context.engine.state, self._context.config.aggregation
         found: list[str] = []
-        if not config.masked or self._foundation.config.adapter.core:  # no site then trains such ranks
+        if not config.masked or self._context.config.adapter.core:  # no site then trains such ranks
             return found
         for low, high in pairwise((0, *state.rank_levels)):
             owners = {organisation_of(c.client_id) for c in state.enrolled_to_train if c.rank >= high}
@@ -142,7 +142,7 @@ class MaskedRounds:
     def _store_answer(self, request: AnswerStep, content: bytes, opened: OpenRound, client: Client) -> None:
         """Validate and store an answer in a single thread call, because all members answer at about the same time."""
         self._check(request, content, opened, client)
-        self._foundation.blobs.put(content)
+        self._context.blobs.put(content)
 
     def _check(self, request: AnswerStep, content: bytes, opened: OpenRound, client: Client) -> None:
         """Raise InvalidRequest if the other members or the unmasking could not use this answer."""
@@ -160,7 +160,7 @@ class MaskedRounds:
                     f"{whose}: keys and certificate take {len(content)} bytes, but a round of {others} sites allows "
                     f"{room} per site: use shorter (elliptic-curve) certificates or a smaller rounds.fraction"
                 )
-            attempt = attempt_of(self._foundation.known_manifest, opened)
+            attempt = attempt_of(self._context.known_manifest, opened)
             signer, caller = signer_of(offer, attempt, client.client_id), current_caller()
             # For example, a certificate from another CA, which the other members would reject.
             if caller is not None and (signer is None or signer.key_digest != caller.certificate.key_digest):
@@ -179,8 +179,8 @@ class MaskedRounds:
         """Return the round's message cache, which is shared because all members ask at about the same time."""
         parts = tuple((opened.number, opened.attempt, part.client_id, part.keys) for part in opened.assignments)
         if self._cache is None or self._cache.of != parts:
-            manifest, blobs = self._foundation.known_manifest, self._foundation.blobs
-            head = self._foundation.engine.state.head
+            manifest, blobs = self._context.known_manifest, self._context.blobs
+            head = self._context.engine.state.head
             self._cache = _MessageCache(parts, partial(roster_of, manifest, opened, blobs, head), blobs)
         return self._cache
 

@@ -102,7 +102,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     async def SetTraining(self, request: pb.SetTrainingRequest, context: _Context) -> pb.SetTrainingResponse:
         """Change training settings from the next round on."""
         service = self._service
-        service.foundation.known_manifest  # noqa: B018 - raises if the federation is not initialized
+        service.context.known_manifest  # noqa: B018 - raises if the federation is not initialized
         command = change_request(service.config, service.engine.state, dict(request.settings))
         transition = await service.engine.submit(command)
         return pb.SetTrainingResponse(**self._after_change(transition), warning=budget_warning(transition, command))
@@ -110,7 +110,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     @_recorded
     async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:
         """Go on from the adapter of an earlier round."""
-        transition = await roll_back(self._service.foundation, request.round)
+        transition = await roll_back(self._service.context, request.round)
         sites, answer = privacy_record(transition.state, request.round).sites, self._after_change(transition)
         for site in [site for site in sites if site.has_withdrawn and site.holds_data][:1]:
             answer["explanation"] += (
@@ -154,7 +154,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     async def _retrain(self, request: pb.RemoveSiteRequest, clients: tuple[str, ...]) -> str:
         """Remove a site and go on without its data, unless that is refused at the outset."""
         service, engine = self._service, self._service.engine
-        async with retraining_without(service.foundation, clients) as command:
+        async with retraining_without(service.context, clients) as command:
             _, events = retrain(engine.state, command, engine.now)
             if not request.preview:
                 await service.removal.remove(request.site)
@@ -169,7 +169,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         return "\n".join(sentences if request.preview else [*sentences, service.explanation()])
 
     async def _execute(self, request: Request) -> str:
-        self._service.foundation.known_manifest  # noqa: B018 - raises if the federation is not initialized
+        self._service.context.known_manifest  # noqa: B018 - raises if the federation is not initialized
         transition = await self._service.engine.submit(request)
         log.info("operator", order=type(request).__name__, outcome=transition.outcome)
         return self._service.explanation()
@@ -179,5 +179,5 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         return {
             "explanation": self._service.explanation(),
             "change": change_message(made[0]) if made else None,
-            "training": training_settings(transition.state, self._service.foundation.known_manifest),
+            "training": training_settings(transition.state, self._service.context.known_manifest),
         }

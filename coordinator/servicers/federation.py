@@ -97,10 +97,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             loading.begins(request.client_id, now)
         with loading.noting(request.client_id, now):
             protocol = _negotiate_protocol(request.protocol_min, request.protocol_max, request.software_version)
-        config, manifest = self._service.config, self._service.foundation.manifest
+        config, manifest = self._service.config, self._service.context.manifest
         digest = manifest.base_model_digest if manifest else config.model.base_model_digest
         response = handshake_response(config, digest, protocol)
-        if (start := self._service.foundation.warm_start) is not None:
+        if (start := self._service.context.warm_start) is not None:
             response.initial_adapter_digest = start.digest
             response.model.chat_template, response.model.has_reference = start.chat_template, start.is_reference
         if (training := self._service.engine.state.training) is not None:
@@ -139,7 +139,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
         readings, members = self._service.counters.readings, self._service.engine.state.active_clients
         readings.note(client.client_id, request.reading)
-        manifest = self._service.foundation.known_manifest
+        manifest = self._service.context.known_manifest
         lease_ttl_seconds = self._service.config.rounds.lease_ttl_seconds
         reach("join.answering")
         return pb.JoinResponse(
@@ -191,8 +191,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
     async def DownloadAdapter(self, request: pb.DownloadAdapterRequest, context: _Context) -> AsyncIterator[Any]:
         """Stream a rank slice from an offset, as Chunk objects (see streams.py)."""
         digest = await self._service.slice_path(request.client_id, request.enrol_key, request.digest)
-        number_bytes = self._service.foundation.known_manifest.adapter.wire_dtype.number_bytes
-        wanted = DownloadRequest(await self._service.foundation.path_of(digest), request.offset, request.encodings)
+        number_bytes = self._service.context.known_manifest.adapter.wire_dtype.number_bytes
+        wanted = DownloadRequest(await self._service.context.path_of(digest), request.offset, request.encodings)
         self._downloads += 1
         try:
             content = chunks_of_download(wanted, number_bytes, self._downloads)
@@ -329,22 +329,22 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     async def _result_for(self, request: pb.PollTaskRequest) -> pb.Result | None:
         """Return the final adapter at this client's rank, or None if no adapter was ever published."""
-        state, foundation = self._service.engine.state, self._service.foundation
+        state, context = self._service.engine.state, self._service.context
         if state.round == 0:
             return None
         rank, takes_fine = state.clients[request.client_id].rank, request.takes_fine_remainder
-        remainder = await foundation.slices.remainder_of(state.adapter_digest, rank, takes_fine=takes_fine)
+        remainder = await context.slices.remainder_of(state.adapter_digest, rank, takes_fine=takes_fine)
         return pb.Result(
-            adapter=_reference(await foundation.slices.to_keep(state.adapter_digest, rank)),
+            adapter=_reference(await context.slices.to_keep(state.adapter_digest, rank)),
             remainder=None if remainder is None else _reference(remainder),
             lora_rank=rank,
-            scaling=foundation.known_manifest.scaling(rank),
+            scaling=context.known_manifest.scaling(rank),
         )
 
     async def _add_reference(self, task: pb.Task, *, takes_fine: bool) -> None:
         """Add DPO's reference: the initial adapter, exactly as a client of this rank computes with it."""
-        if digest := self._service.foundation.reference_digest:
-            slices = self._service.foundation.slices
+        if digest := self._service.context.reference_digest:
+            slices = self._service.context.slices
             task.reference.CopyFrom(_reference(await slices.slice_of(digest, task.lora_rank)))
             if remainder := await slices.remainder_of(digest, task.lora_rank, takes_fine=takes_fine):
                 task.reference_remainder.CopyFrom(_reference(remainder))
@@ -368,7 +368,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
         if config.aggregation.epsilon and not request.adds_noised_sums:
             lacks = "send noised sums, which this private federation requires (aggregation.epsilon)"
-        start, has_languages = self._service.foundation.warm_start, config.model.task == SEQ2SEQ and config.model.labels
+        start, has_languages = self._service.context.warm_start, config.model.task == SEQ2SEQ and config.model.labels
         if (
             has_languages or (start and (start.chat_template or start.is_reference))
         ) and not request.follows_conventions:
@@ -416,7 +416,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             steps_changed=task.steps_changed,
             rank_reason=task.rank_reason,
             discarded_rounds=discarded[-_MAX_DISCARDED:],
-            manifest_digest=self._service.foundation.known_manifest.digest,
+            manifest_digest=self._service.context.known_manifest.digest,
             num_rounds=state.known_rules.num_rounds,
             masked=None if task.masked is None else message_of(task.masked),
             sum_request=None if task.sum_request is None else pb.SumRequest(**asdict(task.sum_request)),

@@ -75,7 +75,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
         sums = [one for one in sums if one is HEAD_STATISTICS or not one.is_sensitive]
     update = disclosure.describe_update(
         trains_core=asked.trains_core,
-        core_beside=asked.trains_core_beside,
+        has_extra_core=asked.trains_core_beside,
         modules_to_save=config.adapter.modules_to_save,
         fewest=asked.min_organisations,
     )

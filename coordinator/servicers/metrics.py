@@ -43,13 +43,13 @@ class MetricsCollector:
     def read(self) -> list[Reading]:
         """Return the current value of every metric."""
         engine = self._service.engine
-        members = Counter(map(engine.state.standing_of, engine.state.clients.values()))
+        members = Counter(map(engine.state.status_of, engine.state.clients.values()))
         return [
             *readings_of(self._status.newest()),
             Reading(
                 "raflora_clients",
                 "Clients that have ever joined, by membership state.",
-                {(standing,): members[standing] for standing in (*Membership, "revoked", "done")},
+                {(status,): members[status] for status in (*Membership, "revoked", "done")},
                 ("state",),
             ),
             gauge(

@@ -63,7 +63,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         initial = None if request.after_round else initial_round(state)
         if not records:
             return pb.ListRoundsResponse(initial_round=initial)
-        rounds = rounds_of(state, self._service.foundation.known_manifest, records[:size])
+        rounds = rounds_of(state, self._service.context.known_manifest, records[:size])
         return pb.ListRoundsResponse(rounds=rounds, more=len(records) > size, initial_round=initial)
 
     async def ListClients(self, request: pb.ListClientsRequest, context: _Context) -> pb.ListClientsResponse:
@@ -89,13 +89,13 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         if self._downloads.unsaid(f"{presented_subject()} {found.reference.digest}", self._service.engine.now) >= 0:
             await self._actions.record(f"export round {found.round} at rank {found.rank}")
         yield pb.FetchAdapterResponse(header=self._header(found))
-        path = await self._service.foundation.path_of(found.reference.digest)
+        path = await self._service.context.path_of(found.reference.digest)
         async for data in one_ahead(chunks_of(path, request.offset)):
             self._service.counters.bytes_sent += len(data)
             yield pb.FetchAdapterResponse(data=data)
 
     def _header(self, found: PublishedSlice) -> pb.AdapterHeader:
-        manifest = self._service.foundation.known_manifest
+        manifest = self._service.context.known_manifest
         used, differs = trained_preprocessing(self._service.engine.state, prefers_chat=manifest.model.prefer_chat)
         return pb.AdapterHeader(
             digest=found.reference.digest,

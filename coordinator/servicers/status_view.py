@@ -88,9 +88,9 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         reports=metrics_reports(state, config),
         sent_by_sites=sent_by_sites(config),
         exchanges_statistics=state.exchange is not None,
-        disk_bytes=service.foundation.disk.room().used_bytes,
-        disk_free_bytes=service.foundation.disk.room().free_bytes,
-        uploads_open=service.foundation.uploads.open_streams,
+        disk_bytes=service.context.disk.room().used_bytes,
+        disk_free_bytes=service.context.disk.room().free_bytes,
+        uploads_open=service.context.uploads.open_streams,
         term=service.place.term if service.place else 0,
         standbys=service.place.others if service.place else 0,
     )
@@ -102,8 +102,8 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         status.best.CopyFrom(_best(state.best, state))
     if (gains := gains_of(c.gain for c in state.clients.values() if c.gain and not c.is_shut_out)) is not None:
         status.gains.CopyFrom(pb.GainsSummary(**asdict(gains)))
-    if service.foundation.manifest is not None:
-        _add_rounds(status, service, service.foundation.manifest)
+    if service.context.manifest is not None:
+        _add_rounds(status, service, service.context.manifest)
     return status
 
 
@@ -122,13 +122,13 @@ def _warnings(service: CoordinatorService) -> list[str]:
     engine, config, state = service.engine, service.config, service.engine.state
     return [
         *warnings_of(state, config.aggregation.options),
-        *filter(None, [size_warning(service.foundation.manifest, state)]),
-        *initialization_warnings(config, is_founded=service.foundation.manifest is not None),
+        *filter(None, [size_warning(service.context.manifest, state)]),
+        *initialization_warnings(config, is_founded=service.context.manifest is not None),
         *service.masked.warnings(service.security.organisation_of),
         *service.sessions.alarms(engine.now),
         *service.counters.readings.warnings({client.client_id for client in state.active_clients}),
         *differing_settings(state),
-        *service.foundation.warnings(),
+        *service.context.warnings(),
         *service.counters.loading.warnings(engine.now),
         *(service.place.warnings() if service.place else ()),
     ]
@@ -195,7 +195,7 @@ def initial_round(state: State) -> pb.RoundSummary | None:
 
 def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSummary:
     """Summarize one client."""
-    manifest = service.foundation.manifest
+    manifest = service.context.manifest
     return pb.ClientSummary(
         client_id=client.client_id,
         max_rank=client.profile.max_rank,
@@ -208,7 +208,7 @@ def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSumm
         quantization=client.profile.measured.quantization if client.profile.measured else "",
         examples_per_second=client.profile.examples_per_second,
         micro_batch=client.profile.measured.micro_batch if client.profile.measured else 0,
-        membership=service.engine.state.standing_of(client),
+        membership=service.engine.state.status_of(client),
         silent_seconds=service.engine.silent_seconds(client.client_id),
         unheard=client.is_active and service.engine.is_unheard(client.client_id),
         rounds_contributed=client.rounds_contributed,
@@ -253,7 +253,7 @@ def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.Assig
 
 def _activity(service: CoordinatorService, assignment: Assignment, progress: Progress) -> str:
     client = service.engine.state.clients[assignment.client_id]
-    return progress.activity if client.is_active else client.standing
+    return progress.activity if client.is_active else client.status
 
 
 def _assignment_state(assignment: Assignment) -> pb.AssignmentState:

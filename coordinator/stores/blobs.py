@@ -63,7 +63,7 @@ class FileBlobs:
         sync_folder(root.parent)
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """The object store's current problem and how to fix it, or an empty string."""
         return ""
 

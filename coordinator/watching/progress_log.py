@@ -65,7 +65,7 @@ def _log_changes(service: CoordinatorService, before: State, state: State) -> No
 def _health_warnings(service: CoordinatorService, state: State) -> Sequence[HealthWarning]:
     options = service.config.aggregation.options
     signs = (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
-    too_few = size_warning(service.foundation.manifest, state)
+    too_few = size_warning(service.context.manifest, state)
     return (HealthWarning(TOO_FEW, too_few), *signs) if too_few else signs
 
 
@@ -86,7 +86,7 @@ def _log_clients(before: State, state: State) -> None:
             what = "evaluator joined" if client.profile.evaluates_only else "client joined"
             log.info(what, client=client_id, rank=client.rank, examples=client.profile.num_examples)
         elif client.membership is not known.membership:
-            log.info(f"client {state.standing_of(client)}", client=client_id, rank=client.rank)
+            log.info(f"client {state.status_of(client)}", client=client_id, rank=client.rank)
         elif client.rank != known.rank:
             why = client.rank_reason
             log.info("client has another rank", client=client_id, rank=client.rank, before=known.rank, why=why)

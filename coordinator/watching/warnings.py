@@ -107,7 +107,7 @@ def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
 def _missing_owners(state: State, rank: int) -> list[str]:
     """Return the inactive or failing clients of at least this rank. Active ones may just be new or not sampled."""
     return [
-        f"{client.client_id} ({f'failed: {_failure_reason(client)}' if client.is_active else client.standing})"
+        f"{client.client_id} ({f'failed: {_failure_reason(client)}' if client.is_active else client.status})"
         for client in state.clients.values()
         if client.rank >= rank and not client.profile.evaluates_only and not client.is_shut_out
         if not client.is_active or client.last_failure

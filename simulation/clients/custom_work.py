@@ -77,7 +77,7 @@ class CustomScriptWork:
             plan=task.plan,
             remainder=self._remainder(task.remainder, rank),
             trains_core=not task.adapter.modules,
-            core_beside=task.core_beside,
+            extra_core_rank=task.extra_core_rank,
             examples=tuple(task.client.train.tolist()),
             drift_path=self._write("drift", encode(Adapter({}, task.drift), _DTYPE)) if task.drift else "",
         )
@@ -130,7 +130,7 @@ class CustomScriptWork:
         """Return the spec of the tensors in this task's update."""
         if not task.adapter.modules:
             return core_spec(self.spec, task.adapter.rank)
-        return slice_and_core_spec(self.spec, task.core_beside) if task.core_beside else self.spec
+        return slice_and_core_spec(self.spec, task.extra_core_rank) if task.extra_core_rank else self.spec
 
     def _write(self, name: str, content: bytes) -> str:
         path = Path(self._files.name, name)

@@ -44,7 +44,7 @@ class LocalTask:
     plan: TrainingPlan
     method: MethodOptions  # for methods that affect local training
     remainder: Remainder = field(default_factory=dict)  # the frozen directions above the slice, if downloaded
-    core_beside: int = 0  # the rank of the core matrix trained alongside the slice; 0: no core matrix
+    extra_core_rank: int = 0  # the rank of the core matrix trained alongside the slice; 0: no core matrix
     privacy: Privacy | None = None  # None: without differential privacy
     decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
     drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before

@@ -72,20 +72,20 @@ class TorchWork:
 
     def train(self, task: LocalTask) -> LocalUpdate:
         """See LocalWork."""
-        trains_core = bool(task.core_beside) and task.privacy is None
+        trains_core = bool(task.extra_core_rank) and task.privacy is None
         write_adapter(
             self._model,
             task.adapter,
             scaling=task.scaling,
             remainder=task.remainder,
-            core_beside=trains_core,
+            has_extra_core=trains_core,
             drift=task.drift,
         )
         checkpoints: dict[int, Adapter] = {}
 
         def keep(step: int, *_: object) -> None:
             if step in task.checkpoint_steps and step not in checkpoints:
-                checkpoints[step] = read_update(self._model, core_beside=task.core_beside)
+                checkpoints[step] = read_update(self._model, extra_core_rank=task.extra_core_rank)
 
         try:
             outcome = _training_of(task, self._last)(
@@ -102,7 +102,7 @@ class TorchWork:
         if not self._has_trained:
             self._has_trained = True
             _freeze_gc()  # the Trainer exists now and is long-lived too
-        update = read_update(self._model, core_beside=task.core_beside)
+        update = read_update(self._model, extra_core_rank=task.extra_core_rank)
         return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()))
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:

@@ -369,7 +369,7 @@ class _FederationDriver:
                 plan=plan,
                 method=manifest.aggregation.options,
                 remainder=got.remainder,
-                core_beside=manifest.core_beside,
+                extra_core_rank=manifest.extra_core_rank,
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, manifest.rounds.num_rounds),
                 drift=self.checkpoint.drifts.get(client_id, {}),
             )

@@ -71,19 +71,15 @@ class RunStore:
     ) -> None:
         self._opened.close()
 
-    def standing(self, manifest: Manifest) -> Checkpoint | None:
-        """Return `checkpoint(manifest)`, under the name that 0.4.0 released."""
-        return self.checkpoint(manifest)
-
     def checkpoint(self, manifest: Manifest) -> Checkpoint | None:
         """Return the checkpoint after the last committed round, or None if the run has not started.
 
         Raises ConfigError if the run started with another base model or other layers, and CorruptStore for damage.
         """
         with _with_recovery_advice(self._folder):
-            return self._standing(manifest)
+            return self._read_checkpoint(manifest)
 
-    def _standing(self, manifest: Manifest) -> Checkpoint | None:
+    def _read_checkpoint(self, manifest: Manifest) -> Checkpoint | None:
         state, now, downloads = State(), 0.0, BaseDownloads()
         for entry in self._journal.read(self._federation):
             event = event_of(entry)

@@ -52,7 +52,7 @@ def _put(owner: Any, name: str, wrong: Any) -> Any:
 
 def _acknowledges_before_the_row() -> None:
     async def commit(self: Intake, request: SubmitUpdate) -> Outcome:
-        await self._foundation.on_disk(self._uploads.commit, request.client_id, request.update.digest)
+        await self._context.on_disk(self._uploads.commit, request.client_id, request.update.digest)
         self._unfinished.add(asyncio.create_task(_submit_soon(self._engine, request)))
         return Outcome.ACCEPTED
 
@@ -106,7 +106,7 @@ def _merges_in_the_order_of_arrival() -> None:
 def _records_before_the_blob_is_there() -> None:
     async def commit(self: Intake, request: SubmitUpdate) -> Outcome:
         outcome = (await self._engine.submit(request)).outcome
-        await self._foundation.on_disk(self._uploads.commit, request.client_id, request.update.digest)
+        await self._context.on_disk(self._uploads.commit, request.client_id, request.update.digest)
         return outcome
 
     _put(Intake, "_commit", commit)
@@ -182,7 +182,7 @@ def _makes_a_new_key_at_every_start() -> None:
 
 def _deletes_the_old_adapter_first() -> None:
     async def publish(self: Publisher, command: Any, merged: Any) -> None:
-        self._foundation.blobs.delete(command.previous_digest)
+        self._context.blobs.delete(command.previous_digest)
         await right(self, command, merged)
 
     right = _put(Publisher, "_publish", publish)

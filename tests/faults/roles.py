@@ -218,7 +218,7 @@ def _train(request: Train) -> None:
         name: Factors(_shaken(factors.lora_A, noise), _shaken(factors.lora_B, noise))
         for name, factors in start.modules.items()
     }
-    given = with_zero_cores(start, request.core_beside) if request.core_beside else start
+    given = with_zero_cores(start, request.extra_core_rank) if request.extra_core_rank else start
     tensors = {name: _shaken(tensor, noise) for name, tensor in given.tensors.items()}
     content = encode(Adapter(modules, tensors), layout.dtype)
     reach("result.writing")

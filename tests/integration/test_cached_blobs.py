@@ -39,7 +39,7 @@ def test_a_refused_delete_blocks_no_upload_and_is_retried_later(
     for pause in (0.0, 60.0):
         monkeypatch.setattr(cached, "DELETE_PAUSE_SECONDS", pause)
         blobs.remove(blobs.set_aside([blobs.put(b"needed no more")]))
-        assert "refuses the coordinator (AccessDenied)" in blobs.trouble
+        assert "refuses the coordinator (AccessDenied)" in blobs.last_error
         assert blobs.put(b"the next one %d" % pause), "the store can be reached"
         assert blobs.is_behind is (pause == 0.0)
 

@@ -135,6 +135,7 @@ async def test_the_privacy_report_lists_what_was_sent_and_what_is_not_covered(
     said = capsys.readouterr().out
     assert "of 1 is spent at delta 0.0001, in 1 training run." in said
     assert "Not covered by epsilon:" in said
+    assert "DP-SGD step" in said
 
 
 async def test_a_site_s_claim_is_shown_as_a_claim(tmp_path: Path) -> None:

@@ -174,6 +174,17 @@ async def test_a_blocked_hub_gives_one_sentence_and_leaves_the_token_unused(
     assert not coordinator.identities.registry.site("clinic-a").token.keys
 
 
+@pytest.mark.torch
+def test_a_trainer_whose_download_is_blocked_names_the_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    from raflora.worker.trainer.model.base_model import ModelError, resolve_folder  # noqa: PLC0415 - imports torch
+
+    monkeypatch.setattr(constants, "ENDPOINT", "https://hub.test")
+    with squid(443) as proxy:
+        monkeypatch.setenv("HTTPS_PROXY", proxy.url())
+        with pytest.raises(ModelError, match=r"hub\.test cannot be reached \(403 Forbidden\).* with --model"):
+            resolve_folder(ModelConfig(path="lab/tiny"))
+
+
 def test_a_cached_model_needs_the_hub_only_where_its_library_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -109,7 +109,7 @@ async def test_provisional_results_and_progress_are_reported(tmp_path: Path) -> 
     course = ProgressReporter(config.state_dir, seconds_per_step=1.0)
     course.begin("training alone", [10])
     with lock_state_dir(config.state_dir):  # like a running worker
-        asking = asyncio.create_task(request_personalization(config.state_dir, on_standing=seen.append))
+        asking = asyncio.create_task(request_personalization(config.state_dir, on_progress=seen.append))
         while not seen and not asking.done():
             await asyncio.wait({asking}, timeout=0.05)
         history.answer(config.state_dir)

@@ -111,6 +111,8 @@ async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(
         await asyncio.gather(work(a[0]), *others)
         status = await run(capsys, "status", *OPERATOR)
     assert "epsilon 8 per person, by patient_id" in a[1]
+    assert "is at most 1e-05" in " ".join(a[1].split())
+    assert "sum of gradients" in await run(capsys, "privacy", "a")
     assert ("only a part of the noise" in b[1], "the whole noise" in c[1], "no privacy budget" in d[1]) == (True,) * 3
     assert (b[0].policy.privacy.epsilon, d[0].policy.privacy) == (4, None)
     assert "95 % interval with the noise" in " ".join(status.split())

@@ -59,7 +59,7 @@ def test_a_piece_that_has_not_arrived_is_not_requested(shelf: Shelf) -> None:
     bucket = Bucket(URL)
     delivery = Delivery(bucket, DIGEST, len(UPDATE))
     shelf.fault = lambda _, path: "refused" if path.endswith(delivery.names[0]) else ""
-    assert (delivery.read(0), bucket.trouble) == (b"", "")
+    assert (delivery.read(0), bucket.last_error) == (b"", "")
     shelf.fault = lambda *_: ""
     upload(delivery)
     assert delivery.read(0) == UPDATE

@@ -52,7 +52,7 @@ def test_a_conflict_without_the_object_is_a_transient_error(
     conflict_once(shelf, suffix, stored)
     with pytest.raises(StoreAway):
         blobs.put(UPDATE)
-    assert "ConditionalRequestConflict" in blobs.trouble
+    assert "ConditionalRequestConflict" in blobs.last_error
     digest = blobs.put(UPDATE)
     assert blobs_in(tmp_path / "successor").verify(digest).read_bytes() == UPDATE
 

@@ -53,13 +53,13 @@ async def test_a_blob_pinned_twice_is_kept_until_both_pins_are_released(tmp_path
     config = lonely(tmp_path)
     service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
     async with running(service):
-        digest, foundation = service.blobs.put(b"needed twice"), service.foundation
-        with foundation.pinned(digest):
-            with foundation.pinned(digest):
+        digest, context = service.blobs.put(b"needed twice"), service.context
+        with context.pinned(digest):
+            with context.pinned(digest):
                 pass
-            foundation.sweep()
+            context.sweep()
             assert digest in service.blobs.digests()
-        foundation.sweep()
+        context.sweep()
         assert digest not in service.blobs.digests()
 
 

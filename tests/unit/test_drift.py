@@ -29,7 +29,7 @@ from raflora.worker.transport.wire_messages import task_of
 
 RANK = 4
 SPEC = AdapterSpec((ModuleShape("q", 9, 7),), ())
-TERMS = JoinTerms(SPEC, "a" * 64, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK, core_beside=RANK)
+TERMS = JoinTerms(SPEC, "a" * 64, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK, extra_core_rank=RANK)
 
 
 def directions(seed):
@@ -61,7 +61,9 @@ def run_round(folder, number, terms=TERMS, **changes):
     """Do what an assignment does around training, and return the drift that the trainer reads."""
     task, adapter = replace(task_of(train()), round=number, **changes), directions(number)[3]
     (folder / "slice").write_bytes(encode(adapter))
-    request = Train(str(folder / "slice"), str(folder / "update"), RANK, 1.0, "float32", task.plan, core_beside=RANK)
+    request = Train(
+        str(folder / "slice"), str(folder / "update"), RANK, 1.0, "float32", task.plan, extra_core_rank=RANK
+    )
     store = DriftStore(folder, terms, task)
     drift = read_drift(replace(request, drift_path=store.prepare(request)), SPEC)
     (folder / "update").write_bytes(encode(Adapter(adapter.modules, core(number))))
@@ -93,14 +95,14 @@ def test_a_result_and_a_remainder_are_never_in_memory_as_a_whole(tmp_path):
     # "q1.lora_A" sorts after "q1.a.lora_A", so the file's order is not that of the modules.
     spec = AdapterSpec(tuple(ModuleShape(f"q{n}{part}", 2048, 1024) for n in range(20) for part in ("", ".a")))
     whole = Adapter({name: balanced(name, f) for name, f in initial_adapter(spec, 16, seed=0).modules.items()}, {})
-    own, terms = slice_adapter(whole, 2, scaling=2.0), replace(TERMS, spec=spec, global_rank=16, core_beside=16)
+    own, terms = slice_adapter(whole, 2, scaling=2.0), replace(TERMS, spec=spec, global_rank=16, extra_core_rank=16)
     cores = {f"{name}.core": np.full((16, 16), number, np.float32) for number, name in enumerate(own.modules)}
     rest = b"".join(quantize_adapter(whole, is_fine=True).remainder(2))
     files = {"slice": encode(own), "rest": rest, "update": encode(Adapter(own.modules, cores))}
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)
     task = task_of(train())
-    request = Train(str(tmp_path / "slice"), str(tmp_path / "update"), 2, 2.0, "float32", task.plan, core_beside=16)
+    request = Train(str(tmp_path / "slice"), str(tmp_path / "update"), 2, 2.0, "float32", task.plan, extra_core_rank=16)
     request = replace(request, remainder=RemainderFile(str(tmp_path / "rest"), 16))
     received = received_factors(own, decode_remainder(rest, RemainderLayout(spec, 2, 16), ""), scaling=2.0)
     result = local_result(received, cores)

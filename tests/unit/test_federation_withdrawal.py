@@ -90,7 +90,7 @@ def test_a_withdrawn_site_stays_excluded_until_it_is_invited_again() -> None:
 
 def test_an_evicted_client_can_also_be_withdrawn() -> None:
     state = after(Evict(CEM, "sends noise"), Withdraw(CEM), start=started())
-    assert (state.clients[CEM].standing, state.clients[CEM].last_failure) == ("withdrawn", "")
+    assert (state.clients[CEM].status, state.clients[CEM].last_failure) == ("withdrawn", "")
 
 
 def test_a_withdrawal_round_trips_through_journal_and_snapshot() -> None:

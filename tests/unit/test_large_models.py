@@ -60,7 +60,7 @@ def test_a_warm_start_of_a_large_model_keeps_the_fine_remainder() -> None:
 
 
 def test_a_site_with_dp_sgd_holds_per_example_gradients_and_trains_no_core() -> None:
-    found = footprint_of(SMALL, 4, LLAMA, replace(STEP, core_beside=8, is_private=True), frozen_ranks=4)
+    found = footprint_of(SMALL, 4, LLAMA, replace(STEP, extra_core_rank=8, is_private=True), frozen_ranks=4)
     assert (found.trained_bytes, found.example_gradient_bytes) == (16 * 284, 8 * 4 * 284)
 
 

@@ -46,7 +46,7 @@ def start(model, gain=1.0, drift=NO_DRIFT):
     weight[2] = -(weight[0] + weight[1]) / 2
     whole = Adapter(whole.modules, {**whole.tensors, "classifier.weight": weight})
     own = slice_adapter(whole, 2, scaling=1.0)
-    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), core_beside=True, drift=drift)
+    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), has_extra_core=True, drift=drift)
     return own
 
 
@@ -180,7 +180,7 @@ def test_a_regression_does_not_overshoot_a_small_error(tmp_path):
     whole = random_adapter(model.spec, 6)
     whole = Adapter(whole.modules, {**whole.tensors, "classifier.weight": 100 * whole.tensors["classifier.weight"]})
     own = slice_adapter(whole, 2, scaling=1.0)
-    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), core_beside=True)
+    write_adapter(model, own, scaling=1.0, remainder=remainder_above(whole, 2), has_extra_core=True)
 
     def predicted():
         with torch.no_grad():

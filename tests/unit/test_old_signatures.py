@@ -24,6 +24,7 @@ from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import TrainingConfig
 from raflora.coordinator.federation.state import State
+from raflora.old_arguments import ARGUMENTS
 from tests.rounds import ADA, started
 
 RECORDED = (Path(__file__).parents[1] / "stored/signatures.txt").read_text().splitlines()
@@ -80,6 +81,21 @@ def test_renamed_fields_are_set_and_read_under_their_old_names() -> None:
         tally(updates=2, done=3, outstanding=1)
     assert released("worker.messages:Welcome")(1, "f", None, hands_out_remainder=True).gives_whole_adapter
     assert released("coordinator.service:Counters")(bytes_sent=3, refusals=[]).bytes_sent == 3
+
+
+@pytest.mark.torch
+def test_every_replacement_names_a_current_parameter() -> None:
+    for module, functions in ARGUMENTS.items():
+        for path, replacements in functions.items():
+            parameters = inspect.signature(attrgetter(path)(import_module(f"raflora.{module}"))).parameters
+            assert {new for new in replacements.values() if isinstance(new, str)} <= parameters.keys(), path
+
+
+def test_renamed_members_are_read_under_their_old_names() -> None:
+    state = started()
+    assert state.standing_of(state.clients[ADA]) == state.clients[ADA].standing == "active"
+    order = released("worker.trainer_protocol:ModelOrder")("custom", (), (), (), 4, 0, core_beside=8)
+    assert (order.core_beside, order.extra_core_rank) == (8, 8)
 
 
 def test_renamed_arguments_keep_their_meaning() -> None:

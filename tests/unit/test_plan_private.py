@@ -119,7 +119,7 @@ def test_measurements_of_core_matrices_are_used_if_the_table_has_them(tmp_path: 
     table = tmp_path / "private.csv"
     lines = (pages_folder() / TABLE).read_text().splitlines()
     table.write_text("\n".join(line for line in lines if ",core," not in line) + "\n")
-    of_core = partial(utility_curve_for, table, trains_core=True, has_core_beside=False)
+    of_core = partial(utility_curve_for, table, trains_core=True, has_extra_core=False)
     clarity, notes = of_core()
     assert clarity == LORA
     assert "measurements with LoRA factors, not with core matrices" in notes[0]

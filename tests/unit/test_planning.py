@@ -1,5 +1,6 @@
 """The predictions of `raflora plan`: exact values against tables and hand calculations, estimates by formula."""
 
+import inspect
 import math
 from dataclasses import replace
 from typing import Any
@@ -21,6 +22,7 @@ from raflora.cli.planning.cost import (
 from raflora.cli.planning.footprint import (
     FRAMEWORK_BYTES,
     MAX_LOGITS_BYTES,
+    TILE_WORDS,
     BaseFacts,
     StepSetting,
     count_lora_parameters,
@@ -110,7 +112,7 @@ def test_a_trained_parameter_takes_sixteen_bytes() -> None:
 
 def test_a_core_beside_slices_is_counted_by_hand() -> None:
     # Two layers at global rank 8 add 2 * 64 parameters to the 284 of rank 4.
-    setting = replace(STEP, core_beside=8)
+    setting = replace(STEP, extra_core_rank=8)
     footprint = footprint_of(SMALL, 4, LLAMA, setting, frozen_ranks=4)
     assert footprint.trained_bytes == 16 * (284 + 128)
     # A frozen copy of all directions and their strengths is held besides the trained slice.
@@ -142,7 +144,7 @@ def test_download_traffic_is_one_slice_per_adapter_version(rounds: int, evaluate
 
 
 def test_upload_traffic_is_one_update_per_round_even_if_larger_than_the_download() -> None:
-    setting = replace(STEP, core_beside=8)  # a core of 8 x 8 goes up beside each layer's slice
+    setting = replace(STEP, extra_core_rank=8)  # a core of 8 x 8 goes up beside each layer's slice
     settings = config_of(adapter__core=True, rounds__num_rounds=10)
     traffic = plan_federation(PlanInputs(settings, SMALL, LLAMA, setting, tuple(THREE))).traffic
     assert traffic.up_round == sum(Layout(slice_and_core_spec(SMALL, 8), rank).size_bytes for rank in (2, 4, 8))
@@ -215,13 +217,14 @@ def logits_bytes(micro_batch: int, **changes: Any) -> int:
 def test_logits_memory_grows_until_the_logits_are_tiled() -> None:
     # 512 tokens of 128,256 words are 250.5 MiB in float32: held at once, unlike those of two examples.
     assert logits_bytes(1) == 12 * 512 * LLAMA.vocabulary
-    assert logits_bytes(2) < logits_bytes(8) == logits_bytes(64) == logits_bytes(2, tokens=4096) == 896 << 20
+    assert logits_bytes(2) < logits_bytes(8) == logits_bytes(64) == logits_bytes(2, tokens=4096) == 224 << 20
 
 
 @pytest.mark.torch
 def test_the_trainer_makes_logits_in_tiles_above_the_same_size() -> None:
     language_trainer = pytest.importorskip("raflora.worker.trainer.tasks.language.language_trainer")
-    assert language_trainer.MAX_LOGITS_BYTES == MAX_LOGITS_BYTES
+    assert (language_trainer.MAX_LOGITS_BYTES, language_trainer.TILE_WORDS) == (MAX_LOGITS_BYTES, TILE_WORDS)
+    assert "_CHUNKED_LOGPROB_CHUNK_SIZE" in inspect.getsource(language_trainer.trl_utils.add_fused_lm_head)
 
 
 def test_what_checkpointing_keeps_is_counted_by_hand() -> None:

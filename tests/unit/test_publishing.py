@@ -82,7 +82,7 @@ async def test_a_slice_that_is_being_written_outlives_a_sweep(tmp_path: Path) ->
     async with running(service):
         blobs.is_written.clear()
         blobs.may_go_on.clear()
-        asking = asyncio.create_task(service.foundation.slices.slice_of(service.engine.state.adapter_digest, RANK))
+        asking = asyncio.create_task(service.context.slices.slice_of(service.engine.state.adapter_digest, RANK))
         assert await asyncio.to_thread(blobs.is_written.wait, 30)
         sweeping = asyncio.create_task(service._publisher.sweep())
         await asyncio.sleep(0)  # let the sweep run until it blocks
@@ -100,7 +100,7 @@ async def test_what_arrives_for_a_round_that_opened_during_a_sweep_outlives_it(
     async with running(service) as ada:
         task = await ada.fetch()
         await ada.upload()
-        monkeypatch.setattr(service.foundation, "expected_uploaders", list)  # as if queried before the round opened
+        monkeypatch.setattr(service.context, "expected_uploaders", list)  # as if queried before the round opened
         await service._publisher.sweep()
         assert await ada.submit(task) is Outcome.ACCEPTED
 
@@ -243,7 +243,7 @@ async def test_a_canceled_upload_keeps_its_slot_until_its_writes_finish(
     config = lonely(tmp_path, limits__max_uploads=1)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
         await ada.fetch()
-        intake = Intake(ada.service.foundation, ada.service.known_member, lambda _: "the clinic of both")
+        intake = Intake(ada.service.context, ada.service.known_member, lambda _: "the clinic of both")
         await intake.begin_upload("ada", KEY, ada.lease_token, BlobReference(DIGEST, len(CONTENT)))
         tasks_before = asyncio.all_tasks()
         sending = asyncio.create_task(intake.receive("ada", KEY, DIGEST, 0, stream(CONTENT)))
@@ -302,7 +302,7 @@ async def test_a_disk_failure_stops_the_coordinator_even_if_the_caller_was_cance
     config = lonely(tmp_path)
     service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
     serving = asyncio.create_task(service.run())
-    caller = asyncio.create_task(service.foundation.on_disk(fail))
+    caller = asyncio.create_task(service.context.on_disk(fail))
     assert await asyncio.to_thread(begun.wait, 30)
     caller.cancel()
     may_go_on.set()

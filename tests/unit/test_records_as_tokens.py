@@ -146,7 +146,7 @@ def test_the_reference_answer_is_the_training_target(folder: Path) -> None:
     def expected(made: Tokens, **record: Any) -> str:
         row = Row("line 7", Path(), record)
         found: Any = read_record(row, config, format_of(row, config))
-        return made.said(found, row.where)
+        return made.reference_text(found, row.where)
 
     assert expected(tokens(folder), prompt="2 + 3?", response=f"five{EOS}") == "five"
     assert expected(tokens(folder), messages=[ASK, TELL, DOUBT, WRONG | {"weight": 0}]) == "five"

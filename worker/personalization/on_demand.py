@@ -25,12 +25,12 @@ _POLL_SECONDS = 0.5
 async def request_personalization(
     state_dir: Path,
     on_wait: Callable[[], None] = lambda: None,
-    on_standing: Callable[[PersonalizationProgress], None] = lambda _: None,
+    on_progress: Callable[[PersonalizationProgress], None] = lambda _: None,
     data: DataConfig | None = None,
 ) -> Gain:
     """Create the personalized adapter in `state_dir/home` and return the site's gain.
 
-    `on_wait` is called if a running worker does the work. `on_standing` receives the progress several times a second.
+    `on_wait` is called if a running worker does the work. `on_progress` receives the progress several times a second.
     `data` is the requester's data settings: if they name other test records than the last result used, the adapters
     are evaluated again. If `data` is None, the last result is accepted regardless of its test records.
 
@@ -66,20 +66,20 @@ async def request_personalization(
         )
     if is_running:
         on_wait()
-        return await _watched(_by_worker(state_dir), state_dir, on_standing)
+        return await _watched(_by_worker(state_dir), state_dir, on_progress)
     with lock_state_dir(state_dir):
-        gain = await _watched(_in_this_process(state_dir, known, data, digests), state_dir, on_standing)
+        gain = await _watched(_in_this_process(state_dir, known, data, digests), state_dir, on_progress)
     return gain if data is None else gain_for_data(gain, data, known.spared, digests) or gain
 
 
 async def _watched(
-    making: Coroutine[Any, Any, Gain], state_dir: Path, on_standing: Callable[[PersonalizationProgress], None]
+    making: Coroutine[Any, Any, Gain], state_dir: Path, on_progress: Callable[[PersonalizationProgress], None]
 ) -> Gain:
     work = asyncio.create_task(making)
     try:
         while not work.done():
             await asyncio.wait({work}, timeout=_POLL_SECONDS)
-            on_standing(read_progress(state_dir))
+            on_progress(read_progress(state_dir))
         return work.result()
     finally:
         work.cancel()

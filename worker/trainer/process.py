@@ -329,7 +329,7 @@ class _Trainer:
                 made = codec.encode(read_adapter(session.model), codec.WireDtype(request.wire_dtype))
                 write_durably(Path(f"{request.update_path}.{progress.step}"), made)
             raise
-        adapter = read_update(session.model, core_beside=request.core_beside)
+        adapter = read_update(session.model, extra_core_rank=request.extra_core_rank)
         content = codec.encode(adapter, codec.WireDtype(request.wire_dtype))
         reach("result.writing")
         if self._group is None or self._group.is_first:
@@ -456,9 +456,9 @@ class _Trainer:
                 hook.remove()
             session.reference[found] = add_reference(model, own, scaling=found.scaling, remainder=remainder)
         own, remainder = read_slice(request, model.spec), read_remainder(request, model.spec)
-        trains_core = isinstance(request, Train) and bool(request.core_beside) and request.privacy is None
+        trains_core = isinstance(request, Train) and bool(request.extra_core_rank) and request.privacy is None
         drift = read_drift(request, model.spec)
-        write_adapter(model, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core, drift=drift)
+        write_adapter(model, own, scaling=request.scaling, remainder=remainder, has_extra_core=trains_core, drift=drift)
         return session
 
     def _session_for(self, request: Train | Evaluate) -> _Session:

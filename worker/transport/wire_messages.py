@@ -52,7 +52,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         rank_levels=tuple(answer.rank_levels),
         memory_share=answer.memory_share,
         trains_core=answer.trains_core,
-        has_core_beside=answer.trains_core_beside,
+        has_extra_core=answer.trains_core_beside,
         gives_whole_adapter=answer.hands_out_remainder,
         min_organisations=answer.min_organisations,
         software_version=answer.software_version,

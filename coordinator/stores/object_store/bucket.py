@@ -58,7 +58,7 @@ class Bucket:
     def __init__(self, url: str, *, logs: bool = True, is_patient: bool = True) -> None:
         """Pass `logs=False` if the caller reports errors, and `is_patient=False` for a short timeout and no retries."""
         self.url = url
-        self.trouble = ""  # why the last request failed, and how to fix it
+        self.last_error = ""  # why the last request failed, and how to fix it
         self._logs = logs
         self._is_patient = is_patient
         self._fail_fast_until = 0.0
@@ -193,24 +193,24 @@ class Bucket:
         from obstore.exceptions import BaseError  # noqa: PLC0415
 
         if time.monotonic() < self._fail_fast_until:
-            raise StoreAway(self.trouble)
+            raise StoreAway(self.last_error)
         self._requested_at[threading.get_ident()] = time.monotonic()
         try:
             answer = request()
         except (BaseError, OSError) as error:
             meaning = _describe_error(error)
-            trouble = f"the object store {self.url} {meaning}; nothing is lost, and work resumes once this is fixed"
-            if self._logs and trouble != self.trouble:
-                log.error("the object store does not do what it should", why=trouble)
-            self.trouble = trouble
+            last_error = f"the object store {self.url} {meaning}; nothing is lost, and work resumes once this is fixed"
+            if self._logs and last_error != self.last_error:
+                log.error("the object store does not do what it should", why=last_error)
+            self.last_error = last_error
             if meaning == _UNREACHABLE:
                 self._fail_fast_until = time.monotonic() + REST_SECONDS
-            raise StoreAway(trouble) from None  # obstore's message may contain credentials
+            raise StoreAway(last_error) from None  # obstore's message may contain credentials
         finally:
             del self._requested_at[threading.get_ident()]
-        if self.trouble and self._logs:
+        if self.last_error and self._logs:
             log.info("the object store is back", store=self.url)
-        self.trouble, self._fail_fast_until = "", 0.0  # a pending request may succeed during the fail-fast period
+        self.last_error, self._fail_fast_until = "", 0.0  # a pending request may succeed during the fail-fast period
         return answer
 
 

@@ -63,9 +63,9 @@ class CachedBlobs(FileBlobs):
         return {"_root": self._root, "_shards": set(), "_bucket": self._bucket}
 
     @property
-    def trouble(self) -> str:
+    def last_error(self) -> str:
         """See FileBlobs."""
-        return self._bucket.trouble or self._bucket.delay
+        return self._bucket.last_error or self._bucket.delay
 
     @property
     def is_behind(self) -> bool:

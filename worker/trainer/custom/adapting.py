@@ -61,9 +61,9 @@ def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
     _drop_layer_patterns(adapted)
     if order.trains_core:
         resize_adapter(adapted, order.lora_rank, trains_core=True)
-    if order.core_beside:
+    if order.extra_core_rank:
         for layer in lora_layers(live).values():  # so that an optimizer created before the first round includes it
-            place_core(layer, order.core_beside, adapted.device)
+            place_core(layer, order.extra_core_rank, adapted.device)
     return adapted
 
 

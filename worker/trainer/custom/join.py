@@ -419,9 +419,11 @@ class Site:
         adapter = self._live
         adapter.device = device_of(adapter.live)
         own, remainder = read_slice(request, adapter.spec), read_remainder(request, adapter.spec)
-        trains_core = isinstance(request, Train) and bool(request.core_beside) and request.privacy is None
+        trains_core = isinstance(request, Train) and bool(request.extra_core_rank) and request.privacy is None
         drift = read_drift(request, adapter.spec)
-        write_adapter(adapter, own, scaling=request.scaling, remainder=remainder, core_beside=trains_core, drift=drift)
+        write_adapter(
+            adapter, own, scaling=request.scaling, remainder=remainder, has_extra_core=trains_core, drift=drift
+        )
 
     def _begin(self, order: PendingRequest, request: Train) -> Round:
         self._load_adapter(request)
@@ -434,7 +436,7 @@ class Site:
     def _send(self, round: Round, num_examples: int, metrics: Metrics) -> bool:
         request = round._request
         try:
-            adapter = read_update(self._live, core_beside=request.core_beside)
+            adapter = read_update(self._live, extra_core_rank=request.extra_core_rank)
             content = codec.encode(adapter, codec.WireDtype(request.wire_dtype))
         except RafloraError as error:
             self._connection.answer(round._order, Failed("diverged", str(error)))

@@ -76,8 +76,8 @@ def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     if run.order.trains_core:
         write_adapter(bench.model, initial_cores(bench.model.spec, run.lora_rank, _SEED), scaling=1.0)
     else:
-        trains_core = bool(run.order.core_beside) and not bench.clip
-        put_adapter(bench.model, run.lora_rank, run.frozen_ranks, core_beside=trains_core)
+        trains_core = bool(run.order.extra_core_rank) and not bench.clip
+        put_adapter(bench.model, run.lora_rank, run.frozen_ranks, has_extra_core=trains_core)
     ends: list[float] = []
 
     def note(step: int, total_steps: int, train_loss: float) -> None:
@@ -91,12 +91,12 @@ def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     return StepCost(memory.peak_bytes(), seconds * run.micro_batch / examples)
 
 
-def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, core_beside: bool = False) -> None:
+def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_extra_core: bool = False) -> None:
     """Write a seeded adapter of rank `rank` to the model, with a frozen remainder of rank `frozen_ranks`."""
     full = initial_adapter(model.spec, rank + frozen_ranks, _SEED)
     above = {n: Factors(f.lora_A[rank:], f.lora_B[:, rank:]) for n, f in full.modules.items()} if frozen_ranks else {}
     rank_slice = slice_adapter(full, rank, scaling=1.0)
-    write_adapter(model, rank_slice, scaling=1.0, remainder=above, core_beside=core_beside)
+    write_adapter(model, rank_slice, scaling=1.0, remainder=above, has_extra_core=has_extra_core)
 
 
 def _train(bench: DryRunSetup, run: DryRun, report: Report) -> int:

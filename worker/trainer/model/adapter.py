@@ -233,12 +233,12 @@ def write_adapter(
     *,
     scaling: float,
     remainder: Remainder = NO_REMAINDER,
-    core_beside: bool = False,
+    has_extra_core: bool = False,
     drift: Drift = NO_DRIFT,
 ) -> None:
     """Load `adapter` into the model at its rank and the given scaling, with the frozen remainder if there is one.
 
-    With `core_beside`, a core matrix over the directions of both the slice and the remainder is trained as well.
+    With `has_extra_core`, a core matrix over the directions of both the slice and the remainder is trained as well.
     Muon corrects its steps by `drift`.
 
     Raises AdapterMismatch if the adapter does not fit the model.
@@ -261,7 +261,7 @@ def write_adapter(
     while model.remainder:
         model.remainder.pop().remove()
     freeze_cores(layers)
-    if core_beside:
+    if has_extra_core:
         to = (model.device, computing_dtype(model.live))
         model.remainder += add_cores(layers, adapter.modules, remainder, adapter_name=name, to=to)
         set_drift(layers, drift)
@@ -295,11 +295,11 @@ def read_adapter(model: LiveAdapter) -> Adapter:
     return Adapter(trained.modules, {**trained.tensors, **beside}) if beside else trained
 
 
-def read_update(model: LiveAdapter, *, core_beside: int) -> Adapter:
-    """Return the update to upload. If `core_beside` requires core matrices and none were trained, add no-op ones."""
+def read_update(model: LiveAdapter, *, extra_core_rank: int) -> Adapter:
+    """Return the update to upload. If it must hold core matrices and none were trained, add no-op ones."""
     adapter = read_adapter(model)
-    is_core_missing = core_beside > 0 and not trained_cores(model.remainder)
-    return with_zero_cores(adapter, core_beside) if is_core_missing else adapter
+    is_core_missing = extra_core_rank > 0 and not trained_cores(model.remainder)
+    return with_zero_cores(adapter, extra_core_rank) if is_core_missing else adapter
 
 
 def set_dropout(model: LiveAdapter, lora_dropout: float) -> None:

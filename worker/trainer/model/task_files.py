@@ -33,7 +33,7 @@ def read_drift(request: Train | Evaluate, spec: AdapterSpec) -> Drift:
     """Read the drift, which is empty unless the request names one. Raises the errors of `read_slice`."""
     if not isinstance(request, Train) or not request.drift_path:
         return NO_DRIFT
-    layout = Layout(core_spec(AdapterSpec(spec.modules, ()), request.core_beside), request.core_beside)
+    layout = Layout(core_spec(AdapterSpec(spec.modules, ()), request.extra_core_rank), request.extra_core_rank)
     path = Path(request.drift_path)
     return decode(_content_of(path, "drift"), layout, whose=f"the drift {path.name}").tensors
 

@@ -50,7 +50,7 @@ class AnswerRecords:
     def reference(self, row: Row) -> str | None:
         """See TaskRecords."""
         record, is_answered = self._record(row)
-        return self.tokens.said(record, row.where) if is_answered else None
+        return self.tokens.reference_text(record, row.where) if is_answered else None
 
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the answer. Raises DataError."""

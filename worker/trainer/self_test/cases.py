@@ -123,8 +123,8 @@ def _private_step(case: Case, folder: Path, device: str) -> CaseResult:
     summed = Summed(examples, [[number] for number in range(len(examples))], collator)
     found = clipped_sum(model, summed, SumRequest(Query.GRADIENTS, 1.0), BATCH_SIZE, lambda *_: None)
     error = float((torch.from_numpy(found[: len(expected)]) - expected).norm() / expected.norm())
-    said = f"{model.device}: error of the sum of gradients {error:.2%} (limit {_FLOAT32_TOLERANCE:.0%})"
-    return CaseResult(case.name, error <= _FLOAT32_TOLERANCE, said)
+    summary = f"{model.device}: error of the sum of gradients {error:.2%} (limit {_FLOAT32_TOLERANCE:.0%})"
+    return CaseResult(case.name, error <= _FLOAT32_TOLERANCE, summary)
 
 
 def _plan_for(case: Case) -> TrainingPlan:
@@ -200,21 +200,21 @@ def _compare(case: Case, found: _Measured, expected: _Measured, model: AdaptedMo
     errors = {name: found.gradients[name] - gradient for name, gradient in expected.gradients.items()}
     first, last, reference = found.losses[1], found.losses[_STEPS], expected.losses[1]
     is_ok = abs(first - reference) <= _LOSS_TOLERANCE * reference
-    said = f"{model.device}, {str(model.dtype).removeprefix('torch.')}: loss {first:.4f} (CPU {reference:.4f})"
+    summary = f"{model.device}, {str(model.dtype).removeprefix('torch.')}: loss {first:.4f} (CPU {reference:.4f})"
     if case.noise:
         deviation = float(torch.cat([error.flatten() for error in errors.values()]).std()) * BATCH_SIZE / _CLIP
         is_ok = is_ok and abs(deviation / case.noise - 1) <= _NOISE_TOLERANCE
-        return CaseResult(case.name, is_ok, f"{said}, noise multiplier {deviation:.2f} (requested {case.noise:.2f})")
+        return CaseResult(case.name, is_ok, f"{summary}, noise multiplier {deviation:.2f} (requested {case.noise:.2f})")
     # The worst tensor decides, because an error in a small gradient would vanish in the norm over all of them.
     worst = float(torch.stack([error.norm() / expected.gradients[name].norm() for name, error in errors.items()]).max())
     is_exact = model.dtype == torch.float32 and "quantization" not in case.settings
     allowed = _FLOAT32_TOLERANCE if is_exact else _ROUNDED_TOLERANCE
     is_ok = is_ok and worst <= allowed and last < first
-    said += f" to {last:.4f}, gradient error {worst:.2%} (limit {allowed:.0%})"
+    summary += f" to {last:.4f}, gradient error {worst:.2%} (limit {allowed:.0%})"
     if case.uses_muon:
         error = _step_error(case, found, model)
-        is_ok, said = is_ok and error <= _STEP_TOLERANCE, f"{said}, step error {error:.2%}"
+        is_ok, summary = is_ok and error <= _STEP_TOLERANCE, f"{summary}, step error {error:.2%}"
     if case.runs_out_of_memory:
         is_ok = is_ok and found.micro_batch == _FITTING_EXAMPLES
-        said += f", micro-batch {BATCH_SIZE} to {found.micro_batch}"
-    return CaseResult(case.name, is_ok, said)
+        summary += f", micro-batch {BATCH_SIZE} to {found.micro_batch}"
+    return CaseResult(case.name, is_ok, summary)

@@ -66,7 +66,7 @@ def write_start(model: AdaptedModel, *, has_core: bool, drift: Drift = NO_DRIFT)
         own[name] = Factors(factors.lora_A[:_RANK], lora_B[:, :_RANK])
         remainder[name] = Factors(factors.lora_A[_RANK:], lora_B[:, _RANK:])
     adapter = Adapter(own, start.tensors)
-    write_adapter(model, adapter, scaling=1.0, remainder=remainder, core_beside=has_core, drift=drift)
+    write_adapter(model, adapter, scaling=1.0, remainder=remainder, has_extra_core=has_core, drift=drift)
 
 
 def drift_for(model: AdaptedModel) -> Drift:

@@ -198,7 +198,7 @@ class LanguagePreparation:
 
     def response(self, row: Row) -> str:
         """Return the record's (last) answer as the model is trained to write it. Raises DataError."""
-        return self._tokens.said(self._prompted_record(row), row.where)
+        return self._tokens.reference_text(self._prompted_record(row), row.where)
 
     def answer(self, row: Row, text: str) -> Sequence[int]:  # noqa: ARG002 # another format may need it
         """Tokenize `text` as an answer, without an end-of-sequence token."""

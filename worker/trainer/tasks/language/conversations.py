@@ -154,8 +154,8 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
         return PlainText(row.text(config.text_column))
     if isinstance(row.values.get(config.prompt_column), list) and (asked := turns_in(row[config.prompt_column])):
         # trl's conversational prompt and completion, of which only the completion is a training target.
-        said = turns_in(row[config.response_column]) or [{"role": ASSISTANT, "content": _response(row, config)}]
-        turns = read_turns([*({**turn, "masked": True} for turn in asked), *said], f"{row.where}: the conversation")
+        answer = turns_in(row[config.response_column]) or [{"role": ASSISTANT, "content": _response(row, config)}]
+        turns = read_turns([*({**turn, "masked": True} for turn in asked), *answer], f"{row.where}: the conversation")
         return Conversation(turns)
     prompt, response = prompt_in(row, config), _response(row, config)
     if config.chat:

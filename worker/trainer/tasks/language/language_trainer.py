@@ -17,15 +17,18 @@ import torch
 from datasets import Dataset
 from torch.nn import functional
 from trl.kernels import chunked_logprob
+from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
-from trl.trainer.utils import add_fused_lm_head
 
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
 MAX_LOGITS_BYTES = 256 << 20  # per micro-batch; computing the loss takes a few times as much
 _LOGIT_BYTES = 4  # losses are computed in float32
 IGNORE_INDEX = -100  # the label of a token that is excluded from the loss, as everywhere in transformers
+# The width of a tile of logits. With trl's 32,768, the backward pass of an 8B model copies 537 MB of its output layer
+# to float32, except on CUDA with a recent torch.
+TILE_WORDS = trl_utils._CHUNKED_LOGPROB_CHUNK_SIZE = 4096
 
 
 class LanguageArguments(OneDevice, SFTConfig):
@@ -181,7 +184,7 @@ def as_dataset(examples: Sequence[Any]) -> Dataset:
 def fused_head(base: Any, outputs: tuple[str, ...] = ("log_probs", "entropy", "is_top1")) -> Iterator[None]:
     """Temporarily make `base(..., fused_lm_head=True)` compute as it does in training."""
     undo = _forward_restorer(base)
-    add_fused_lm_head(base, outputs=outputs)
+    trl_utils.add_fused_lm_head(base, outputs=outputs)
     try:
         yield
     finally:

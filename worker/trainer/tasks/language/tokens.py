@@ -65,7 +65,7 @@ class Tokens:
         text = self._template(record, where)(record.messages[: record.last_answer], add_generation_prompt=True)
         return self.of_answer(text)
 
-    def said(self, record: Instruction | Conversation, where: str) -> str:
+    def reference_text(self, record: Instruction | Conversation, where: str) -> str:
         """Return the (last) answer as trained, including tool calls and reasoning but not the stop token."""
         if isinstance(record, Instruction):
             text = record.response

@@ -46,7 +46,7 @@ def federation(folder: Path, **changes: Any) -> CoordinatorConfig:
 
 @asynccontextmanager
 async def two_clients(address: str) -> AsyncIterator[list[NumpyClient]]:
-    clients = [NumpyClient(address, name, rank, core_beside=RANK) for name, rank in RANKS.items()]
+    clients = [NumpyClient(address, name, rank, extra_core_rank=RANK) for name, rank in RANKS.items()]
     try:
         for client in clients:
             await client.join()

@@ -223,7 +223,7 @@ def whole(model: AdaptedModel) -> Adapter:
 
 def write_beside(model: AdaptedModel, adapter: Adapter) -> None:
     own, above = slice_adapter(adapter, OWN, scaling=2.0), remainder_above(adapter, OWN)
-    write_adapter(model, own, scaling=2.0, remainder=above, core_beside=True)
+    write_adapter(model, own, scaling=2.0, remainder=above, has_extra_core=True)
 
 
 def test_a_layer_computes_the_full_adapter_and_its_core_matrix(model: AdaptedModel) -> None:
@@ -276,12 +276,12 @@ def test_writing_the_next_adapter_removes_the_core_matrix(model: AdaptedModel) -
 
 def test_a_custom_optimizer_can_be_created_before_the_first_round(model: AdaptedModel) -> None:
     own = ViTForImageClassification.from_pretrained(model.folder)
-    adapted = adapt(own, replace(VIT_ORDER, core_beside=RANK))
+    adapted = adapt(own, replace(VIT_ORDER, extra_core_rank=RANK))
     known = {id(parameter) for parameter in adapted.live.parameters() if parameter.requires_grad}
     adapter = whole(model)
     for trains_core in (True, False, True):
         own_slice, above = slice_adapter(adapter, OWN, scaling=1.0), remainder_above(adapter, OWN)
-        write_adapter(adapted, own_slice, scaling=1.0, remainder=above, core_beside=trains_core)
+        write_adapter(adapted, own_slice, scaling=1.0, remainder=above, has_extra_core=trains_core)
         cores = [layer.beside.weight for layer in lora_layers(adapted.live).values()]
         assert {id(core) for core in cores} <= known
         assert {core.requires_grad for core in cores} == {trains_core}
