@@ -149,7 +149,7 @@ def _download(folder: Path, manifest: Manifest) -> Train:
         normal = np.random.default_rng(0).standard_normal
         sizes = (adapter.global_rank, in_features), (out_features, adapter.global_rank)
         whole = Adapter({"layer": Factors(*(0.01 * normal(size, np.float32) for size in sizes))}, {})
-        codes = quantize_adapter(whole, is_fine=adapter.has_fine_remainder).codes
+        codes = quantize_adapter(whole, adapter.remainder).codes
         return manifest.slice_of(whole, rank).modules["layer"], codes
 
     parts = {each.name: parts_of(each.out_features, each.in_features) for each in manifest.spec.modules}
@@ -164,7 +164,7 @@ def _download(folder: Path, manifest: Manifest) -> Train:
     codes = {
         key(name): each[key("layer")] for name, (_, each) in parts.items() for key in (name_of_lora_A, name_of_lora_B)
     }
-    rest.write_bytes(b"".join(QuantizedAdapter(manifest.spec, codes, adapter.has_fine_remainder).remainder(rank)))
+    rest.write_bytes(b"".join(QuantizedAdapter(manifest.spec, codes, adapter.remainder).remainder(rank)))
     return replace(request, remainder=RemainderFile(str(rest), adapter.global_rank))
 
 

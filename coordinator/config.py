@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from raflora.common.lora.codec import WireDtype
+from raflora.common.lora.remainder import Precision
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import task_spec
@@ -146,9 +147,10 @@ class AdapterConfig(Section):
     download: Literal["slice", "whole"] = "slice"
     """How much of the global adapter a client downloads. `slice`: only the rank slice that it trains. `whole`: the full
     adapter, with the ranks above its slice frozen and quantized. `raflora init` writes `whole`."""
-    remainder: Literal["coarse", "fine"] = "coarse"
+    remainder: Precision = "coarse"
     """Precision of the frozen ranks with `download = "whole"`. `coarse`: 2.7 bits per value. `fine`: 5.3 bits, with
-    which low-rank sites train and score better. `raflora init` writes `fine`."""
+    which low-rank sites train and score better. `ternary`: 1.6 bits. `raflora init` writes `fine`, or `ternary` for a
+    large model."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""

@@ -296,7 +296,7 @@ class Manifest:
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
         """Return the file layout of the remainder that accompanies a slice at this rank."""
-        return RemainderLayout(self.spec, rank, self.adapter.global_rank, self.adapter.has_fine_remainder)
+        return RemainderLayout(self.spec, rank, self.adapter.global_rank, self.adapter.remainder)
 
     def remainder_bytes(self, rank: int) -> int:
         """Return the number of bytes that a client of this rank downloads in addition to its slice."""
@@ -493,7 +493,7 @@ def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:
 def remainder_bytes(spec: AdapterSpec, adapter: AdapterConfig, rank: int) -> int:
     """Return the number of bytes that a client of this rank downloads in addition to its slice."""
     has_more = adapter.gives_whole_adapter and rank < adapter.global_rank
-    return RemainderLayout(spec, rank, adapter.global_rank, adapter.has_fine_remainder).size_bytes if has_more else 0
+    return RemainderLayout(spec, rank, adapter.global_rank, adapter.remainder).size_bytes if has_more else 0
 
 
 def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:

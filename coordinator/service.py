@@ -258,12 +258,12 @@ class CoordinatorService:
     # ------------------------------------------------------------ tasks
 
     async def next_task(
-        self, client_id: str, enrol_key: str, wait_seconds: float, session: str = "", takes_fine: bool = False
+        self, client_id: str, enrol_key: str, wait_seconds: float, session: str = "", takes_configured: bool = False
     ) -> Task | None:
         """Wait for the client's next task and lease it. Returns None on timeout, or if the federation has finished.
 
-        Raises IdentityConflict if the client has a newer session, or if one starts during the wait. `takes_fine` says
-        whether the worker decodes a fine remainder.
+        Raises IdentityConflict if the client has a newer session, or if one starts during the wait.
+        `takes_configured` says whether the worker decodes the remainder at the configured precision.
         """
         await self.known_member(client_id, enrol_key)
         self.sessions.hear(client_id, session, self.engine.now)
@@ -278,7 +278,7 @@ class CoordinatorService:
             opened = self.engine.state.open
             assignment = self.engine.state.takeable_by(client_id)
             if opened is not None and assignment is not None:
-                task = await self._claim(opened, assignment, session, takes_fine)
+                task = await self._claim(opened, assignment, session, takes_configured)
                 if task is not None:
                     return task
             left = deadline - self.engine.now
@@ -417,7 +417,9 @@ class CoordinatorService:
         except CorruptStore as error:  # from now on, every task request gets this error
             log.error("the global adapter is damaged, so no slice can be made of it", why=str(error))
 
-    async def _claim(self, opened: OpenRound, assignment: Assignment, session: str, takes_fine: bool) -> Task | None:
+    async def _claim(
+        self, opened: OpenRound, assignment: Assignment, session: str, takes_configured: bool
+    ) -> Task | None:
         manifest, client_id = self.context.known_manifest, assignment.client_id
         held_token = self.sessions.lease_of(client_id, session)
         is_first = not assignment.lease_token and not assignment.failures
@@ -428,7 +430,9 @@ class CoordinatorService:
         is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
         remainder = None
         if not is_exchange:
-            remainder = await slices.remainder_of(state.start_digest, assignment.rank, takes_fine=takes_fine)
+            remainder = await slices.remainder_of(
+                state.start_digest, assignment.rank, takes_configured=takes_configured
+            )
         request = await asyncio.to_thread(self._sum_request, state, opened) if manifest.aggregation.epsilon else None
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(

@@ -25,6 +25,8 @@ def _update_options(masked: bool) -> Keywords:
 
 _CORE_RANK: Mapping[str, Replacement] = {"core_beside": "extra_core_rank"}
 _HAS_CORE: Mapping[str, Replacement] = {"core_beside": "has_extra_core"}
+_PRECISION: Mapping[str, Replacement] = {"is_fine": lambda is_fine: {"precision": "fine" if is_fine else "coarse"}}
+_TAKES: Mapping[str, Replacement] = {"takes_fine": "takes_configured"}
 _CONTEXT: Mapping[str, Replacement] = {"foundation": "context"}
 
 # Current module, without `raflora.`: {function, class or method: {old keyword: replacement}}.
@@ -34,6 +36,7 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "cli.planning.footprint": {"StepSetting": _CORE_RANK},
     "cli.setup.init": {"init": {"masked": _update_options}},
     "cli.setup.init_model": {"model_settings": {"asks": "ask"}},
+    "common.lora.remainder": {name: _PRECISION for name in ("RemainderLayout", "QuantizedAdapter", "quantize_adapter")},
     "common.lora.tensor_file": {"check_header": {"layout": "expected"}},
     "common.text.disclosure": {"describe_update": _HAS_CORE},
     "coordinator.adjustments": {"roll_back": _CONTEXT},
@@ -42,13 +45,14 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "coordinator.federation.transitions.operating": {name: {"_now": "now"} for name in ("evict", "revoke", "withdraw")},
     "coordinator.federation.rounds": {"Tally": {"updates": "done"}},
     "coordinator.global_adapter.publishing": {"Publisher.__init__": _CONTEXT},
+    "coordinator.global_adapter.slices": {"Slices.remainder_of": _TAKES},
     "coordinator.incoming.intake": {"Intake.__init__": _CONTEXT},
     "coordinator.incoming.updates": {
         f"{name}.__init__": _CONTEXT for name in ("MaskedUpdates", "UnmaskedUpdates", "StatisticsUploads")
     },
     "coordinator.membership.loading": {"PendingJoins.beside": {"tells_reasons": lambda tells: {"to_sites": not tells}}},
     "coordinator.secure_aggregation.relay": {"MaskedRounds.__init__": _CONTEXT},
-    "coordinator.service": {"Counters": {"refusals": None}},
+    "coordinator.service": {"Counters": {"refusals": None}, "CoordinatorService.next_task": _TAKES},
     "simulation.clients.local_work": {"LocalTask": _CORE_RANK},
     "simulation.engine.federation": {name: {"standing": "checkpoint"} for name in ("CheckpointUpdate", "publish_next")},
     "simulation.engine.personalization": {"FinishedFederation": {"standing": "checkpoint"}},

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from raflora.common.errors import ConfigError
+from raflora.common.lora.remainder import Precision
 from raflora.common.recipe.versions import LATEST
 from raflora.common.settings import Section
 from raflora.common.tasks import TASKS, Input, Target, task_spec
@@ -254,7 +255,7 @@ class Arm(MethodConfig):
     download: Literal["slice", "whole"] = "slice"
     """How much of the global adapter a client downloads, as in `adapter.download`. `slice`: only its rank slice.
     `whole`: the full adapter, with the ranks above its slice frozen."""
-    remainder: Literal["coarse", "fine"] = "coarse"
+    remainder: Precision = "coarse"
     """The precision of the frozen ranks, as in `adapter.remainder`."""
     core: bool = False
     """Have every client also train a small core matrix that mixes all directions of the global adapter, as in

@@ -3,15 +3,16 @@
 With its slice and the remainder, a client runs the full adapter but trains only the slice. A value takes 8/3 bits,
 plus one scale per block of a few hundred values. It decodes as `(code - 2) * scale`, with codes from 0 to 5 packed
 three to a byte. This loses 7 to 9 % of the energy. A fine remainder also holds the error of those codes, quantized in
-the same way, and loses under 1 % at twice the size.
+the same way, and loses under 1 % at twice the size. A ternary one has the values -1, 0 and 1, five to a byte. Its scale
+keeps each direction's component along the true one, so its error is unbiased noise of about a quarter of the energy.
 """
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from math import ceil
 from types import MappingProxyType
-from typing import TypeAlias
+from typing import Literal, TypeAlias, get_args
 
 import ml_dtypes
 import numpy as np
@@ -25,11 +26,8 @@ from raflora.common.lora.tensor_file import TensorFile, check_header, start_byte
 Codes: TypeAlias = NDArray[np.uint8]
 Remainder: TypeAlias = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank
 NO_REMAINDER: Remainder = MappingProxyType({})
+Precision: TypeAlias = Literal["coarse", "fine", "ternary"]
 
-_LEVELS = 6
-_ZERO = 2  # the code for 0; there are three levels on one side of it and two on the other
-_PER_BYTE = 3
-_BYTES = _LEVELS**_PER_BYTE  # the number of byte values that three codes can produce
 _LONGEST_BLOCK = 384  # values that share a scale; an outlier reduces the precision of its own block only
 _SCALE, _SCALE_BYTES = np.dtype(ml_dtypes.bfloat16), 2
 # The distance of a block's largest magnitude from zero, in steps. It lies beyond the last code and is clipped, which
@@ -37,8 +35,26 @@ _SCALE, _SCALE_BYTES = np.dtype(ml_dtypes.bfloat16), 2
 # the energy is lost).
 _STEPS_TO_FARTHEST = 3.75
 _NUMBERS_AT_ONCE = 1 << 15  # approximate number of values quantized at a time, so that they stay in the CPU cache
-# Lookup tables from a byte to its three codes, as steps from zero: one table for each third of a block.
-_STEPS = [(np.arange(_BYTES) // _LEVELS**place % _LEVELS - _ZERO).astype(np.float32) for place in range(_PER_BYTE)]
+_TERNARY_THRESHOLD = 0.75  # of a block's mean magnitude; the best for normally distributed values
+_NARROWEST_TERNARY = 16  # narrower rows are coarse, or the two kinds of file could have the same size
+
+
+@dataclass(frozen=True)
+class _Code:
+    """The levels of a value, and their packing into bytes."""
+
+    levels: int
+    zero: int  # the code for 0
+    per_byte: int
+
+    @cached_property
+    def steps(self) -> list[Array]:
+        """Lookup tables from a valid byte to its codes, as steps from zero: one table for each part of a block."""
+        valid, places = np.arange(self.levels**self.per_byte), range(self.per_byte)
+        return [(valid // self.levels**place % self.levels - self.zero).astype(np.float32) for place in places]
+
+
+_SIX_LEVELS, _THREE_LEVELS = _Code(6, 2, 3), _Code(3, 1, 5)
 
 
 @dataclass(frozen=True)
@@ -46,6 +62,11 @@ class _Blocks:
     """The division of one direction's values into blocks of nearly equal length."""
 
     width: int  # the number of values in the direction
+    precision: Precision = "coarse"
+
+    @property
+    def code(self) -> _Code:
+        return _THREE_LEVELS if self.precision == "ternary" and self.width >= _NARROWEST_TERNARY else _SIX_LEVELS
 
     @property
     def count(self) -> int:
@@ -53,12 +74,12 @@ class _Blocks:
 
     @property
     def codes_bytes(self) -> int:
-        return ceil(self.width / self.count / _PER_BYTE)
+        return ceil(self.width / self.count / self.code.per_byte)
 
     @property
     def numbers(self) -> int:
         """The number of values per block. The last block may include padding."""
-        return self.codes_bytes * _PER_BYTE
+        return self.codes_bytes * self.code.per_byte
 
     @property
     def size_bytes(self) -> int:
@@ -73,19 +94,24 @@ class RemainderLayout(TensorFile):
     spec: AdapterSpec
     rank: int  # the rank of the matching slice
     global_rank: int
-    is_fine: bool = False  # whether each row of codes is followed by the codes of its error
+    precision: Precision = "coarse"  # if fine, each row of codes is followed by the codes of its error
 
     def with_size(self, size_bytes: int) -> "RemainderLayout":
-        """Return the fine layout if it has this size, or else this layout. Only the size tells a client the kind."""
-        fine = replace(self, is_fine=True)
-        return fine if fine.size_bytes == size_bytes else self
+        """Return the layout that has this size, or else this one. Only the size tells a client the precision."""
+        layouts = (replace(self, precision=precision) for precision in get_args(Precision))
+        return next((layout for layout in layouts if layout.size_bytes == size_bytes), self)
+
+    @property
+    def is_fine(self) -> bool:
+        """Whether a row has two parts."""
+        return self.precision in ("fine", True)  # programs for 0.4.0 pass `is_fine` in this position
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
         """The shapes of the packed codes and scales by wire name, in file order."""
         above, parts = self.global_rank - self.rank, 2 if self.is_fine else 1
-        shapes = {name: (above, parts * _Blocks(width).size_bytes) for name, width in _widths(self.spec)}
-        return dict(sorted(shapes.items()))
+        widths = sorted(_widths(self.spec))
+        return {name: (above, parts * _Blocks(width, self.precision).size_bytes) for name, width in widths}
 
     @property
     def dtype_code(self) -> str:
@@ -109,26 +135,31 @@ class QuantizedAdapter:
 
     spec: AdapterSpec
     codes: Mapping[str, Codes]  # by wire name, one row per direction
-    is_fine: bool = False
+    precision: Precision = "coarse"
+
+    @property
+    def is_fine(self) -> bool:
+        """Whether a row has two parts."""
+        return self.precision in ("fine", True)
 
     def remainder(self, rank: int) -> list[bytes | memoryview]:
         """Return the remainder file for a slice of this rank, as a list of its header and tensors."""
         global_rank = len(next(iter(self.codes.values())))
-        layout = RemainderLayout(self.spec, rank, global_rank, self.is_fine)
+        layout = RemainderLayout(self.spec, rank, global_rank, self.precision)
         return [layout.header, *(self.codes[name][rank:].reshape(-1).data for name in layout.shapes)]
 
 
-def quantize_adapter(adapter: Adapter, *, is_fine: bool = False) -> QuantizedAdapter:
+def quantize_adapter(adapter: Adapter, precision: Precision = "coarse") -> QuantizedAdapter:
     """Quantize the adapter's factors. Non-LoRA tensors are left out because every slice includes them in full."""
-    codes, quantize = {}, _quantize_twice if is_fine else _quantize
+    codes, quantize = {}, _quantize_twice if precision == "fine" else partial(_quantize, precision=precision)
     for name, factors in adapter.modules.items():
         codes[name_of_lora_A(name)] = quantize(factors.lora_A)
         codes[name_of_lora_B(name)] = quantize(factors.lora_B.T)
-    return QuantizedAdapter(adapter.spec, codes, is_fine)
+    return QuantizedAdapter(adapter.spec, codes, precision)
 
 
 def decode_remainder(content: bytes | memoryview, layout: RemainderLayout, whose: str) -> Remainder:
-    """Decode a coarse or fine remainder into each module's effective factors above the client's rank.
+    """Decode a remainder of any precision into each module's effective factors above the client's rank.
 
     Raises AdapterMismatch or WrongSize if the file does not match the layout, and NotFinite or OutOfBounds if it
     contains invalid values.
@@ -142,7 +173,7 @@ def lazy_remainder(
 ) -> Remainder:
     """Like `decode_remainder`, but decode a module at each access. `read(start, length)` returns a part of the file.
 
-    The whole file is checked before this returns. In float32, a remainder is six to twelve times as large as its file.
+    The whole file is checked before this returns. In float32, a remainder is 6 to 20 times as large as its file.
     """
     layout = layout.with_size(size_bytes)
     check_header(bytes(read(0, start_bytes(layout))), size_bytes, layout, whose)
@@ -153,12 +184,12 @@ def lazy_remainder(
         return np.hsplit(codes, 1 + layout.is_fine)
 
     def values_of(name: str, width: int) -> Array:
-        first, *error = (_dequantize(part, width) for part in parts_of(name))
+        first, *error = (_dequantize(part, _Blocks(width, layout.precision)) for part in parts_of(name))
         return sum(error, first)
 
     for name, width in _widths(layout.spec):
         for part in parts_of(name):
-            _check_codes(part, width, f"{whose}: {name}")
+            _check_codes(part, _Blocks(width, layout.precision), f"{whose}: {name}")
     return LazyFactors(
         layout.spec,
         lambda module: Factors(
@@ -174,10 +205,10 @@ def _widths(spec: AdapterSpec) -> Iterable[tuple[str, int]]:
         yield name_of_lora_B(module.name), module.out_features
 
 
-def _quantize(matrix: Array) -> Codes:
+def _quantize(matrix: Array, precision: Precision = "coarse") -> Codes:
     """Quantize each row of the matrix to a row of scales and codes."""
     rows, width = matrix.shape
-    blocks = _Blocks(width)
+    blocks = _Blocks(width, precision)
     quantized = np.empty((rows, blocks.count, blocks.size_bytes // blocks.count), np.uint8)
     step = max(1, _NUMBERS_AT_ONCE // width)
     numbers = np.zeros((min(step, rows), blocks.count * blocks.numbers), np.float32)
@@ -185,53 +216,64 @@ def _quantize(matrix: Array) -> Codes:
         part = matrix[start : start + step]
         numbers[: len(part), :width] = part
         numbers[:, width:] = 0.0
-        _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), quantized[start : start + step])
+        _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), blocks.code, quantized[start : start + step])
     return quantized.reshape(rows, -1)
 
 
 def _quantize_twice(matrix: Array) -> Codes:
     coarse = _quantize(matrix)
-    return np.hstack([coarse, _quantize(matrix - _dequantize(coarse, matrix.shape[1]))])
+    return np.hstack([coarse, _quantize(matrix - _dequantize(coarse, _Blocks(matrix.shape[1])))])
 
 
-def _pack(blocks: Array, quantized: Codes) -> None:
+def _pack(blocks: Array, code: _Code, quantized: Codes) -> None:
     """Write the scale and the codes of every block to the output array. Overwrites `blocks`."""
-    high, low = blocks.max(axis=2, keepdims=True), blocks.min(axis=2, keepdims=True)
-    # The scale takes the sign of the largest magnitude, so that this value falls on the side with more codes.
-    scales = (np.where(high >= -low, high, low) / np.float32(_STEPS_TO_FARTHEST)).astype(_SCALE)
+    scales, codes = _ternary_codes(blocks) if code is _THREE_LEVELS else _six_level_codes(blocks)
     quantized[:, :, :_SCALE_BYTES] = scales.view(np.uint8)
-    rounded = scales.astype(np.float32)
-    blocks *= np.divide(1, rounded, out=np.zeros_like(rounded), where=np.abs(rounded) > np.finfo(np.float32).tiny)
-    blocks += _ZERO + 0.5  # adding 0.5 makes the truncation below round to the nearest code
-    np.clip(blocks, 0, _LEVELS - 0.5, out=blocks)
-    codes = blocks.astype(np.uint8)
-    third = codes.shape[2] // _PER_BYTE
-    packed = codes[:, :, 2 * third :]
-    for place in (1, 0):
-        packed *= _LEVELS
-        packed += codes[:, :, place * third : (place + 1) * third]
+    *lower, packed = np.split(codes, code.per_byte, axis=2)
+    for part in reversed(lower):
+        packed *= code.levels
+        packed += part
     quantized[:, :, _SCALE_BYTES:] = packed
 
 
-def _unpack(codes: Codes, width: int) -> tuple[Array, Codes]:
+def _six_level_codes(blocks: Array) -> tuple[Array, Codes]:
+    high, low = blocks.max(axis=2, keepdims=True), blocks.min(axis=2, keepdims=True)
+    # The scale takes the sign of the largest magnitude, so that this value falls on the side with more codes.
+    scales = (np.where(high >= -low, high, low) / np.float32(_STEPS_TO_FARTHEST)).astype(_SCALE)
+    rounded = scales.astype(np.float32)
+    blocks *= np.divide(1, rounded, out=np.zeros_like(rounded), where=np.abs(rounded) > np.finfo(np.float32).tiny)
+    blocks += _SIX_LEVELS.zero + 0.5  # adding 0.5 makes the truncation below round to the nearest code
+    np.clip(blocks, 0, _SIX_LEVELS.levels - 0.5, out=blocks)
+    return scales, blocks.astype(np.uint8)
+
+
+def _ternary_codes(blocks: Array) -> tuple[Array, Codes]:
+    sizes = np.abs(blocks, dtype=np.float64)
+    is_kept = sizes > _TERNARY_THRESHOLD * sizes.mean(axis=2, keepdims=True)
+    squares, kept = (each.sum(axis=2, keepdims=True) for each in (sizes**2, sizes * is_kept))
+    scales = np.minimum(squares / np.maximum(kept, 1e-300), sizes.max(axis=2, keepdims=True))
+    return scales.astype(np.float32).astype(_SCALE), (np.sign(blocks) * is_kept + _THREE_LEVELS.zero).astype(np.uint8)
+
+
+def _unpack(codes: Codes, blocks: _Blocks) -> tuple[Array, Codes]:
     """Return the scale and the packed codes of each row's blocks."""
-    parts = codes.reshape(len(codes), _Blocks(width).count, -1)
+    parts = codes.reshape(len(codes), blocks.count, -1)
     return np.ascontiguousarray(parts[:, :, :_SCALE_BYTES]).view(_SCALE).astype(np.float32), parts[:, :, _SCALE_BYTES:]
 
 
-def _check_codes(codes: Codes, width: int, whose: str) -> None:
-    scales, packed = _unpack(codes, width)
+def _check_codes(codes: Codes, blocks: _Blocks, whose: str) -> None:
+    scales, packed = _unpack(codes, blocks)
     if not np.isfinite(scales).all():
         raise NotFinite(f"{whose} holds a scale that is not finite")
     if np.abs(scales).max(initial=0.0) > MAX_MAGNITUDE:
         raise OutOfBounds(f"{whose} holds a scale of {np.abs(scales).max():g}; at most {MAX_MAGNITUDE:g} is accepted")
-    if packed.max(initial=0) >= _BYTES:
+    if packed.max(initial=0) >= len(blocks.code.steps[0]):
         raise AdapterMismatch(f"{whose} holds a byte that is not a valid code; the file is damaged")
 
 
-def _dequantize(codes: Codes, width: int) -> Array:
+def _dequantize(codes: Codes, blocks: _Blocks) -> Array:
     """Dequantize rows of scales and codes."""
-    scales, packed = _unpack(codes, width)
-    numbers = np.concatenate([steps[packed] for steps in _STEPS], axis=2)
+    scales, packed = _unpack(codes, blocks)
+    numbers = np.concatenate([steps[packed] for steps in blocks.code.steps], axis=2)
     numbers *= scales
-    return numbers.reshape(len(codes), -1)[:, :width]
+    return numbers.reshape(len(codes), -1)[:, : blocks.width]

@@ -19,7 +19,7 @@ from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, encoded_pieces
 from raflora.common.lora.core_matrix import as_lora
-from raflora.common.lora.remainder import QuantizedAdapter, quantize_adapter
+from raflora.common.lora.remainder import Precision, QuantizedAdapter, quantize_adapter
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
@@ -46,7 +46,7 @@ class _SliceKey:
     rank: int
     is_remainder: bool = False
     is_as_lora: bool = False  # core matrices are converted to LoRA factors
-    is_fine: bool = False  # of a remainder
+    precision: Precision = "coarse"  # of a remainder
 
     @property
     def name(self) -> str:
@@ -60,15 +60,15 @@ class _LoadedAdapter:
     def __init__(self, task: asyncio.Future[Adapter], users: int = 0) -> None:
         self.task = task
         self.users = users
-        self._quantized: dict[bool, QuantizedAdapter] = {}  # by whether it is fine
+        self._quantized: dict[Precision, QuantizedAdapter] = {}
         self._quantizing = threading.Lock()  # the remainders of all ranks come from the same quantized adapter
 
-    def quantized(self, adapter: Adapter, *, is_fine: bool) -> QuantizedAdapter:
+    def quantized(self, adapter: Adapter, precision: Precision) -> QuantizedAdapter:
         """Return the quantized adapter, computing it on first use. Blocking."""
         with self._quantizing:
-            if is_fine not in self._quantized:
-                self._quantized[is_fine] = quantize_adapter(adapter, is_fine=is_fine)
-            return self._quantized[is_fine]
+            if precision not in self._quantized:
+                self._quantized[precision] = quantize_adapter(adapter, precision)
+            return self._quantized[precision]
 
 
 class Slices:
@@ -105,20 +105,22 @@ class Slices:
         is_another = self._manifest.trains_core or self._manifest.adapter.core
         return await self._part(_SliceKey(adapter_digest, rank, is_as_lora=is_another))
 
-    async def remainder_of(self, adapter_digest: str, rank: int, *, takes_fine: bool = True) -> BlobReference | None:
+    async def remainder_of(
+        self, adapter_digest: str, rank: int, *, takes_configured: bool = True
+    ) -> BlobReference | None:
         """Return the quantized directions above `rank`, or None if clients of this rank download only their slice.
 
-        An older worker, which does not take a fine remainder, gets a coarse one.
+        An older worker, which does not take the configured precision, gets a coarse one.
         """
         if not self._manifest.remainder_bytes(rank):
             return None
-        is_fine = takes_fine and self._manifest.adapter.has_fine_remainder
-        return await self._part(_SliceKey(adapter_digest, rank, is_remainder=True, is_fine=is_fine))
+        precision = self._manifest.adapter.remainder if takes_configured else "coarse"
+        return await self._part(_SliceKey(adapter_digest, rank, is_remainder=True, precision=precision))
 
     async def goes_with(self, adapter_digest: str, rank: int, digest: str) -> bool:
         """Return whether `digest` is this rank's remainder. After a restart, a resumed download rebuilds it here."""
-        for takes_fine in (True, False):
-            remainder = await self.remainder_of(adapter_digest, rank, takes_fine=takes_fine)
+        for takes_configured in (True, False):
+            remainder = await self.remainder_of(adapter_digest, rank, takes_configured=takes_configured)
             if remainder is not None and remainder.digest == digest:
                 return True
         return False
@@ -161,7 +163,7 @@ class Slices:
         """
         await self._rebuild_if_corrupt(_SliceKey(adapter_digest, rank), slice_digest)
         coarse = _SliceKey(adapter_digest, rank, is_remainder=True)
-        for remainder in (coarse, replace(coarse, is_fine=True)):
+        for remainder in (coarse, replace(coarse, precision=self._manifest.adapter.remainder)):
             if remainder in self._made and (digest := _digest_in(self._made[remainder])):
                 await self._rebuild_if_corrupt(remainder, digest)
 
@@ -248,7 +250,7 @@ class Slices:
         return reference
 
     def _make_remainder(self, reading: "_LoadedAdapter", adapter: Adapter, part: "_SliceKey") -> BlobReference:
-        content = reading.quantized(adapter, is_fine=part.is_fine).remainder(part.rank)
+        content = reading.quantized(adapter, part.precision).remainder(part.rank)
         reach("slice.made")
         reference = BlobReference(self._blobs.put_pieces(content), sum(map(len, content)))
         reach("slice.stored")

@@ -161,11 +161,11 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
     async def PollTask(self, request: pb.PollTaskRequest, context: _Context) -> pb.PollTaskResponse:
         """Return the client's next task as soon as there is one (long poll)."""
         task = await self._service.next_task(
-            request.client_id, request.enrol_key, request.wait_seconds, request.session, request.takes_fine_remainder
+            request.client_id, request.enrol_key, request.wait_seconds, request.session, self._takes_configured(request)
         )
         message = None if task is None else self._message_of(task)
         if message is not None:
-            await self._add_reference(message, takes_fine=request.takes_fine_remainder)
+            await self._add_reference(message, takes_configured=self._takes_configured(request))
             reach("task.answering")
         is_finished = self._service.engine.state.phase is Phase.FINISHED
         return pb.PollTaskResponse(
@@ -332,8 +332,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         state, context = self._service.engine.state, self._service.context
         if state.round == 0:
             return None
-        rank, takes_fine = state.clients[request.client_id].rank, request.takes_fine_remainder
-        remainder = await context.slices.remainder_of(state.adapter_digest, rank, takes_fine=takes_fine)
+        rank, takes_configured = state.clients[request.client_id].rank, self._takes_configured(request)
+        remainder = await context.slices.remainder_of(state.adapter_digest, rank, takes_configured=takes_configured)
         return pb.Result(
             adapter=_reference(await context.slices.to_keep(state.adapter_digest, rank)),
             remainder=None if remainder is None else _reference(remainder),
@@ -341,12 +341,17 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             scaling=context.known_manifest.scaling(rank),
         )
 
-    async def _add_reference(self, task: pb.Task, *, takes_fine: bool) -> None:
+    def _takes_configured(self, request: pb.PollTaskRequest) -> bool:
+        """Return whether the worker decodes a remainder of the federation's precision."""
+        is_ternary = self._service.config.adapter.remainder == "ternary"
+        return request.takes_ternary_remainder if is_ternary else request.takes_fine_remainder
+
+    async def _add_reference(self, task: pb.Task, *, takes_configured: bool) -> None:
         """Add DPO's reference: the initial adapter, exactly as a client of this rank computes with it."""
         if digest := self._service.context.reference_digest:
             slices = self._service.context.slices
             task.reference.CopyFrom(_reference(await slices.slice_of(digest, task.lora_rank)))
-            if remainder := await slices.remainder_of(digest, task.lora_rank, takes_fine=takes_fine):
+            if remainder := await slices.remainder_of(digest, task.lora_rank, takes_configured=takes_configured):
                 task.reference_remainder.CopyFrom(_reference(remainder))
 
     def _check_capabilities(self, request: pb.JoinRequest) -> None:

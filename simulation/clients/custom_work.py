@@ -148,5 +148,5 @@ class CustomScriptWork:
             modules[name] = Factors(lora_A, lora_B)
         tensors = {tensor.name: np.zeros(tensor.shape, np.float32) for tensor in self.spec.tensors}
         whole = Adapter(modules, tensors)
-        content = b"".join(quantize_adapter(whole, is_fine=True).remainder(rank))
+        content = b"".join(quantize_adapter(whole, "fine").remainder(rank))
         return RemainderFile(self._write("remainder", content), whole.rank)

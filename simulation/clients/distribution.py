@@ -38,7 +38,7 @@ class AdapterDistributor:
 
     @cached_property
     def _quantized(self) -> QuantizedAdapter:
-        return quantize_adapter(self.adapter, is_fine=self.manifest.adapter.has_fine_remainder)
+        return quantize_adapter(self.adapter, self.manifest.adapter.remainder)
 
 
 Slice = ReceivedAdapter

@@ -142,13 +142,17 @@ async def test_a_core_that_is_not_finite_is_refused(tmp_path: Path) -> None:
             await sent(ada, task, encode(Adapter(update.modules, broken)))
 
 
-async def test_an_older_worker_gets_a_coarse_remainder_in_place_of_a_fine_one(tmp_path: Path) -> None:
-    async with serving(federation(tmp_path, adapter__remainder="fine")) as address, two_clients(address) as (ada, bob):
-        older = await ada.rpc._connection.federation.PollTask(pb.PollTaskRequest(**ada.rpc._me, wait_seconds=30))
-        for client, task, is_fine in ((ada, task_of(older.task), False), (bob, await bob.fetch_task(), True)):
+@pytest.mark.parametrize("precision", ["fine", "ternary"])
+async def test_an_older_worker_gets_a_coarse_remainder_in_place_of_another(tmp_path: Path, precision: str) -> None:
+    config = federation(tmp_path, adapter__remainder=precision)
+    async with serving(config) as address, two_clients(address) as (ada, bob):
+        poll = pb.PollTaskRequest(**ada.rpc._me, wait_seconds=30, takes_fine_remainder=precision == "ternary")
+        older = await ada.rpc._connection.federation.PollTask(poll)
+        for client, task, kind in ((ada, task_of(older.task), "coarse"), (bob, await bob.fetch_task(), precision)):
             content = b"".join([chunk async for chunk in client.rpc.download(task.remainder, 0)])
             assert len(content) == task.remainder.size_bytes
-            assert len(content) == RemainderLayout(SPEC, client.rank, RANK, is_fine).size_bytes
+            assert len(content) == RemainderLayout(SPEC, client.rank, RANK, kind).size_bytes
+            assert (kind == "coarse") == (len(content) == RemainderLayout(SPEC, client.rank, RANK).size_bytes)
 
 
 async def test_a_worker_without_support_is_told_to_upgrade(tmp_path: Path) -> None:

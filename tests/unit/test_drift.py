@@ -97,7 +97,7 @@ def test_a_result_and_a_remainder_are_never_in_memory_as_a_whole(tmp_path):
     whole = Adapter({name: balanced(name, f) for name, f in initial_adapter(spec, 16, seed=0).modules.items()}, {})
     own, terms = slice_adapter(whole, 2, scaling=2.0), replace(TERMS, spec=spec, global_rank=16, extra_core_rank=16)
     cores = {f"{name}.core": np.full((16, 16), number, np.float32) for number, name in enumerate(own.modules)}
-    rest = b"".join(quantize_adapter(whole, is_fine=True).remainder(2))
+    rest = b"".join(quantize_adapter(whole, "fine").remainder(2))
     files = {"slice": encode(own), "rest": rest, "update": encode(Adapter(own.modules, cores))}
     for name, content in files.items():
         (tmp_path / name).write_bytes(content)

@@ -183,6 +183,7 @@ class CoordinatorClient:
             session=self._session,
             wants_result=wants_result,
             takes_fine_remainder=True,
+            takes_ternary_remainder=True,
         )
         answer = await self._answer(
             self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
