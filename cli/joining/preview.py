@@ -89,7 +89,8 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
         yield disclosure.MASKING
     yield from () if welcome.epsilon else _sums(config, welcome)
     if offers_preprocessing(config, welcome):
-        yield f"{disclosure.PREPROCESSING} (to decline: --set policy.may_send_preprocessing=false)"
+        settings = disclosure.describe_preprocessing(welcome.model.task)
+        yield f"{settings} (to decline: --set policy.may_send_preprocessing=false)"
     if policy.may_send_metrics and is_summing(config, welcome) and not welcome.epsilon:
         seen = disclosure.SUMMED.format(welcome.min_organisations)
         yield f"{disclosure.describe_metrics(welcome.model.task)}; {seen}"

@@ -86,7 +86,7 @@ class PrivacyOptions:
     """Options for differential privacy at every site."""
 
     epsilon: PositiveFloat | None = None
-    """Estimate the accuracy with this privacy budget at every site. Default: the budget in --worker, if any."""
+    """Estimate the accuracy with this privacy budget at every site. Default: that of --worker, or the federation's."""
     delta: PositiveFloat | None = None
     """The delta that goes with --epsilon. Default: 0.1 divided by the number of records."""
 

@@ -26,8 +26,8 @@ class SumsForecast:
         return (
             f"With epsilon {self.epsilon:g} at every site, expect about {100 * self.gain_kept:.0f} % of the gain over "
             f"chance that training without privacy reaches, and {100 * self.gain_kept_with_shared_noise:.0f} % with "
-            "shared noise. The estimate is fitted to a few classifiers, and can be 30 points off. With a budget "
-            "per person, give --examples in persons."
+            "shared noise. The estimate is fitted to a few classifiers, ignores the rounds and the adapted layers, and "
+            "can be 30 points off. With a budget per person, give --examples in persons."
         )
 
 

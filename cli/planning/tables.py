@@ -50,7 +50,8 @@ def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
     for start in range(0, len(plan.levels), _LEVELS_PER_TABLE):
         parts += [Text(), _levels_table(plan.levels[start : start + _LEVELS_PER_TABLE], assumed)]
     parts += [Text(), _totals_table(plan, assumed.question.config.rounds.num_rounds)]
-    parts += [Text(), _collapse_table(plan.partitions), Text(f"Forecast: {plain(plan.forecast.sentence)}", "cyan")]
+    if not assumed.question.config.aggregation.epsilon:  # ranks play no part in a private federation
+        parts += [Text(), _collapse_table(plan.partitions), Text(f"Forecast: {plain(plan.forecast.sentence)}", "cyan")]
     parts += [Text(), *(Text(plain(note), "dim") for note in _notes(plan, assumed))]
     return Group(*parts)
 

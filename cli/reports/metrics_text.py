@@ -85,7 +85,7 @@ def text_of(report: pb.MetricsReport, *, max_classes: int, max_matrix: int = MAX
     title, notes = f"Results of round {report.round} on {whose}", [f"{o.names}: {o.reason}" for o in report.omissions]
     if not report.classes:
         return MetricsText(
-            title, ("No per-class results: no site sent class counts. Accuracy alone can hide a rare class.", *notes)
+            title, ("No per-class results: no site sent class counts. A single score can hide a weak class.", *notes)
         )
     if report.of_entities and not _has_label_sets(report):
         notes.append("Specificity, AUROC, PR-AUC and the calibration error count words; the rest counts entities.")

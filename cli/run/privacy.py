@@ -33,6 +33,7 @@ _RELEASED: Mapping[str, str] = {
     Query.GRADIENTS: "sum of gradients",
     Query.TEST: "test counts",
 }
+_TWO_BUDGETS = " Training and test records each have this budget; the figure is that of the side that has spent more."
 _EIGHT_BITS = (
     "rounds trained with 8-bit weights, which these settings select: on a GPU their true epsilon can be larger than "
     "recorded, and the worker rejects these settings"
@@ -92,7 +93,7 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
         Text(),
         Text(
             f"Sent so far: {counted(left.private_updates + left.other_updates, 'update')} "
-            f"({human_bytes(left.update_bytes)} of trained factors), {counted(left.evaluations, 'evaluation')}"
+            f"({human_bytes(left.update_bytes)}), {counted(left.evaluations, 'exact evaluation')}"
             f"{statistics}. Records never leave the site."
         ),
         Text(f"Based on the files in {plain(str(folder))}."),
@@ -128,5 +129,6 @@ def _budget_summary(report: PrivacyReport) -> str:
         f"epsilon {report.spent:.2f} of {report.budget:g} is spent"
         + (f" at delta {report.delta:.2g}" if report.delta else "")
         + f", in {counted(len(report.trainings), what)}."
+        + _TWO_BUDGETS * any(each.query == Query.TEST for each in report.trainings)
         + shared * report.shares_noise
     )

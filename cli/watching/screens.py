@@ -179,7 +179,7 @@ def round_line(summary: status_pb2.RoundSummary, num_rounds: int) -> Text:
     width = len(str(num_rounds))
     name, value = headline(summary)
     loss = eval_loss(summary)
-    balanced = summary.federated_metrics.get("balanced_accuracy")
+    balanced = None if name == "balanced_accuracy" else summary.federated_metrics.get("balanced_accuracy")
     return Text.assemble(
         (f"round {summary.round:>{width}}/{num_rounds}", "bold"),
         *([] if value == NOTHING else [(f"  {name} ", "dim"), (value, "bold green")]),

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from raflora.common.tasks import Target, task_spec
+from raflora.common.tasks import Input, Target, task_spec
 
 HEAD_STATISTICS = (
     "once, head statistics: they reveal how many records {holder} of each class, each class's mean features, and "
@@ -19,10 +19,12 @@ TECHNICAL = (
     "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "
     "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"
 )
+_TEXT_PREPROCESSING = (
+    "the preprocessing settings, which exports publish: maximum length, prompt format, the full prompt template"
+)
 PREPROCESSING = (
-    "the preprocessing settings, which exports publish: maximum length, prompt format, the full prompt template, "
-    "image size, and the intensity range of images of more than 8 bits, which is measured from the images unless "
-    "data.image_range is set, and whether it replaces DICOM windows"
+    f"{_TEXT_PREPROCESSING}, image size, and the intensity range of images of more than 8 bits, which is measured from "
+    "the images unless data.image_range is set, and whether it replaces DICOM windows"
 )
 MASKING = (
     "for secure aggregation, public keys, encrypted shares of each round's secrets, and, as part of the sum, the share "
@@ -30,6 +32,12 @@ MASKING = (
 )
 SHARED_NOISE = "the coordinator follows the protocol and fewer than a third of the sites in each sum collude with it"
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
+
+
+def describe_preprocessing(task: str) -> str:
+    """Describe the preprocessing settings that the task has."""
+    is_text = task_spec(task).input in (Input.TEXT, Input.PROMPT) and task_spec(task).processor
+    return _TEXT_PREPROCESSING if is_text else PREPROCESSING
 
 
 def describe_noised_sums(*, has_head: bool, has_counts: bool) -> list[str]:

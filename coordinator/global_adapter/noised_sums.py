@@ -4,7 +4,7 @@ Shares and step sizes depend only on what the sites have announced, and on sums 
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import exp, sqrt
 
@@ -101,7 +101,8 @@ def step_of(manifest: Manifest, opened: OpenRound, total: Unmasked) -> MaskedSum
     changes = {tensor.name: np.zeros(tensor.shape) for tensor in manifest.spec.tensors}
     for module, step in zip(modules, np.split(steps, len(modules)), strict=True):
         changes[name_of_core(module.name)] = step / manifest.scaling(rank)
-    return MaskedSum(changes, 0.0, None, total.members)
+    members = tuple(replace(each, rank=rank) for each in total.members)  # a wide sum's roster has no ranks
+    return MaskedSum(changes, 0.0, None, members)
 
 
 def _layer_of(manifest: Manifest) -> OutputLayer:

@@ -63,11 +63,11 @@ def wanted_sums(config: CoordinatorConfig) -> list[str]:
 
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     """List everything that a federation with these settings asks a site to send."""
-    asked = handshake_response(config, "")
+    asked, preprocessing = handshake_response(config, ""), disclosure.describe_preprocessing(config.model.task)
     if asked.epsilon:
         noised = disclosure.describe_noised_sums(has_head=asked.wants_statistics, has_counts=True)
         how = f"with the noise that the site's budget requires; {disclosure.SUMMED.format(asked.min_organisations)}"
-        rest = disclosure.MASKING, f"{disclosure.PREPROCESSING} (if the site's policy allows)", disclosure.PROGRESS
+        rest = disclosure.MASKING, f"{preprocessing} (if the site's policy allows)", disclosure.PROGRESS
         return [*(f"{words}, {how}" for words in noised), *rest, disclosure.TECHNICAL]
     names = asked_sums(config.model.task, statistics=asked.wants_statistics, reports=True, others=asked.wants_sums)
     sums = [QUANTITIES[name] for name in names]
@@ -82,7 +82,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     wording = Wording(config.model.task, "a site has", CLASS_COUNTS in sums, is_summed=asked.sums_reports)
     optional = (
         *((one.words(wording), True) for one in sums),
-        (disclosure.PREPROCESSING, bool(task_spec(config.model.task).processor)),
+        (preprocessing, bool(task_spec(config.model.task).processor)),
         (disclosure.describe_metrics(config.model.task), True),
         (disclosure.GAIN, True),
     )

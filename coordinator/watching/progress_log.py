@@ -96,7 +96,7 @@ def _log_head(before: State, state: State) -> None:
     head, was = state.head, before.head or Head()
     if head is None or head is was:
         return
-    if head.statistics_digest != was.statistics_digest:
+    if head.statistics_digest != was.statistics_digest and not state.head_query:
         log.info("head computed", sites=len(head.counted), classes_without_records=head.missing_classes)
     if head.is_trained and not was.is_trained:
         log.warning("no closed-form head", why=f"the head is {explain_head(state)}")

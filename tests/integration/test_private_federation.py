@@ -116,6 +116,8 @@ async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(
     assert ("only a part of the noise" in b[1], "the whole noise" in c[1], "no privacy budget" in d[1]) == (True,) * 3
     assert (b[0].policy.privacy.epsilon, d[0].policy.privacy) == (4, None)
     assert "95 % interval with the noise" in " ".join(status.split())
+    assert "no clients" not in status
+    assert "never trained" not in status
     assert len(stored(config).head.counted) == 4
 
     steps = {name: [each for each in trainings_in(Path(name)) if each.query == "gradients"] for name in "abc"}

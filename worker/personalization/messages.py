@@ -110,7 +110,10 @@ def first_sentence(outcomes: Outcomes) -> str:
 def sentence_so_far(outcomes: Outcomes, part: float) -> str:
     """Describe the provisional result after the fraction `part` of local-only training."""
     federated = outcomes.of(Adapter.HOME if choose(outcomes) is Adapter.ALONE else choose(outcomes))
-    return f"Provisional, after {100 * part:.0f} % of local-only training: {_comparison(outcomes, federated)}."
+    return (
+        f"Provisional, after {100 * part:.0f} % of local-only training: local-only {_percent(share(outcomes.alone))} % "
+        f"so far, federated {_percent(share(federated))} %{_unit(outcomes)}. The baseline may still catch up."
+    )
 
 
 def _comparison(outcomes: Outcomes, federated: Sequence[float]) -> str:

@@ -64,7 +64,7 @@ class Release:
         if spent > (budget := min(entry.epsilon, policy.epsilon) if policy else entry.epsilon) * (1 + 1e-9):
             raise self._used_up(budget)
         append_entry(self.config.state_dir, known, entry)
-        unit = "person" if entry.per_person else "record"
+        unit = ("test " if entry.query == Query.TEST else "") + ("person" if entry.per_person else "record")
         log.info(
             "privacy budget", sum=entry.query, noise=round(entry.noise, 3), epsilon=round(spent, 3), of=budget, per=unit
         )
