@@ -71,8 +71,8 @@ class Variant:
 VARIANTS = {
     "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", "training.core_optimizer=adamw")),
     "default": Variant(),
-    "fine remainder": Variant(("adapter.remainder=fine",), trains=False),
-    "global rank 64": Variant(("adapter.global_rank=64",), trains=False),
+    "fine remainder": Variant(("adapter.remainder=fine", "adapter.global_rank=128"), trains=False),
+    "coarse remainder": Variant(("adapter.remainder=coarse", "adapter.global_rank=128"), trains=False),
     "DP-SGD": Variant(uses_dp_sgd=True),
     "private": Variant(init=("--epsilon", "8")),
 }

@@ -149,8 +149,8 @@ class AdapterConfig(Section):
     adapter, with the ranks above its slice frozen and quantized. `raflora init` writes `whole`."""
     remainder: Precision = "coarse"
     """Precision of the frozen ranks with `download = "whole"`. `coarse`: 2.7 bits per value. `fine`: 5.3 bits, with
-    which low-rank sites train and score better. `ternary`: 1.6 bits. `raflora init` writes `fine`, or `ternary` for a
-    large model."""
+    which low-rank sites train and score better. `ternary`: 1.6 bits. `raflora init` writes `fine`; for a large
+    language model `ternary`, and for other large models `coarse`."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
@@ -314,7 +314,7 @@ class MethodConfig(Section):
 
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
-    It applies from round 3. `auto` chooses it from the number of sites in the round. 0: no momentum. `raflora init`
+    It applies from round 3. `auto` chooses it from the numbers of sites and classes. 0: no momentum. `raflora init`
     writes `auto`, except with `--method core`."""
 
     @property

@@ -16,6 +16,7 @@ from raflora.common.telemetry.metric_names import POOLED
 # From this many LoRA parameters per rank, which a model of about 1.5B has, a download with a fine remainder would take
 # about 100 MB. docs/decisions/0040 has the alternatives.
 LARGE_MODEL = 1_000_000
+_TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
 
 _RANKS = """\
@@ -25,6 +26,7 @@ download = "whole"                # each site downloads the full adapter and tra
 core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
 """
 _FINE = 'remainder = "fine"                # the ranks above the slice take 5.3 bits per value; "coarse" halves that'
+_TERNARY = 'remainder = "ternary"             # 1.6 bits per value above the slice, for a large model; "fine" has 5.3'
 _COARSE = (
     'remainder = "coarse"              # 2.7 bits per value above the slice, for a large model; "fine" doubles that'
 )
@@ -48,7 +50,7 @@ _SHRINKAGE = """\
 shrinkage = "sqrt-share"          # a rank that few sites train moves less; see `raflora docs method`
 """
 _MOMENTUM = """\
-momentum = "auto"                 # server momentum, chosen from the number of sites; none with up to three
+momentum = "auto"                 # server momentum, chosen from the numbers of sites and classes
 """
 _TRAINING = """\
 learning_rate = {rate}              # decays linearly to {final:.0f} % of this value over the rounds
@@ -119,8 +121,11 @@ def default_sections(
             optimizer += _DRIFT.format(final=final)
     head = _HEAD if method != "core" and (has_head or not task) else ""
     rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
+    remainder = _COARSE if is_large else _FINE
+    if is_large and method != "core" and task_spec(task).is_language_model:
+        rank, remainder = min(rank, _TERNARY_RANK), _TERNARY
     return {
-        "adapter": ranks.format(rank=rank, remainder=_COARSE if is_large else _FINE) + head + _WIRE_DTYPE,
+        "adapter": ranks.format(rank=rank, remainder=remainder) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
         "training": _TRAINING.format(rate=learning_rate, final=100 * final) + optimizer,
     }

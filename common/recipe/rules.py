@@ -63,14 +63,16 @@ def core_reach(recipe: Recipe, step: float, steps: int, *, corrects_drift: bool)
     return recipe.muon_headroom * step * full_steps(recipe, steps, corrects_drift=corrects_drift)
 
 
-def server_momentum(recipe: Recipe, num_examples: Sequence[int]) -> float:
+def server_momentum(recipe: Recipe, num_examples: Sequence[int], num_classes: int = 0) -> float:
     """Return the coefficient beta of `aggregation.momentum = "auto"`, for a round whose updates have these weights.
 
     The mean of K unrelated updates is sqrt(K) times shorter than each of them, and momentum lengthens steps by up to
     1 / (1 - beta). This keeps the step at that of `sites_without_momentum`, with K the effective number of sites.
+    `num_classes` is that of a closed-form head.
     """
     sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
-    return min(recipe.max_momentum, max(0.0, 1.0 - sqrt(recipe.sites_without_momentum / sites)))
+    without = recipe.few_classes_sites if 2 <= num_classes < recipe.few_classes else recipe.sites_without_momentum
+    return min(recipe.max_momentum, max(0.0, 1.0 - sqrt(without / sites)))
 
 
 def rate_under_skew(recipe: Recipe, mix: float) -> float:

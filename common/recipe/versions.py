@@ -37,6 +37,7 @@ class Recipe:
     # Aggregation
     weighs_by_steps: float = 1.0  # 0: a large site counts twice in the cores, by its weight and by its distance
     sites_without_momentum: float = 3.0  # so few sites fit their records without it, and overfit with it
+    few_classes_sites: float = 3.0  # the same for a closed-form head with fewer than `few_classes` classes
     max_momentum: float = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
     muon_headroom: float = 1.5  # Newton-Schulz overshoots by a fifth, and a site may round its number of records
 
@@ -82,8 +83,10 @@ VERSIONS: Mapping[str, Recipe] = {
     # A head with few classes reads only a few directions. If it weights them heavily, tiny changes of the adapter fit
     # the training records, and the features learn nothing that generalizes.
     "2": replace(FIRST, two_classes_confidence=0.2),
+    # Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
+    "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
 }
-LATEST = "2"
+LATEST = "3"
 
 
 @lru_cache(maxsize=64)

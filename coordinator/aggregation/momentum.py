@@ -55,6 +55,8 @@ class Momentum:
         return np.asarray(mean + np.float32(self.beta) * (previous - earlier), np.float32)
 
 
-def coefficient_of(setting: float | Literal["auto"], num_examples: Sequence[int], recipe: Recipe = FIRST) -> float:
+def coefficient_of(
+    setting: float | Literal["auto"], num_examples: Sequence[int], recipe: Recipe = FIRST, num_classes: int = 0
+) -> float:
     """Return beta for a round whose updates have these weights."""
-    return server_momentum(recipe, num_examples) if setting == "auto" else setting
+    return server_momentum(recipe, num_examples, num_classes) if setting == "auto" else setting

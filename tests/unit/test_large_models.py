@@ -34,8 +34,8 @@ LLAMAS = {
     ("size", "options", "rank", "remainder"),
     [
         ("1B", (), 128, "fine"),
-        ("8B", (), 128, "coarse"),
-        ("70B", ("--secure-aggregation",), 64, "coarse"),
+        ("8B", (), 120, "ternary"),
+        ("70B", ("--secure-aggregation",), 64, "ternary"),
         ("70B", ("--method", "core"), 64, None),
         ("405B", ("--epsilon", "8"), 16, None),
     ],
@@ -57,6 +57,11 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
 
 def test_a_warm_start_of_a_large_model_keeps_the_fine_remainder() -> None:
     assert tomllib.loads(default_sections(per_rank=LARGE_MODEL, is_warm=True)["adapter"])["remainder"] == "fine"
+
+
+def test_a_large_classifier_gets_a_coarse_remainder() -> None:
+    adapter = tomllib.loads(default_sections(per_rank=LARGE_MODEL, task="token-classification")["adapter"])
+    assert (adapter["global_rank"], adapter["remainder"]) == (128, "coarse")
 
 
 def test_a_site_with_dp_sgd_holds_per_example_gradients_and_trains_no_core() -> None:

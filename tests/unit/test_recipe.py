@@ -15,6 +15,7 @@ from raflora.common.recipe.rules import full_steps
 from raflora.common.recipe.versions import FIRST, recipe_named
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.method import MethodOptions
+from raflora.coordinator.aggregation.momentum import coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.manifest import Manifest
 
@@ -25,9 +26,9 @@ T5 = "decoder.block.0.layer.2.DenseReluDense.wo"
 def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
     config = config_of(tmp_path, adapter__download="whole", adapter__core=True, training__core_optimizer="muon")
     manifest = Manifest.of(config, SPEC, "")
-    assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "2"
+    assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "3"
     assert b"recipe" not in Manifest.of(config_of(tmp_path), SPEC, "").content
-    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2; upgrade"):
+    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3; upgrade"):
         Manifest.from_content(replace(manifest, recipe_name="99").content)
     assert replace(manifest, recipe_name="1 muon_ratio=10").plan(1, "ada").muon_step == pytest.approx(10 * 0.1)
 
@@ -36,6 +37,14 @@ def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
 def test_a_wrong_name_is_an_error(name):
     with pytest.raises(ConfigError, match="recipe"):
         recipe_named(name)
+
+
+@pytest.mark.parametrize(
+    ("version", "classes", "sites", "beta"),
+    [("2", 2, 12, 0.5), ("3", 2, 10, 0.0), ("3", 9, 40, 0.5), ("3", 10, 12, 0.5), ("3", 1, 12, 0.5), ("3", 0, 12, 0.5)],
+)
+def test_few_classes_get_momentum_only_with_many_sites(version, classes, sites, beta):
+    assert coefficient_of("auto", [5] * sites, recipe_named(version), classes) == pytest.approx(beta)
 
 
 def clipped(sites, layer, *, corrects_drift):
@@ -68,5 +77,5 @@ def test_honest_sites_pass_and_a_broken_one_changes_little(optimizers, layer, co
     assert names == set()
     for gains in ((1000, 1000), (1, 100_000), (30, 1000)):
         names, broken = clipped([*others, (last[0], *gains)], layer, corrects_drift=corrects_drift)
-        assert names == {"2"}
+        assert names == {"3"}
         assert broken < 7 * honest if layer == T5 else broken < 1.5 * honest
