@@ -84,6 +84,7 @@ class CoordinatorContext:
         self.manifest: Manifest | None = None
         self._slices: Slices | None = None
         self._initializing = asyncio.Lock()
+        self._storing: tuple[str, asyncio.Task[Initialize]] | None = None  # the initial state of this manifest
         self._store_threads = ThreadPoolExecutor(_STORE_THREADS, thread_name_prefix="store")
         self._pins: Counter[str] = Counter()
         self._spec: tuple[AdapterSpec, str] | None = None  # the operator's spec and the base model's digest
@@ -151,7 +152,7 @@ class CoordinatorContext:
                 return
             check_base_model(self.config.model.base_model_digest, base_model_digest, whose)
             manifest = Manifest.of(self.config, spec, base_model_digest)
-            request = await self.on_disk(store_initial_state, manifest, self.blobs, self._given)
+            request = await self._initial_state(manifest)
             reach("federation.founding")
             transition = await self.engine.submit(request)
             reach("federation.founded")
@@ -161,6 +162,20 @@ class CoordinatorContext:
             log.info("federation founded", manifest=self.known_manifest.digest[:12], modules=len(spec.modules))
             if (warm_start := self.known_manifest.warm_start) is not None:
                 log.info("warm start", start=warm_start.sentence)
+
+    async def _initial_state(self, manifest: Manifest) -> Initialize:
+        """Store the initial state once. For a large model, that takes longer than a worker waits before it retries."""
+        if self._storing is not None and self._storing[0] != manifest.digest:
+            await asyncio.wait([self._storing[1]])  # one adapter in memory at a time
+            self._storing = None
+        if self._storing is None:
+            work = self.on_disk(store_initial_state, manifest, self.blobs, self._given)
+            self._storing = manifest.digest, asyncio.create_task(work)
+        try:
+            return await asyncio.shield(self._storing[1])
+        except Exception:
+            self._storing = None
+            raise
 
     async def on_disk(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run blocking work in a thread and return its result.

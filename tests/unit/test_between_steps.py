@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
+from coordinators import BASE_MODEL, SPEC
 from lone_site import DIGEST, blobs_of, lonely, running
 
 from raflora.common.errors import TooBusy
@@ -93,6 +94,33 @@ async def test_a_submission_completes_after_the_client_disconnects(tmp_path: Pat
         may_go_on.set()
         async with asyncio.timeout(30):
             await ada.published()
+
+
+async def test_a_repeated_join_waits_for_the_initial_adapter_that_is_being_stored(tmp_path: Path) -> None:
+    is_storing, may_go_on, threads = threading.Event(), threading.Event(), set()
+
+    def hold(step: str) -> None:
+        if step.startswith("blob."):
+            threads.add(threading.get_ident())
+            is_storing.set()
+            assert may_go_on.wait(timeout=30)
+
+    config = lonely(tmp_path)
+    service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
+    engine = asyncio.create_task(service.engine.run())
+    failpoints.arm(hold)
+    first = asyncio.create_task(service.context.found_if_new(SPEC, BASE_MODEL, "ada"))
+    assert await asyncio.to_thread(is_storing.wait, 30)
+    first.cancel()  # as when the worker's call times out
+    await asyncio.gather(first, return_exceptions=True)
+    again = asyncio.create_task(service.context.found_if_new(SPEC, BASE_MODEL, "ada"))
+    asyncio.get_running_loop().call_soon(may_go_on.set)  # after the retry has taken its first step
+    await again
+    engine.cancel()
+    await asyncio.gather(engine, return_exceptions=True)
+    service.close()
+    assert service.context.manifest is not None
+    assert len(threads) == 1
 
 
 async def test_an_adapter_corrupted_during_a_round_is_not_aggregated(tmp_path: Path) -> None:
