@@ -176,7 +176,7 @@ class AdapterConfig(Section):
 
     @property
     def has_fine_remainder(self) -> bool:
-        """Whether workers that support it download the frozen ranks at the higher precision."""
+        """Whether `remainder` is "fine". Programs for 0.4.0 read this."""
         return self.remainder == "fine"
 
     @model_validator(mode="before")

@@ -6,7 +6,7 @@ A function in the table is wrapped when its module is imported, so that its own 
 
 from collections.abc import Callable, Mapping
 from copy import copy
-from functools import wraps
+from functools import partial, wraps
 from inspect import iscoroutinefunction
 from operator import attrgetter
 from types import ModuleType
@@ -95,7 +95,11 @@ def accept_old_arguments(module: ModuleType) -> None:
 def _add_aliases(owner: type, replacements: Mapping[str, Replacement]) -> None:
     for old, new in replacements.items():
         if isinstance(new, str):
-            setattr(owner, old, property(attrgetter(new)))
+            setattr(owner, old, property(attrgetter(new), partial(_assign, new)))
+
+
+def _assign(name: str, instance: object, value: object) -> None:
+    setattr(instance, name, value)
 
 
 def plan_of(plan: object) -> object:
@@ -118,12 +122,9 @@ def _translating(function: Callable[..., Any], replacements: Mapping[str, Replac
 
 
 def _current_keywords(keywords: Keywords, replacements: Mapping[str, Replacement]) -> Keywords:
-    """Translate the keywords of a call. Raises TypeError if an argument is given under both of its names."""
+    """Translate the keywords of a call. An old name wins, because `dataclasses.replace` also passes the current one."""
     current = {name: value for name, value in keywords.items() if name not in replacements}
     for old in replacements.keys() & keywords.keys():
         new = replacements[old]
-        translated = {} if new is None else {new: keywords[old]} if isinstance(new, str) else new(keywords[old])
-        if twice := translated.keys() & current.keys():
-            raise TypeError(f"got both {old!r} and {min(twice)!r}, which replaces it")
-        current |= translated
+        current |= {} if new is None else {new: keywords[old]} if isinstance(new, str) else new(keywords[old])
     return current

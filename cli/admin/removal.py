@@ -42,7 +42,7 @@ async def remove(
     request = admin_pb2.RemoveSiteRequest(site=name, preview=preview, retrain=retrain)
     async with reach(connection) as channel:
         stub = admin_pb2_grpc.AdminServiceStub(channel)
-        removed = await stub.RemoveSite(request, timeout=connection.timeout_seconds)
+        removed = await stub.RemoveSite(request, timeout=connection.long_timeout_seconds)
     if format == "json":
         print_json(removed)
         return

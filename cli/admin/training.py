@@ -36,7 +36,9 @@ async def rollback(round: UInt32, /, *, format: Format = "table", connection: Co
     """
     request = admin_pb2.RollBackRequest(round=round)
     async with reach(connection) as channel:
-        answer = await admin_pb2_grpc.AdminServiceStub(channel).RollBack(request, timeout=connection.timeout_seconds)
+        answer = await admin_pb2_grpc.AdminServiceStub(channel).RollBack(
+            request, timeout=connection.long_timeout_seconds
+        )
     _print(answer, format, f"nothing changed: the adapter of round {round} is the global adapter")
 
 

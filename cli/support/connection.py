@@ -15,4 +15,9 @@ class Connection(connection.Connection):
     """Connection options as command-line flags."""
 
     timeout_seconds: Annotated[PositiveFloat, Parameter(name="--timeout")] = 10.0
-    """Seconds to wait for a response."""
+    """Seconds to wait for a response. A rollback or a site's removal waits ten minutes by default."""
+
+    @property
+    def long_timeout_seconds(self) -> float:
+        """The timeout of a call for which the coordinator reads or builds whole adapters."""
+        return 600.0 if self.timeout_seconds == Connection.timeout_seconds else self.timeout_seconds

@@ -17,6 +17,8 @@ from raflora.cli.setup.model_files import read_metadata
 from raflora.common.lora.adapter import check_rank
 from raflora.coordinator.defaults import LARGE_MODEL, default_sections
 from raflora.coordinator.manifest import Manifest
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.lora.remainder import RemainderLayout
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -52,6 +54,9 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     order = ModelOrder("causal-lm", (), ("all-linear",), (), 1, 0)
     spec = shapes.shapes_of(ModelConfig(path=str(tmp_path), offline=True), order).spec
     check_rank(spec, rank)
+    if remainder == "ternary":
+        own = Layout(spec, 4, WireDtype.BFLOAT16).size_bytes
+        assert own + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)
 
 

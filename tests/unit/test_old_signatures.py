@@ -8,7 +8,7 @@ MODULE:NAME. Where two releases have different parameters in one position, the o
 import ast
 import inspect
 import tomllib
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -77,8 +77,7 @@ def test_renamed_fields_are_set_and_read_under_their_old_names() -> None:
     tally = released("coordinator.federation.state:Tally")
     assert tally(updates=2, outstanding=1) == tally(2, 1)
     assert tally(2, 1).updates == 2
-    with pytest.raises(TypeError, match="got both 'updates' and 'done'"):
-        tally(updates=2, done=3, outstanding=1)
+    assert replace(tally(3, 1), updates=2) == tally(2, 1)
     assert released("worker.messages:Welcome")(1, "f", None, hands_out_remainder=True).gives_whole_adapter
     assert released("coordinator.service:Counters")(bytes_sent=3, refusals=[]).bytes_sent == 3
 
@@ -116,8 +115,6 @@ def test_the_time_of_a_removal_is_accepted_under_its_old_name(name: str) -> None
     _, events = decision = remove(state, request, _now=7.0)
     assert events[0].client_id == ADA
     assert decision == remove(state, request, now=7.0)
-    with pytest.raises(TypeError, match="got both '_now' and 'now'"):
-        remove(state, request, _now=7.0, now=7.0)
 
 
 def test_init_takes_its_old_arguments(tmp_path: Path) -> None:

@@ -123,6 +123,14 @@ def test_simulated_clients_try_the_class_prior_and_keep_a_closed_form_head_froze
         assert row.home == (row.class_prior if row.personalization == "class-prior" else row.fine_tuned)
 
 
+def test_the_history_of_release_0_4_0_keeps_its_core_matrix(tmp_path: Path) -> None:
+    federation = Federation(Load("{}", ModelOrder("custom", (), (), (), 4, 7, False, 8)), "f" * 64, "float32", 8)
+    (tmp_path / WORK).mkdir()
+    stored = json.dumps({"federation": asdict(federation)}).replace("extra_core_rank", "core_beside")
+    (tmp_path / WORK / "past.json").write_text(stored)
+    assert read_history(tmp_path).federation == federation
+
+
 def test_the_files_of_release_0_3_0_still_load(tmp_path: Path) -> None:
     plan = {name: value for name, value in asdict(PLAN).items() if name not in ("freezes_head", "muon_step")}
     federation = Federation(Load("{}", ModelOrder("custom", (), (), (), 4, 7)), "f" * 64, "float32", 4)

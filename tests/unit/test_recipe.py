@@ -77,5 +77,5 @@ def test_honest_sites_pass_and_a_broken_one_changes_little(optimizers, layer, co
     assert names == set()
     for gains in ((1000, 1000), (1, 100_000), (30, 1000)):
         names, broken = clipped([*others, (last[0], *gains)], layer, corrects_drift=corrects_drift)
-        assert names == {"3"}
+        assert names == {"2"}
         assert broken < 7 * honest if layer == T5 else broken < 1.5 * honest

@@ -84,7 +84,8 @@ def begin(state_dir: Path, federation: Federation) -> None:
 def read_history(state_dir: Path) -> TrainingHistory | None:
     """Read the history. Return None if the file is missing or corrupt, in which case nothing can be resumed."""
     try:
-        return TypeAdapter(TrainingHistory).validate_json((state_dir / WORK / _FILE).read_bytes())
+        content = (state_dir / WORK / _FILE).read_bytes().replace(b'"core_beside":', b'"extra_core_rank":')  # of 0.4.0
+        return TypeAdapter(TrainingHistory).validate_json(content)
     except (OSError, ValidationError):
         return None
 
