@@ -2,7 +2,7 @@
 
 Three of MedQuAD's websites are the sites, at ranks 4, 16 and 64. Each arm is a real federation under `raflora local`,
 and an evaluator measures the loss on the same test records after every round. A pooled arm is one site with all
-records, plain LoRA and AdamW. An interrupted benchmark resumes when it is run again.
+records, plain LoRA and AdamW.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common.report import print_table
-from raflora.coordinator.defaults import LARGE_MODEL, default_settings
+from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
 
@@ -29,7 +29,6 @@ def _pooled(learning_rate: float) -> Sections:
 
 ARMS: Mapping[str, Sections] = {
     "default": default_settings(task=TASK),
-    "large-model-default": default_settings(task=TASK, per_rank=LARGE_MODEL),
     **{f"pooled-{rate:g}": _pooled(rate) for rate in (3e-4, 1e-3)},
 }
 

@@ -15,10 +15,10 @@ from raflora.cli.planning.cost import PlanInputs, plan_federation
 from raflora.cli.planning.footprint import footprint_of
 from raflora.cli.setup.model_files import read_metadata
 from raflora.common.lora.adapter import check_rank
-from raflora.coordinator.defaults import LARGE_MODEL, default_sections
-from raflora.coordinator.manifest import Manifest
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.remainder import RemainderLayout
+from raflora.coordinator.defaults import LARGE_MODEL, default_sections
+from raflora.coordinator.manifest import Manifest
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer_protocol import ModelOrder
 
