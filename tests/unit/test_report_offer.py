@@ -96,4 +96,6 @@ def test_a_measured_image_range_leaves_only_with_the_summary_and_the_metrics(
     assert preprocessing_to_send(config, WELCOME, used) == Preprocessing(image_range=levels)
     chosen = config.model_copy(update={"data": config.data.model_copy(update={"image_range": used.image_range})})
     assert preprocessing_to_send(chosen, WELCOME, used) == used
-    assert "measured from the images unless data.image_range is set" in " ".join(upload_lines(config, WELCOME))
+    of_images = replace(WELCOME, model=replace(MODEL, task="image-classification"))
+    assert "measured from the images unless data.image_range is set" in " ".join(upload_lines(config, of_images))
+    assert "images" not in " ".join(upload_lines(config, WELCOME))
