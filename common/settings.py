@@ -97,12 +97,20 @@ def environment_keys(environ: Mapping[str, str] | None = None) -> tuple[str, ...
     return tuple(name.removeprefix(ENVIRONMENT_PREFIX).lower().replace(_SEPARATOR, ".") for name in names)
 
 
+def current_environment() -> dict[str, str]:
+    """Return a copy of the environment, for a child process.
+
+    A child that inherits it instead fails to start with "Bad address" if another thread sets a variable meanwhile.
+    """
+    return {name: text for name in os.environ if (text := os.environ.get(name)) is not None}
+
+
 def environment_with(**changes: str) -> dict[str, str]:
     """Return the environment for a child process, with `changes` applied.
 
     raFLoRA's settings are removed: they may include a join token or a database password, and no child reads them.
     """
-    return {**{name: text for name, text in os.environ.items() if not _is_private_setting(name)}, **changes}
+    return {name: text for name, text in current_environment().items() if not _is_private_setting(name)} | changes
 
 
 def environment_without_launcher(**changes: str) -> dict[str, str]:
@@ -112,7 +120,7 @@ def environment_without_launcher(**changes: str) -> dict[str, str]:
 
 def environment_for_sites(trainers: Path | None) -> dict[str, str]:
     """Return the environment for a local worker whose trainers come from the fork server at `trainers`, if given."""
-    return {**os.environ, TRAINERS_VARIABLE: str(trainers or "")}
+    return {**current_environment(), TRAINERS_VARIABLE: str(trainers or "")}
 
 
 def trainer_fork_server(environ: Mapping[str, str] | None = None) -> Path | None:
@@ -124,7 +132,7 @@ def trainer_fork_server(environ: Mapping[str, str] | None = None) -> Path | None
 
 def environment_for_restart() -> dict[str, str]:
     """Return the environment for re-executing the command in this process, with a marker for the restart."""
-    return {**os.environ, RESTART_VARIABLE: "1"}
+    return {**current_environment(), RESTART_VARIABLE: "1"}
 
 
 def take_restart_marker(environ: MutableMapping[str, str] | None = None) -> bool:

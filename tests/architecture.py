@@ -304,6 +304,16 @@ def environment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
             yield Breach(source.path, line, f"environment variables are read only in {ENVIRONMENT_IN}")
 
 
+def inherited_environment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
+    """Yield subprocesses without `env`. They read the live environment, which another thread may be reallocating."""
+    starts = {"subprocess.Popen", "subprocess.run", "subprocess.check_output", "asyncio.create_subprocess_exec"}
+    for source in sources:
+        for node in ast.walk(source.tree):
+            is_start = isinstance(node, ast.Call) and ast.unparse(node.func) in starts
+            if is_start and not any(keyword.arg == "env" for keyword in node.keywords):
+                yield Breach(source.path, node.lineno, "a subprocess needs env=, such as current_environment()")
+
+
 def unsafe_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
     """Yield ways to execute data as code: pickle and similar modules, torch.load, and remote code from a hub."""
     for source in sources:

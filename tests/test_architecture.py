@@ -92,6 +92,12 @@ def test_environment_variables_are_read_in_one_file() -> None:
     _hold(rules.environment_breaches(PRODUCT))
 
 
+def test_every_subprocess_gets_a_copy_of_the_environment() -> None:
+    _hold(rules.inherited_environment_breaches(PRODUCT))
+    planted = parse("cli/main.py", "subprocess.run(command, env={})\nsubprocess.Popen(command)\n")
+    assert [breach.line for breach in rules.inherited_environment_breaches([planted])] == [2]
+
+
 def test_nothing_executes_data_as_code() -> None:
     # Tests are left out: some must forge what an attacker would send.
     _hold(rules.unsafe_breaches(PRODUCT + _sources(("proto", "benchmarks", "docs", "examples"))))

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.common.errors import ConfigError
+from raflora.common.settings import current_environment
 from raflora.common.system.durable import is_disk_full
 from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
@@ -376,7 +377,9 @@ def check_group(config: WorkerConfig) -> Check:
 def _run(command: list[str]) -> tuple[list[str], int]:
     """Return a program's output lines and exit status. A program that is missing or hangs has no lines and status 1."""
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=CHILD_SECONDS, check=False)
+        done = subprocess.run(
+            command, capture_output=True, text=True, env=current_environment(), timeout=CHILD_SECONDS, check=False
+        )
     except (OSError, subprocess.TimeoutExpired):
         return [], 1
     return done.stdout.strip().splitlines(), done.returncode

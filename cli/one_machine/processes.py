@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import signal
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -16,7 +16,7 @@ from typing import Any, Self, TypeVar
 
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
-from raflora.common.settings import environment_for_sites
+from raflora.common.settings import current_environment, environment_for_sites
 from raflora.common.system.fork_server import via_fork_server
 from raflora.common.system.processes import describe_exit, signal_all
 
@@ -91,12 +91,19 @@ class Children:
         )
         return await self.run(name, command, log, env=environment_for_sites(self._fork_servers.trainers))
 
-    async def run(self, name: str, command: Sequence[str], log: Path, **options: Any) -> Child:
+    async def run(
+        self, name: str, command: Sequence[str], log: Path, env: Mapping[str, str] | None = None, **options: Any
+    ) -> Child:
         """Start any command. `options` are passed to the subprocess and can redirect its output."""
         with log.open("wb") as sink:
             defaults: dict[str, Any] = {"stdin": asyncio.subprocess.DEVNULL, "stdout": sink, "stderr": sink}
             # With a new session, Ctrl-C reaches only this process, which then stops the children in order.
-            process = await asyncio.create_subprocess_exec(*command, start_new_session=True, **defaults | options)
+            process = await asyncio.create_subprocess_exec(
+                *command,
+                start_new_session=True,
+                env=current_environment() if env is None else env,
+                **defaults | options,
+            )
         self._children.append(Child(name, process, log))
         return self._children[-1]
 

@@ -15,6 +15,7 @@ from threading import Lock
 from typing import Any
 
 from raflora.cli.web.follower import CoordinatorEndpoint
+from raflora.common.settings import current_environment
 
 EXPORT_SECONDS = 900.0
 _MAX_EXPORTS = 4  # older exports are kept so that links in open browser tabs stay valid
@@ -88,7 +89,12 @@ class ExportCache:
             command += ["--best"] if best else []
             try:
                 done = subprocess.run(
-                    [*command, *self._flags()], capture_output=True, text=True, timeout=EXPORT_SECONDS, check=False
+                    [*command, *self._flags()],
+                    capture_output=True,
+                    text=True,
+                    env=current_environment(),
+                    timeout=EXPORT_SECONDS,
+                    check=False,
                 )
             except subprocess.TimeoutExpired:
                 raise ExportFailed(f"the export did not finish within {EXPORT_SECONDS:.0f} s") from None

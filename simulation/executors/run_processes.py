@@ -23,7 +23,7 @@ from types import TracebackType
 from typing import Any, Protocol, Self, TypeAlias
 
 from raflora.common.errors import ConfigError
-from raflora.common.settings import arrow_without_threads
+from raflora.common.settings import arrow_without_threads, current_environment
 from raflora.common.system.processes import describe_exit
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.executors.resources import ExperimentPaths, ResourceCache, describe_error
@@ -180,7 +180,9 @@ def torch_has_gpu() -> bool:
     program = "import sys, torch; sys.exit(0 if torch.cuda.is_available() else 3)"
     command = [sys.executable, "-P", "-c", program]
     try:
-        answer = subprocess.run(command, capture_output=True, text=True, timeout=LOAD_SECONDS, check=False)
+        answer = subprocess.run(
+            command, capture_output=True, text=True, env=current_environment(), timeout=LOAD_SECONDS, check=False
+        )
     except subprocess.TimeoutExpired:
         raise ConfigError(f"torch could not be loaded within {LOAD_SECONDS:.0f} s") from None
     if answer.returncode not in (0, 3):

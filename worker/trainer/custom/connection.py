@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Protocol
 
 from raflora.common.errors import RafloraError, Unavailable, by_reason
-from raflora.common.settings import take_site
+from raflora.common.settings import current_environment, take_site
 from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,
     Answer,
@@ -174,6 +174,7 @@ def connect(settings: str) -> Connection:
         agent = subprocess.Popen(
             [sys.executable, "-P", "-m", "raflora.agent", *arguments],
             stdin=subprocess.DEVNULL,
+            env=current_environment(),
             pass_fds=(agent_end.fileno(), alive.fileno()),
             start_new_session=True,  # Ctrl-C must reach only the script, which then shuts the agent down cleanly
         )
