@@ -4,7 +4,7 @@ import gc
 import logging
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 import structlog
@@ -29,10 +29,16 @@ settings.register_profile("search", _patient, max_examples=_SEARCHED or 1, deran
 settings.load_profile("search" if _SEARCHED else "same")
 
 
-def pytest_collection_finish() -> None:
-    """Freeze the objects imported so far, so that the frequent garbage collections in training skip them."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from imported objects, both while they are created and during the tests."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)

@@ -71,6 +71,7 @@ def test_the_seed_determines_the_schedule() -> None:
     assert any("=ENOSPC" in plan for plan in drawn)
 
 
+@pytest.mark.search
 def test_a_schedule_picks_rare_steps_as_often_as_common_ones() -> None:
     names = tuple(f"step.{number}" for number in range(40))
     plans = [Schedule(7, 0, {COORDINATOR: names}).plan_of(COORDINATOR, life) for life in range(800)]

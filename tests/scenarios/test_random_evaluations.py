@@ -8,6 +8,7 @@ replayed.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
+import pytest
 from best_model import BestModel, check_tasks
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -22,6 +23,8 @@ from raflora.coordinator.federation.state import Phase, Profile, State, Stopping
 from raflora.coordinator.federation.step import step
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of
+
+pytestmark = pytest.mark.search
 
 EVE = "eve"  # normally an evaluator
 # Sums of these are exact: the model may add them up in any order.

@@ -553,12 +553,8 @@ def _played(histories: int, steps: int = 50) -> settings:
     )
 
 
-class TestHistories(Histories.TestCase):
-    settings = _played(20)
-
-
 @pytest.mark.search
-class TestManyHistories(Histories.TestCase):
+class TestHistories(Histories.TestCase):
     settings = _played(150)
 
 

@@ -35,6 +35,8 @@ from raflora.coordinator.aggregation.methods import METHODS, make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.initialization import check_settings
 
+pytestmark = pytest.mark.search
+
 few = settings(max_examples=10, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 every_method = pytest.mark.parametrize("options", EVERY_METHOD, ids=label)
 FACTOR_MEANS = {"fedit", "hetlora", "raflora-factors", "rb-lora", "replication"}

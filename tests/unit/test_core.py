@@ -105,6 +105,7 @@ def test_the_mean_of_core_matrices_equals_the_mean_of_the_updates(model: Adapted
 
 
 @pytest.mark.parametrize("privacy", [{}, {"epsilon": 8.0}])
+@pytest.mark.search
 def test_a_simulated_federation_trains_only_core_matrices(
     model: AdaptedModel, privacy: dict[str, float], tmp_path: Path
 ) -> None:

@@ -242,6 +242,7 @@ def test_f1_counts_whole_entities() -> None:
     assert measured == pytest.approx({"f1": 2 / 3, "precision": 2 / 3, "recall": 2 / 3, "token_accuracy": 5 / 6})
 
 
+@pytest.mark.search
 def test_the_trainer_learns_to_find_entities(tmp_path: Path, model: AdaptedModel) -> None:
     rows = [{"tokens": tokens, "tags": tags} for tokens, tags in SENTENCES * 8]
     (tmp_path / "notes.jsonl").write_text("\n".join(map(json.dumps, rows)))

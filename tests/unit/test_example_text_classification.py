@@ -15,7 +15,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer_protocol import Load, Loaded, ModelOrder, answer_from_line, to_line
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.search]
 
 FOLDER = Path(__file__).resolve().parents[2] / "examples" / "text-classification"
 

@@ -302,6 +302,7 @@ class Observed(TorchWork):
 
 
 @pytest.mark.parametrize("privacy", [{}, {"epsilon": 8.0}])
+@pytest.mark.search
 def test_a_simulated_federation_trains_the_core_matrix(
     model: AdaptedModel, privacy: dict[str, float], tmp_path: Path
 ) -> None:

@@ -16,6 +16,8 @@ from raflora.common.lora.codec import Layout, WireDtype, encode
 from raflora.coordinator.incoming.inspection import Inspection, inspect_file, passes_quick_check
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 
+pytestmark = pytest.mark.search
+
 SPEC = AdapterSpec((ModuleShape("a", 7, 5), ModuleShape("b", 4, 9)), (TensorShape("bias", (3,)),))
 PLANTED = Path(__file__).parent.parent / "faults" / "planted_inspection.py"
 PLENTY = InspectionLimits(seconds=60.0, memory_bytes=1 << 30)

@@ -259,6 +259,7 @@ def test_the_list_of_migration_steps_is_complete(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("step", MIGRATION)
+@pytest.mark.search
 def test_a_migration_survives_being_killed_at_any_step(tmp_path: Path, step: str) -> None:
     of_version_1(tmp_path)
     program = (

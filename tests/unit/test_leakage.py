@@ -135,6 +135,7 @@ def test_a_planted_secret_is_found_and_a_sentence_that_all_records_share_is_not(
 
 @pytest.mark.torch
 @pytest.mark.parametrize("task", CASES)
+@pytest.mark.search
 def test_every_task_is_measured_record_by_record(task, tmp_path):
 
     case = CASES[task]

@@ -34,7 +34,7 @@ from raflora.worker.trainer.model.precision import _needs_float32_range, overflo
 from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.kinds import task_named
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.search]
 QUIET: Any = {"batch": 4, "report": lambda *_: None}
 SIZES: Any = {
     f"{side}_{name}": size

@@ -29,7 +29,7 @@ from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.search]
 
 TOKENS = {"input_ids": torch.tensor([[2, 3, 4, 5], [6, 7, 8, 9]])}
 PIXELS = {"pixel_values": torch.linspace(-1, 1, 2 * 64).reshape(2, 1, 8, 8)}

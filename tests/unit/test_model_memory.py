@@ -49,7 +49,7 @@ from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import evaluate, train
 from raflora.worker.trainer_protocol import ModelOrder
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.search]
 
 TOKENS = torch.tensor([[10, 11, 12, 13], [14, 15, 16, 17]])
 needs_bitsandbytes = pytest.mark.skipif(find_spec("bitsandbytes") is None, reason="needs the extra quantized")

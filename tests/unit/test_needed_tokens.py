@@ -8,7 +8,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from raflora.worker.trainer.model.needed_tokens import DECODERS, ENCODERS, NeededTokens
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.search]
 
 RIGHT = torch.tensor([[1, 1, 1, 1, 1], [1, 1, 0, 0, 0], [1, 1, 1, 0, 0]])
 OF_TEXTS = [kind for kind in (*ENCODERS, *DECODERS) if kind != "vit"]

@@ -21,7 +21,7 @@ from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.kinds import ImageClassification
 from raflora.worker.trainer_protocol import ModelOrder
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.search]
 
 ORDER = ModelOrder("image-classification", LABELS, ("all-linear",), (), 2, 0)
 

@@ -18,6 +18,8 @@ from raflora.simulation.results import RunRow
 from raflora.simulation.runner import name_of, read_outcome, run_experiment
 from raflora.simulation.schedule import RunPlan, first_plans
 
+pytestmark = pytest.mark.search
+
 EXPERIMENT = ExperimentConfig.model_validate(
     {
         "name": "tiny",

@@ -34,7 +34,7 @@ from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import GENERATION, LOSS, EvaluationPlan, Privacy
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.search]
 PACE = evaluation.EvaluationOptions(None, lambda *_: None)
 
 

@@ -45,6 +45,8 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.coordinator.aggregation.forecast import forecast_collapse
 from raflora.coordinator.aggregation.method import MethodOptions
 
+pytestmark = pytest.mark.search
+
 SINGLE = 1e-6  # relative: adapters are kept in float32
 STANDARD_ERRORS = 4.0
 LAYERS = AdapterSpec((ModuleShape("up", 96, 66), ModuleShape("down", 68, 90)))

@@ -28,6 +28,8 @@ from raflora.common.telemetry.trackers import (
     leaves_this_machine,
 )
 
+pytestmark = pytest.mark.search
+
 SETTINGS = {"method": "raflora", "global_rank": "64"}
 
 
