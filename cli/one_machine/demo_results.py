@@ -75,7 +75,7 @@ def _federation(story: RunRecord) -> dict[str, Any]:
             for client in sorted(story.clients, key=lambda client: client.client_id)
         ],
         "rounds": [_round(summary) for summary in story.rounds],
-        "gains": {name: asdict(gain) for name, gain in sorted(story.gains.items())},
+        "gains": {name: gain.as_json() for name, gain in sorted(story.gains.items())},
     }
 
 

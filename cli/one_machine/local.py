@@ -3,7 +3,7 @@
 import json
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -256,7 +256,7 @@ def as_json(federation: str, story: RunRecord, places: OutputPaths) -> dict[str,
             {"low": p.low, "high": p.high, "energy_share": p.energy_share, "contributors": p.contributors}
             for p in last.partitions
         ],
-        "gains": {site: asdict(gain) for site, gain in sorted(story.gains.items())},
+        "gains": {site: gain.as_json() for site, gain in sorted(story.gains.items())},
         "logs": str(places.logs),
         "adapter": None if places.adapter is None else str(places.adapter),
     }

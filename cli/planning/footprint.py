@@ -109,8 +109,18 @@ def footprint_of(
     spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetting, *, frozen_ranks: int = 0
 ) -> Footprint:
     """Compute the footprint of a step at this rank. `frozen_ranks` additional ranks are used but not trained."""
-    if setting.is_private:  # no core matrix is trained beside a slice, and the check of the model needs two examples
-        setting = replace(setting, extra_core_rank=0, micro_batch=max(2, setting.micro_batch))
+    if not setting.is_private:
+        return _footprint(spec, rank, base, setting, frozen_ranks)
+    # No core matrix is trained beside a slice. The check of the model takes two examples, but has no optimizer.
+    step, check = (
+        _footprint(spec, rank, base, replace(setting, extra_core_rank=0, micro_batch=batch), frozen_ranks)
+        for batch in (setting.micro_batch, max(2, setting.micro_batch))
+    )
+    excess = check.total_bytes - check.gradient_bytes - check.adam_bytes - step.total_bytes
+    return replace(step, activation_bytes=step.activation_bytes + max(0, excess))
+
+
+def _footprint(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetting, frozen_ranks: int) -> Footprint:
     full_spec = trained_spec(spec, rank, setting)
     trained = count_trained_parameters(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
     return Footprint(
@@ -166,7 +176,7 @@ def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: St
     rows = base.linear_parameters / (base.layers * base.hidden_size**2) or _USUAL_ROWS
     layer_bytes = round(base.hidden_size * (_NORM_BYTES + each * min(_MOST_ROWS, max(_FEWEST_ROWS, rows))))
     saved = tokens * (base.layers * layer_bytes + _adapted_bytes(spec, rank, setting))
-    logits = _logits_bytes(tokens, base.vocabulary, setting) if setting.is_language_model else 0
+    logits = _logits_bytes(tokens, base, setting) if setting.is_language_model else 0
     if not setting.checkpoints_gradients:
         return saved + logits
     # Only the layers' inputs are kept. The logits are gone when the first layer is recomputed.
@@ -185,7 +195,8 @@ def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
     return (FLOAT32_BYTES if setting.is_private else each) * sum(width for _, width in inputs) + projections
 
 
-def _logits_bytes(tokens: int, vocabulary: int, setting: StepSetting) -> int:
-    if setting.is_private or FLOAT32_BYTES * tokens * vocabulary > MAX_LOGITS_BYTES:
-        return _TILE_BYTES * min(tokens, _TILE_TOKENS) * min(vocabulary, TILE_WORDS)
-    return _LOGITS_BYTES * tokens * vocabulary
+def _logits_bytes(tokens: int, base: BaseFacts, setting: StepSetting) -> int:
+    if setting.is_private or FLOAT32_BYTES * tokens * base.vocabulary > MAX_LOGITS_BYTES:
+        word_bytes = _TILE_BYTES * min(tokens, _TILE_TOKENS) + FLOAT32_BYTES * base.hidden_size  # logits and weights
+        return word_bytes * min(base.vocabulary, TILE_WORDS)
+    return _LOGITS_BYTES * tokens * base.vocabulary

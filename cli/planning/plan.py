@@ -36,6 +36,7 @@ from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
 from raflora.worker.guard.policy_file import with_policy_file
 
 _MAX_LENGTH = 256  # the worker's default
+_GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (only config.json is read)"
 _NEEDS_RECORDS = "The privacy estimate needs the number of records: pass --examples or --site NAME=RANK:EXAMPLES."
 _DESIGN_NOTE = (
     "The privacy estimate is for DP-SGD below a given head. With a new head, DP-SGD often ends at chance: create the "
@@ -110,12 +111,15 @@ def plan(
         PositiveInt | None, Parameter(help="The number of training examples per site, unless --site gives one.")
     ] = None,
     model: Annotated[
-        str, Parameter(help="The base model's folder or Hub ID, if adapter.spec is unset. Only config.json is read.")
+        str,
+        Parameter(
+            help="A folder or Hub ID, whose config.json is read. Default: adapter.spec or model.base_model."
+        ),
     ] = "",
     step: SiteStep = SiteStep(),
     links: Bandwidth = Bandwidth(),
     promised: PrivacyOptions = PrivacyOptions(),
-    offline: Annotated[bool, Parameter(help="Do not use the network for --model.")] = False,
+    offline: Annotated[bool, Parameter(help="Do not use the network for the model.")] = False,
     set_: Annotated[tuple[str, ...], Parameter(name="--set", help="Override a setting as KEY=VALUE. Repeatable.")] = (),
     format: Format = "table",
 ) -> None:
@@ -210,10 +214,12 @@ def _shapes(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[Ad
     if model:
         return _shapes_of_model(config, model, offline=offline)
     if config.adapter.spec is None:
-        raise ConfigError(
-            "the shapes of the adapted layers are unknown: set adapter.spec to a file from `raflora spec`, or pass "
-            "--model FOLDER_OR_ID (only config.json is read)"
-        )
+        if not config.model.base_model:
+            raise ConfigError(f"the shapes of the adapted layers are unknown: {_GIVE_SHAPES}")
+        try:
+            return _shapes_of_model(config, config.model.base_model, offline=offline)
+        except ConfigError as error:
+            raise ConfigError(f"model.base_model: {error}; alternatively, {_GIVE_SHAPES}") from None
     spec, _ = read_spec(config, config.adapter.spec)
     return spec, _base_in(config.adapter.spec)
 
@@ -229,8 +235,8 @@ def _base_in(path: Path) -> BaseFacts:
 def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
     if find_spec("torch") is None or find_spec("transformers") is None:
         raise Failed(
-            '--model needs torch and transformers (pip install "raflora[worker]"); alternatively, run `raflora spec` '
-            "on a machine that has them, and set adapter.spec"
+            'reading a model needs torch and transformers (pip install "raflora[worker]"); alternatively, run '
+            "`raflora spec` on a machine that has them, and set adapter.spec"
         )
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 

@@ -1,7 +1,7 @@
 """`raflora personalize`: trains a site's personalized adapter and compares it with local-only training."""
 
 import json
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -52,7 +52,7 @@ async def personalize(
     except (TaskFailed, TrainerDied) as error:
         raise Failed(f"the trainer failed: {error}") from None
     if format == "json":
-        print(json.dumps({**asdict(gain), "folder": str(folder / HOME)}, indent=2, allow_nan=False))
+        print(json.dumps({**gain.as_json(), "folder": str(folder / HOME)}, indent=2, allow_nan=False))
     else:
         print(f"{gain.sentence}\nPersonalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")
 

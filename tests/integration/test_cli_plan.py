@@ -243,7 +243,8 @@ def test_an_invalid_census_is_reported(
 
 
 def test_an_invalid_file_is_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert "pass --model FOLDER_OR_ID" in refused(capsys, write_federation(tmp_path, None), "--sites", "8x5")
+    unnamed = write_federation(tmp_path, None, model__base_model="")
+    assert "pass --model FOLDER_OR_ID" in refused(capsys, unnamed, "--sites", "8x5")
     broken = write_federation(tmp_path, write_spec(tmp_path, base={"layers": "many"}))
     assert "base.layers is 'many'; expected a non-negative integer" in refused(capsys, broken)
     broken = write_federation(tmp_path, write_spec(tmp_path, base=[1]))
@@ -367,6 +368,9 @@ def test_a_model_of_three_billion_parameters_is_planned_from_its_configuration(
     assert sizes == pytest.approx([48.6, 97.3, 195, 292, 389], rel=5e-3)
     assert {level["exact"]["base_bytes"] for level in found["levels"]} == {2 * BASE["parameters"]}
     assert found["assumed"]["dtype"] == "bfloat16"
+    named = f"--set=model.base_model={folders['llama-3.2-3b']}"
+    assert planned(capsys, federation, named, "--offline", "--sites", "8x1,16x1,32x1,48x1,64x2") == found
+    assert "pass --model FOLDER_OR_ID" in refused(capsys, federation, "--offline", "--sites", "8x5")
 
 
 @pytest.mark.torch

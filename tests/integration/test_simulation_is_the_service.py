@@ -36,6 +36,7 @@ pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.slow, pytest.ma
 NUM_EXAMPLES = 60
 WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}
 CORRECTED = {"preset": "init", "drift_correction": True}
+TERNARY = {**CORRECTED, "preset": "init-secure", "set": {"adapter.remainder": "ternary"}}
 JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expectation
 
 
@@ -173,6 +174,7 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({**WHOLE, "max_change": 1.05, "core": True}, 2, 2, ()),
         ({"preset": "init"}, 3, 3, ("classifier",)),
         pytest.param({"preset": "init-secure"}, 3, 3, ("classifier",), marks=pytest.mark.search),
+        (TERNARY, 3, 3, ()),
         pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.search),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.search),
         pytest.param({"method": "ffa-lora"}, 2, 2, ("classifier",), marks=pytest.mark.search),
@@ -190,6 +192,7 @@ async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
     assert sorted(client.rank for client in clients) == [2, 4, 8]
     config = coordinator_config(plan, material, clients, narrowest_layer=material.work(8).spec.largest_rank)
     config = served(config, tmp_path / "real", material.work(8))
+    assert (config.adapter.remainder == "ternary") == (method is TERNARY)
     await serve(config, tmp_path, base, clients)
 
     simulated, real = told_by(tmp_path / "simulated" / "journal.sqlite"), told_by(tmp_path / "real" / "journal.sqlite")

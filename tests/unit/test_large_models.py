@@ -14,7 +14,7 @@ from raflora.cli.main import main
 from raflora.cli.planning.cost import PlanInputs, plan_federation
 from raflora.cli.planning.footprint import footprint_of
 from raflora.cli.setup.model_files import read_metadata
-from raflora.common.lora.adapter import check_rank
+from raflora.common.lora.adapter import AdapterSpec, TensorShape, check_rank
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.coordinator.defaults import LARGE_MODEL, default_sections
@@ -72,6 +72,15 @@ def test_a_large_classifier_gets_a_coarse_remainder() -> None:
 def test_a_site_with_dp_sgd_holds_per_example_gradients_and_trains_no_core() -> None:
     found = footprint_of(SMALL, 4, LLAMA, replace(STEP, extra_core_rank=8, is_private=True), frozen_ranks=4)
     assert (found.trained_bytes, found.example_gradient_bytes) == (16 * 284, 8 * 4 * 284)
+
+
+def test_the_check_of_a_private_model_counts_only_if_it_needs_more_than_the_optimizer() -> None:
+    def activations(spec, micro_batch: int) -> int:
+        return footprint_of(spec, 4, LLAMA, replace(STEP, micro_batch=micro_batch, is_private=True)).activation_bytes
+
+    assert activations(SMALL, 1) == pytest.approx(activations(SMALL, 2), rel=1e-3)
+    with_head = AdapterSpec(SMALL.modules, (TensorShape("head.weight", (1 << 15, 1 << 14)),))
+    assert activations(with_head, 1) < 0.6 * activations(with_head, 2)
 
 
 @pytest.mark.parametrize(

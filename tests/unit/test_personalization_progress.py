@@ -19,7 +19,7 @@ from raflora.worker.messages import Blob, FinalAdapter
 from raflora.worker.personalization.export import ExportContents, _card
 from raflora.worker.personalization.history import WORK, Federation, TrainingHistory, begin, record_result
 from raflora.worker.personalization.messages import gain_sentence
-from raflora.worker.personalization.pipeline import Gain
+from raflora.worker.personalization.pipeline import Gain, last_gain
 from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter, read_progress
 from raflora.worker.personalization.selection import Adapter, Outcomes
 from raflora.worker.trainer_protocol import Load, ModelOrder
@@ -71,7 +71,9 @@ def test_a_reason_is_given_for_each_site_without_a_gain(tmp_path: Path) -> None:
     record_result(tmp_path / "bob", FinalAdapter(Blob("a" * 64, 1), None, 4, 1.0))
     few = Gain(gain_sentence(Outcomes((1.0,) * 4, (1.0,) * 4, (1.0,) * 4)), Adapter.HOME)
     (tmp_path / "bob/home").mkdir()
-    (tmp_path / "bob/home/gain.json").write_text(json.dumps({"of": "a" * 12, **asdict(few)}))
+    (tmp_path / "bob/home/gain.json").write_text(json.dumps({"of": "a" * 12, **few.as_json()}))
+    assert [few.as_json()[name] for name in ("alone", "together", "home", "give_or_take")] == [None] * 4
+    assert last_gain(tmp_path / "bob") == few
     story = RunRecord("raflora", gains={"ada": replace(few, num_records=100)})
     off = site("cem", home="off")
     assert missing_gain_reasons([site("ada"), site("bob"), off, site("dan")], story, Path("logs")) == {

@@ -217,7 +217,7 @@ def logits_bytes(micro_batch: int, **changes: Any) -> int:
 def test_logits_memory_grows_until_the_logits_are_tiled() -> None:
     # 512 tokens of 128,256 words are 250.5 MiB in float32: held at once, unlike those of two examples.
     assert logits_bytes(1) == 12 * 512 * LLAMA.vocabulary
-    assert logits_bytes(2) < logits_bytes(8) == logits_bytes(64) == logits_bytes(2, tokens=4096) == 224 << 20
+    assert logits_bytes(2) < logits_bytes(8) == logits_bytes(64) == logits_bytes(2, tokens=4096) == (224 + 48) << 20
 
 
 @pytest.mark.torch

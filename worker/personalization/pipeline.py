@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import structlog
 
@@ -38,6 +39,7 @@ from raflora.worker.personalization.training import CandidateTraining
 from raflora.worker.trainer_protocol import Evaluate
 
 _GAIN = "gain.json"
+_SCORES = ("alone", "together", "home", "give_or_take")
 _CLASS_PRIOR = "class-prior.safetensors"
 _DIGEST_PREFIX_LENGTH = 12  # length of the digest prefix that identifies a global adapter
 _NOT_YET = "Not fine-tuned locally yet: wait for the worker to finish, or resume with `raflora personalize`."
@@ -66,6 +68,10 @@ class Gain:
     lacking_classes: tuple[str, ...] = ()  # the classes or entity types that the training records lack
     train_digest: str = ""  # as in DataDigests
     test_digest: str = ""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields, with null for scores that were not measured."""
+        return asdict(self) | ({} if self.num_records else dict.fromkeys(_SCORES))
 
     def is_of_other_content(self, digests: DataDigests) -> bool:
         """Return whether the data files are known to differ from those behind this result."""
@@ -220,7 +226,7 @@ def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Map
 
 
 def _write_gain(folder: Path, of: str, gain: Gain) -> None:
-    write_durably(folder / _GAIN, json.dumps({"of": of, **asdict(gain)}, indent=2).encode() + b"\n")
+    write_durably(folder / _GAIN, json.dumps({"of": of, **gain.as_json()}, indent=2).encode() + b"\n")
 
 
 def last_gain(state_dir: Path, known: TrainingHistory | None = None) -> Gain | None:
@@ -245,6 +251,7 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
         content = json.loads((folder / _GAIN).read_bytes())
         made_of, kept = content.pop("of"), Kept(content.pop("kept"))
         personalization = Personalization(content.pop("personalization", Personalization.FINE_TUNING))
+        content = {name: value for name, value in content.items() if value is not None}
         content["lacking_classes"] = tuple(content.get("lacking_classes", ()))
         return Gain(kept=kept, personalization=personalization, **content) if of in ("", made_of) else None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):

@@ -178,7 +178,12 @@ class NoisedEvaluation(_ClippedSum, SummedEvaluation):
         self._check_sum()
         policy = self._context.config.policy
         if not policy.sends_noised_counts or self._terms.num_test_examples < policy.min_examples:
-            why = "it has too few test records" if policy.sends_noised_counts else "no metrics leave this site"
+            why = (
+                f"it has fewer than {policy.min_examples} test records (policy.min_examples); to be scored, give the "
+                "site more with data.test"
+                if policy.sends_noised_counts
+                else "no metrics leave this site"
+            )
             raise PolicyRefused(f"site policy: round {self._task.round} asks for an evaluation; {why}")
 
     async def _evaluate(self) -> Evaluation:
