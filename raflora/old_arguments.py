@@ -6,6 +6,7 @@ A function in the table is wrapped when its module is imported, so that its own 
 
 from collections.abc import Callable, Mapping
 from copy import copy
+from dataclasses import is_dataclass
 from functools import partial, wraps
 from inspect import iscoroutinefunction
 from operator import attrgetter
@@ -111,7 +112,8 @@ def _translating(function: Callable[..., Any], replacements: Mapping[str, Replac
     @wraps(function)
     def call(*arguments: Any, **keywords: Any) -> Any:
         if keywords and not replacements.keys().isdisjoint(keywords):
-            keywords = _current_keywords(keywords, replacements)
+            is_replaced = function.__name__ == "__init__" and is_dataclass(arguments[0])
+            keywords = _current_keywords(keywords, replacements, old_wins=is_replaced)
         return function(*arguments, **keywords)
 
     @wraps(function)
@@ -121,10 +123,13 @@ def _translating(function: Callable[..., Any], replacements: Mapping[str, Replac
     return call_async if iscoroutinefunction(function) else call
 
 
-def _current_keywords(keywords: Keywords, replacements: Mapping[str, Replacement]) -> Keywords:
-    """Translate the keywords of a call. An old name wins, because `dataclasses.replace` also passes the current one."""
+def _current_keywords(keywords: Keywords, replacements: Mapping[str, Replacement], *, old_wins: bool) -> Keywords:
+    """Translate the keywords of a call. `old_wins` is for `dataclasses.replace`, which passes the current name too."""
     current = {name: value for name, value in keywords.items() if name not in replacements}
     for old in replacements.keys() & keywords.keys():
         new = replacements[old]
-        current |= {} if new is None else {new: keywords[old]} if isinstance(new, str) else new(keywords[old])
+        translated = {} if new is None else {new: keywords[old]} if isinstance(new, str) else new(keywords[old])
+        if not old_wins and (twice := translated.keys() & current.keys()):
+            raise TypeError(f"got both {old!r} and {min(twice)!r}, which replaces it")
+        current |= translated
     return current

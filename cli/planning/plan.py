@@ -112,9 +112,7 @@ def plan(
     ] = None,
     model: Annotated[
         str,
-        Parameter(
-            help="A folder or Hub ID, whose config.json is read. Default: adapter.spec or model.base_model."
-        ),
+        Parameter(help="A folder or Hub ID, whose config.json is read. Default: adapter.spec or model.base_model."),
     ] = "",
     step: SiteStep = SiteStep(),
     links: Bandwidth = Bandwidth(),

@@ -20,4 +20,5 @@ class Connection(connection.Connection):
     @property
     def long_timeout_seconds(self) -> float:
         """The timeout of a call for which the coordinator reads or builds whole adapters."""
-        return 600.0 if self.timeout_seconds == Connection.timeout_seconds else self.timeout_seconds
+        is_default = self.timeout_seconds is Connection.timeout_seconds  # `--timeout 10` gives an equal, other object
+        return 600.0 if is_default else self.timeout_seconds

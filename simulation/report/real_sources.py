@@ -53,7 +53,7 @@ def benchmark_rows(experiment: ExperimentConfig, results: Results) -> list[dict[
 
 
 def curves_plot(comparisons: Sequence[tuple[ExperimentConfig, Results]]) -> Plot:
-    """Plot each experiment's test score, or loss, from round 0. An arm that was evaluated once is a horizontal line."""
+    """Plot each experiment's test score, or loss, from round 0. An arm that was evaluated once is a point."""
     figure, axes = new_figure(8.4, 5.2, -(-len(comparisons) // 2), 2, shares_axes=False)
     styles = styles_for(_PLOTTED, (POOLED,))
     for axis, (experiment, results) in zip(axes, comparisons, strict=False):
@@ -65,9 +65,11 @@ def curves_plot(comparisons: Sequence[tuple[ExperimentConfig, Results]]) -> Plot
             tests = [row for row in results.accuracy if (row.key.arm, row.split) == (name, "test")]
             value: Callable[[AccuracyRow], float] = (lambda row: row.accuracy) if is_score else (lambda row: row.loss)
             curve = {n: fmean(value(r) for r in tests if r.round == n) for n in sorted({row.round for row in tests})}
-            curve = curve if len(curve) > 1 else dict.fromkeys((0, last), finals[name])
+            if len(curve) < 2:  # pooled training has no rounds, so its best epoch is a line
+                curve = dict.fromkeys((0, last) if name == POOLED else (last,), finals[name])
             values, style = [unit * each for each in curve.values()], styles[name]
-            axis.plot(list(curve), values, color=style.colour, linestyle=style.dashes, linewidth=style.width)
+            line = {"linestyle": style.dashes, "linewidth": style.width} if len(curve) > 1 else {"marker": "o"}
+            axis.plot(list(curve), values, color=style.colour, **line)
             ends.append((last, values[-1], name, style))
         metric = f"{experiment.accuracy_is or 'accuracy'} (%)" if is_score else "loss"
         axis.set(title=f"{experiment.name.removeprefix('real-')}: {metric}", xlabel="round", xticks=range(last + 1))

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raflora.cli.main import app
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode, Failed, Refused, error_message, exit_code_of
 from raflora.common.errors import (
@@ -66,3 +67,9 @@ def test_a_certificate_needs_its_key(tmp_path) -> None:
         _ = Connection(certificate_file=tmp_path).tls
     with pytest.raises(ConfigError, match="--insecure means no TLS"):
         _ = Connection(insecure=True, ca_file=tmp_path).tls
+
+
+@pytest.mark.parametrize(("flags", "seconds"), [("", 600), ("--coordinator here:1", 600), ("--timeout 10", 10)])
+def test_a_rollback_waits_ten_minutes_unless_a_timeout_is_given(flags, seconds):
+    _, given, _ = app.parse_args(["rollback", "2", *flags.split()])
+    assert given.arguments.get("connection", Connection()).long_timeout_seconds == seconds

@@ -37,7 +37,7 @@ LLAMAS = {
     [
         ("1B", (), 128, "fine"),
         ("8B", (), 120, "ternary"),
-        ("70B", ("--secure-aggregation",), 64, "ternary"),
+        ("70B", ("--secure-aggregation",), 64, "coarse"),
         ("70B", ("--method", "core"), 64, None),
         ("405B", ("--epsilon", "8"), 16, None),
     ],
@@ -54,7 +54,7 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     order = ModelOrder("causal-lm", (), ("all-linear",), (), 1, 0)
     spec = shapes.shapes_of(ModelConfig(path=str(tmp_path), offline=True), order).spec
     check_rank(spec, rank)
-    if remainder == "ternary":
+    if remainder in ("ternary", "coarse"):
         own = Layout(spec, 4, WireDtype.BFLOAT16).size_bytes
         assert own + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)

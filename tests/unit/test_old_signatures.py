@@ -115,6 +115,8 @@ def test_the_time_of_a_removal_is_accepted_under_its_old_name(name: str) -> None
     _, events = decision = remove(state, request, _now=7.0)
     assert events[0].client_id == ADA
     assert decision == remove(state, request, now=7.0)
+    with pytest.raises(TypeError, match="got both '_now' and 'now'"):
+        remove(state, request, _now=7.0, now=7.0)
 
 
 def test_init_takes_its_old_arguments(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """The summary of the benchmark on real sources."""
 
 import math
+from dataclasses import replace
 
 import pytest
 from numpy_site import run_plan
@@ -60,3 +61,10 @@ def test_the_curve_starts_at_round_0(compared):
     default, pooled = curves_plot([compared]).figure.axes[0].lines[:2]
     assert list(default.get_xdata()) == [0, 1, 2]
     assert list(pooled.get_ydata()) == [80, 80]
+
+
+def test_a_federation_that_was_evaluated_once_is_a_point_at_its_last_round(compared):
+    experiment, results = compared
+    last = replace(results, accuracy=tuple(row for row in results.accuracy if row.round == 2))
+    default = curves_plot([(experiment, last)]).figure.axes[0].lines[0]
+    assert (list(default.get_xdata()), default.get_marker()) == ([experiment.rounds.num_rounds], "o")

@@ -1,7 +1,10 @@
 """Server momentum against a dense reference, its automatic coefficient, and the adapter that it needs kept."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
+from coordinators import config_of
 from numpy_site import NumpyWork, journal_of, material_on, run_plan
 from tiny_models import random_adapter
 
@@ -11,6 +14,9 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import Momentum, coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.federation.events import AdapterPublished
+from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.server_momentum import momentum_of
+from raflora.coordinator.manifest import Manifest
 from raflora.simulation.engine.run import execute_run
 from raflora.simulation.schedule import check_arms
 
@@ -75,3 +81,14 @@ def test_an_interrupted_simulation_resumes_to_the_same_bytes(tmp_path):
 def test_a_method_that_discards_the_previous_adapter_rejects_momentum():
     with pytest.raises(ConfigError, match="fedit does not support server momentum"):
         check_arms(run_plan(method={"method": "fedit", "momentum": 0.5}).experiment)
+
+
+@pytest.mark.parametrize(("head", "has_momentum"), [("closed-form", False), ("trained", True)])
+def test_a_round_below_a_closed_form_head_of_few_classes_has_no_momentum(head, has_momentum, tmp_path):
+    spec = AdapterSpec(SPEC.modules, (TensorShape("head.weight", (3, 4)),))
+    classes = {"model__task": "sequence-classification", "model__labels": ["a", "b", "c"]}
+    adapter = {"adapter__head": head, "adapter__modules_to_save": ["head"]}
+    config = config_of(tmp_path, aggregation__momentum="auto", **adapter, **classes)
+    inputs = (SimpleNamespace(update=SimpleNamespace(num_examples=5)),) * 6
+    found = momentum_of(Aggregate(3, 1, "b", inputs, earlier_digest="a"), Manifest.of(config, spec, ""), str)
+    assert (found is not None) == has_momentum
