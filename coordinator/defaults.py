@@ -122,7 +122,7 @@ def default_sections(
     head = _HEAD if method != "core" and (has_head or not task) else ""
     rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
     remainder = _COARSE if is_large else _FINE
-    if is_large and method != "core" and rank > _TERNARY_RANK and task_spec(task).is_language_model:
+    if is_large and method != "core" and rank > _TERNARY_RANK:
         rank, remainder = _TERNARY_RANK, _TERNARY
     return {
         "adapter": ranks.format(rank=rank, remainder=remainder) + head + _WIRE_DTYPE,

@@ -64,9 +64,9 @@ def test_a_warm_start_of_a_large_model_keeps_the_fine_remainder() -> None:
     assert tomllib.loads(default_sections(per_rank=LARGE_MODEL, is_warm=True)["adapter"])["remainder"] == "fine"
 
 
-def test_a_large_classifier_gets_a_coarse_remainder() -> None:
+def test_a_large_classifier_gets_a_ternary_remainder() -> None:
     adapter = tomllib.loads(default_sections(per_rank=LARGE_MODEL, task="token-classification")["adapter"])
-    assert (adapter["global_rank"], adapter["remainder"]) == (128, "coarse")
+    assert (adapter["global_rank"], adapter["remainder"]) == (120, "ternary")
 
 
 def test_a_site_with_dp_sgd_holds_per_example_gradients_and_trains_no_core() -> None:
