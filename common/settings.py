@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel, ConfigDict
 
 from raflora.common.errors import ConfigError
+from raflora.common.system.environment import current_environment
 from raflora.common.text.text_files import NoText, read_text
 from raflora.common.validation import validate
 
@@ -95,14 +96,6 @@ def environment_keys(environ: Mapping[str, str] | None = None) -> tuple[str, ...
     environment = os.environ if environ is None else environ
     names = sorted(name for name in environment if name.startswith(ENVIRONMENT_PREFIX))
     return tuple(name.removeprefix(ENVIRONMENT_PREFIX).lower().replace(_SEPARATOR, ".") for name in names)
-
-
-def current_environment() -> dict[str, str]:
-    """Return a copy of the environment, for a child process.
-
-    A child that inherits it instead fails to start with "Bad address" if another thread sets a variable meanwhile.
-    """
-    return {name: text for name in os.environ if (text := os.environ.get(name)) is not None}
 
 
 def environment_with(**changes: str) -> dict[str, str]:

@@ -86,7 +86,7 @@ IMPURE = frozenset(
 PEFT_KEY_PREFIX = "base_model." + "model"
 PEFT_KEYS_IN = "worker/peft_format.py"
 ENVIRONMENT_IN = "common/settings.py"
-HANDS_ENVIRONMENT_ON = "common/system/fork_client.py"  # passes the entire environment to the forked process
+HANDS_ENVIRONMENT_ON = ("common/system/fork_client.py", "common/system/environment.py")  # to a child, as a whole
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})
 
 MAX_FILE_LINES = 600
@@ -294,7 +294,7 @@ def environment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
     """Yield accesses to environment variables outside common/settings.py."""
     names = {"environ", "environb", "getenv", "getenvb", "putenv"}
     for source in sources:
-        if source.path in {ENVIRONMENT_IN, HANDS_ENVIRONMENT_ON}:
+        if source.path in {ENVIRONMENT_IN, *HANDS_ENVIRONMENT_ON}:
             continue
         lines = [i.line for i in imports_of(source) if i.name in {f"os.{name}" for name in names}]
         for node in ast.walk(source.tree):

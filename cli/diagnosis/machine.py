@@ -18,8 +18,8 @@ from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.common.errors import ConfigError
-from raflora.common.settings import current_environment
 from raflora.common.system.durable import is_disk_full
+from raflora.common.system.environment import current_environment
 from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
 from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, not_found_hint

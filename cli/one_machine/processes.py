@@ -16,7 +16,8 @@ from typing import Any, Self, TypeVar
 
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
-from raflora.common.settings import current_environment, environment_for_sites
+from raflora.common.settings import environment_for_sites
+from raflora.common.system.environment import current_environment
 from raflora.common.system.fork_server import via_fork_server
 from raflora.common.system.processes import describe_exit, signal_all
 

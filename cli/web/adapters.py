@@ -15,7 +15,7 @@ from threading import Lock
 from typing import Any
 
 from raflora.cli.web.follower import CoordinatorEndpoint
-from raflora.common.settings import current_environment
+from raflora.common.system.environment import current_environment
 
 EXPORT_SECONDS = 900.0
 _MAX_EXPORTS = 4  # older exports are kept so that links in open browser tabs stay valid

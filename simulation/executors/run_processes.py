@@ -23,7 +23,8 @@ from types import TracebackType
 from typing import Any, Protocol, Self, TypeAlias
 
 from raflora.common.errors import ConfigError
-from raflora.common.settings import arrow_without_threads, current_environment
+from raflora.common.settings import arrow_without_threads
+from raflora.common.system.environment import current_environment
 from raflora.common.system.processes import describe_exit
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.executors.resources import ExperimentPaths, ResourceCache, describe_error

@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Protocol
 
 from raflora.common.errors import RafloraError, Unavailable, by_reason
-from raflora.common.settings import current_environment, take_site
+from raflora.common.settings import take_site
+from raflora.common.system.environment import current_environment
 from raflora.worker.trainer_protocol import (
     MAX_LINE_BYTES,
     Answer,
