@@ -10,10 +10,10 @@ COMMAND. It imports only a few standard library modules, so it starts in a few h
 import json
 import os
 import resource
+import select
 import signal
 import socket
 import sys
-from contextlib import suppress
 
 READY = b"!"  # sent by the fork server when its imports are done and it accepts the request
 FORKED = b"+"  # sent by the fork server once the child exists
@@ -28,8 +28,11 @@ def main() -> None:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     if not _request_fork(connection, socket_path, command):
         os.execv(command[0], command)  # noqa: S606 # our own command line
+    # The C handler sends each signal's number. A Python handler would miss one that arrives just before a wait.
+    connection.setblocking(False)
+    signal.set_wakeup_fd(connection.fileno())
     for kind in _PASSED_ON:
-        signal.signal(kind, lambda number, _: _forward_signal(connection, number))
+        signal.signal(kind, lambda *_: None)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, _PASSED_ON)
     for pipe in (0, 1, 2):
         os.close(pipe)  # the pipes now belong to the child, and their readers must see EOF when it exits
@@ -58,14 +61,10 @@ def _request_fork(connection: socket.socket, socket_path: str, command: list[str
     return False
 
 
-def _forward_signal(connection: socket.socket, number: int) -> None:
-    with suppress(OSError):  # the child has just exited
-        connection.send(bytes([number]))
-
-
 def _status_from(connection: socket.socket) -> int:
     """Wait for the child's exit status. A lost connection means SIGKILL: an exiting server kills its children."""
     try:
+        select.select([connection], [], [])
         reply = connection.recv(STATUS_BYTES)
     except OSError:
         reply = b""

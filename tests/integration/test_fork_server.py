@@ -22,13 +22,15 @@ from raflora.common.settings import read_at_import
 environment = read_at_import()
 LOADED = os.getpid()
 serve(socket.socket(fileno=int(sys.argv[1])), environment)
-signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b"heard\\n"))  # the signal may arrive during a print
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])  # a handler would miss one just before a read
 print(os.getpid() != LOADED, os.getcwd(), os.environ.get("COLOUR"), sys.argv, flush=True)
 print("on stderr", file=sys.stderr)
 for line in sys.stdin:
     if line.startswith("exit"):
         sys.exit(int(line.split()[1]))
     if line.startswith("die"):
+        signal.sigwait([signal.SIGUSR1])
+        print("heard", flush=True)
         os.kill(os.getpid(), signal.SIGSEGV)
     if line.startswith("fork") and os.fork() == 0:
         print("two", flush=True)
@@ -78,8 +80,7 @@ def test_signals_reach_the_child_and_its_exit_status_is_returned(server: ForkSer
         assert process.stdout is not None
         process.stdout.readline()
         os.killpg(process.pid, signal.SIGUSR1)
-        assert process.stdout.readline() == "heard\n"
-        process.communicate("die\n", timeout=SECONDS)
+        assert process.communicate("die\n", timeout=SECONDS)[0] == "heard\n"
     assert process.returncode == -signal.SIGSEGV
 
 
