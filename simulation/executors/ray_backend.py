@@ -119,13 +119,10 @@ def has_gpu(ray: Any) -> bool:
         for node in ray.nodes()
         if node["Alive"] and node["Resources"].get("GPU", 0.0) >= 1.0
     ]
-    try:
+    try:  # No check is canceled: Ray aborts this process if it cancels a task that is just finishing.
         return any(ray.get(answer, timeout=GPU_CHECK_SECONDS) != "cpu" for answer in answers)
     except RayError:  # the GPU is busy or the node is broken; its trainer checks again and reports why
         return True
-    finally:
-        for answer in answers:
-            ray.cancel(answer)
 
 
 def connect_to_ray(address: str) -> Any:
