@@ -24,6 +24,7 @@ from raflora.common.tasks import Target
 
 _TYPICAL_SPREAD = 0.05  # the squared length of a class mean of unit vectors
 _VISIBLE = 3.0  # standard deviations of the noise, above which a bin of the histogram counts
+_MAX_WEIGHT = 999.0  # from 1,000 on, the coordinator rejects an adapter as diverged
 
 
 @dataclass(frozen=True, eq=False)
@@ -85,7 +86,10 @@ def with_private_head(
     if not layer.has_bias:  # the component along the center is nearly constant, and stands in for the bias
         constant = used.center / max(float(used.center @ used.center), 1e-30)
         head = {f"{layer.name}.weight": weight + np.outer(bias, constant)}
-    return Adapter(adapter.modules, {**adapter.tensors, **{name: v.astype(np.float32) for name, v in head.items()}})
+    # If the noise hides the features' length, the head can have any scale. Another attempt would only cost budget.
+    scale = _MAX_WEIGHT / max(_MAX_WEIGHT, *(float(np.abs(values).max()) for values in head.values()))
+    scaled = {name: (scale * values).astype(np.float32) for name, values in head.items()}
+    return Adapter(adapter.modules, {**adapter.tensors, **scaled})
 
 
 def _discriminant(

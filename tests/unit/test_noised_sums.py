@@ -10,15 +10,22 @@ import pytest
 from rounds import after, founded, joins
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import CORE, Adapter
+from raflora.common.lora.codec import MAX_MAGNITUDE
+from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy import scores
 from raflora.common.privacy.head_sums import Whitening
 from raflora.common.privacy.noise import discrete_gaussian, honest_members, noise_part, with_noise
-from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.privacy.queries import Query, SumRequest, head_size
+from raflora.common.recipe.versions import LATEST, recipe_named
 from raflora.common.secure_aggregation.roster import Member, threshold_of
 from raflora.common.secure_aggregation.wide_sum import STEP
+from raflora.common.tasks import Target
+from raflora.coordinator.aggregation import private_head
 from raflora.coordinator.federation.requests import AbortRound, Resume
 from raflora.coordinator.federation.rounds import Kind
+from raflora.coordinator.global_adapter.merging import MAX_SHARE
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.messages import Blob, Task, TaskKind
@@ -168,6 +175,26 @@ def test_the_interval_of_a_noised_score_covers_the_true_score(records):
 def test_a_malformed_whitening_is_rejected(content):
     with pytest.raises(InvalidRequest, match="not a whitening"):
         Whitening.from_bytes(content, 4)
+
+
+@pytest.mark.parametrize("has_bias", [True, False])
+def test_sums_of_pure_noise_never_give_a_head_that_counts_as_diverged(has_bias):
+    layer, recipe, largest = OutputLayer("head", 2, 16, has_bias), recipe_named(LATEST), []
+
+    def noise(query):
+        return private_head.read_sum(generator.normal(0, 30, head_size(query, layer)), 900, query, layer)
+
+    for seed in range(50):
+        generator = np.random.default_rng(seed)
+        used = private_head.whitening(noise(Query.MOMENTS), private_head.centering(noise(Query.MEAN)), recipe)
+        found = private_head.with_private_head(
+            Adapter({}, {"layer" + CORE: np.zeros((1, 1), np.float32)}),
+            *(layer, noise(Query.CLASSES), used),
+            target=Target.CLASS,
+            recipe=recipe,
+        )
+        largest += [np.abs(values).max() for values in found.tensors.values()]
+    assert 100 < max(largest) <= MAX_SHARE * MAX_MAGNITUDE
 
 
 def test_a_private_head_is_tried_again_and_never_trained_instead():
