@@ -156,10 +156,12 @@ async def site_a_withdraws(run, config, sites, *, is_secure):
     assert forgotten["verdict"] == "too few test records to tell"
 
 
-async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_operators_request(run):
+async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_operators_request(run, capsys):
     config = await founded(run, ["--epsilon", "1"])
     async with serving(config):
-        await asyncio.gather(*[work(await joined(run, name)) for name in "abc"])
+        sites = [await joined(run, name) for name in "abc"]
+        assert "not counted" not in capsys.readouterr().out
+        await asyncio.gather(*map(work, sites))
         assert "would spend the sites' privacy budgets" in await run("audit", "--all-sites", *OPERATOR, code=None)
         assert "cannot start again" in await run("site", "remove", "a", "--retrain", "--folder", "fed", code=None)
         await run("export", "adapter", *OPERATOR)

@@ -5,7 +5,7 @@ registers the type, so the folder never contains code. The model takes feature v
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 import torch
@@ -53,6 +53,11 @@ class FeatureClassifier(PreTrainedModel):  # type: ignore[no-untyped-call]
         )
         self.classifier = nn.Linear(config.hidden_size, int(config.num_labels or 0), bias=False)
         self.post_init()  # type: ignore[no-untyped-call]
+
+    @classmethod
+    def from_config(cls, config: FeatureConfig, **_: Any) -> Self:
+        """Build the model without a checkpoint, as transformers' auto classes do."""
+        return cls(config)
 
     def embed(
         self, features: torch.Tensor, attention_mask: torch.Tensor | None = None, *, may_pack: bool = True
