@@ -59,6 +59,8 @@ async def test_a_task_needs_no_written_settings(
     short = ("rounds.num_rounds=2", "evaluation.max_new_tokens=4", "training.batch_size=4")
     # In the default mode, one site trains with DP-SGD and the other personalizes afterwards.
     sites = dict.fromkeys("abc", ('home="off"',)) if is_secure else {"a": (), "b": (*PRIVATE, 'home="off"')}
+    # The noise differs in every run, and quantization could flip a close decision, so these sites get the exact model.
+    short += () if is_secure else ("adapter.global_rank=4", 'adapter.wire_dtype="float32"')
     async with serving(
         settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=short), on_published=EXPORT
     ):
@@ -90,9 +92,9 @@ async def test_a_task_needs_no_written_settings(
     for folder in ("adapter", "merged"):
         report = json.loads(await run(capsys, "predict", folder, everything, *options))["report"]
         for name in {"accuracy", "f1", "r2", "rmse", "rouge_l", "wer"} & last["federated_metrics"].keys():
-            # The sites evaluate their rank slices in bfloat16, so a few close decisions may differ.
             found, expected = report["metrics"][name]["value"], last["federated_metrics"][name]
-            assert found == pytest.approx(expected, rel=0.1, abs=0 if name == "rmse" else 0.1), name
+            tolerance = 0.1 if is_secure else 1e-3
+            assert found == pytest.approx(expected, rel=tolerance, abs=0 if name == "rmse" else tolerance), name
 
     stock: dict[str, Any] = {}
     exec("\n".join(code).replace("'model'", repr(model)), stock)  # noqa: S102
