@@ -73,6 +73,10 @@ def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
         )
     rules = rules_of(config)
     sites = tuple(_granted(rules, each, order) for order, each in enumerate(candidates))
+    unnamed = sites[len(census.named_ones) :] if census.groups else ()  # the others' table gives a reason
+    if lowered := sorted({(each.profile.max_rank, each.rank) for each in unnamed if each.rank < each.profile.max_rank}):
+        changes = ", ".join(f"{asked} to {granted}" for asked, granted in lowered)
+        notes.append(f"The settings under [ranks] and adapter.global_rank lower rank {changes}.")
     return ResolvedSites(sites, sites[: len(census.named_ones)], tuple(notes))
 
 

@@ -31,6 +31,7 @@ from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.state import Profile, part_of
 from raflora.coordinator.manifest import remainder_bytes
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
+from raflora.worker.config import SitePolicy
 
 # Per CPU core, in float64 with one BLAS thread. Measured: 9 to 44 GFLOPS on 2 cores with AVX2, lowest for small stacks.
 AGGREGATION_FLOPS = 10e9
@@ -165,7 +166,7 @@ def plan_federation(question: PlanInputs) -> FederationPlan:
         round_seconds=round_seconds,
         partitions=partitions,
         forecast=forecast_collapse(census, cohort),
-        warnings=_warnings(question, partitions, round_seconds),
+        warnings=(*_warnings(question, partitions, round_seconds), *_above_default_policy(levels)),
     )
 
 
@@ -366,6 +367,16 @@ def _warnings(question: PlanInputs, partitions: Sequence[PlannedPartition], roun
             f"{rounds.round_deadline_seconds:,.0f}: it would close without the slowest sites, or not at all"
         )
     return tuple(warnings)
+
+
+def _above_default_policy(levels: Sequence[LevelPlan]) -> Iterator[str]:
+    limit = SitePolicy().max_update_bytes
+    for level in levels:
+        if (size := max(level.download_bytes, level.update_bytes, level.statistics_bytes)) > limit:
+            yield (
+                f"rank {level.rank}: a transfer has {human_bytes(size)}, and a site refuses more than "
+                f"{human_bytes(limit)} unless it raises policy.max_update_bytes"
+            )
 
 
 def _few_owners(partition: PlannedPartition, weight_floor: float) -> str:

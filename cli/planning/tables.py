@@ -263,7 +263,8 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         f"{_size(FRAMEWORK_BYTES)} is included for CUDA and the libraries. "
         "Activations may be off by a factor of two; `raflora probe` measures them.",
         f"Transfers: {question.links.site_mbit:g} Mbit/s at every site, {question.links.coordinator_mbit:g} at the "
-        "coordinator, shared by the cohort. The round time excludes evaluation and model loading.",
+        "coordinator, shared by the cohort. The round time excludes evaluation and model loading. The totals exclude "
+        "downloads after the last round, for personalization and exports.",
     ]
     if not question.base.parameters:
         notes.append("The base model's size is unknown: regenerate adapter.spec with `raflora spec`, or pass --model.")

@@ -34,3 +34,8 @@ def test_a_plan_names_sites_too_small_for_secure_aggregation(
     told = told_plan(tmp_path, capsys, "--site a=8:80 --site b=8:97 --site c=8:900 --site d=8:900", **changes)
     assert "a: cannot join: its records fill 3 batches of 32, but secure aggregation needs 4" in told
     assert "b: cannot join" not in told
+
+
+def test_a_plan_says_which_ranks_are_lowered(tmp_path, capsys):
+    assert "lower rank 512 to 8." in told_plan(tmp_path, capsys, "--sites 2x5,512x2")
+    assert "lower rank" not in told_plan(tmp_path, capsys, "--sites 2x5,8x2")

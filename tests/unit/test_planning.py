@@ -336,6 +336,12 @@ def test_partitions_with_one_site_or_none_cause_warnings() -> None:
     )
 
 
+def test_a_transfer_above_the_default_site_policy_causes_a_warning() -> None:
+    wide = AdapterSpec(tuple(ModuleShape(f"layers.{n}", 1 << 18, 1 << 18) for n in range(100)))
+    [found] = (each for each in planned(THREE, wide).warnings if "max_update_bytes" in each)
+    assert found.startswith("rank 8: a transfer has 1.6 GiB, and a site refuses more than 1.0 GiB")
+
+
 def test_infeasible_settings_cause_warnings() -> None:
     measured = MeasuredMemory(10 * GIB, GIB // 8, 4)
     tight = site("ada", 8, memory_bytes=12 * GIB, measured=measured, examples_per_second=0.01)
