@@ -115,6 +115,7 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, *, per_perso
     found += (f"sums over the test records, for {QUANTITIES[name].title}" for name in left.other_sums)
     found += (
         "how long a training took, and whether it failed",
+        "a personalized adapter, which is trained without noise and stays at the site: protect it like the records",
         "training on the same records by other workers or with other state folders",
         "a person's records that lack a group or have different ones"
         if per_person
