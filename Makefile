@@ -67,7 +67,7 @@ test-stand-in-gpu: setup  ## tests/gpu on two emulated GPUs (needs g++), about t
 	memory=$$(mktemp) && trap "rm -f $$memory" EXIT && STAND_IN_MEMORY=$$memory STAND_IN_GPUS=16000,8000 OMP_NUM_THREADS=1 \
 	  PYTHONPATH=$(CURDIR)/tests/stand_in_gpu/site $(BIN)/python -m pytest -n 0 -m gpu tests/gpu $(PYTEST)
 
-demo: setup  ## a real federation of five workers on this machine, about a minute
+demo: setup  ## a real federation of five workers on this machine, a minute or two
 	$(BIN)/raflora demo
 
 fuzz: setup  ## fuzz uploads and requests: make fuzz SEED=1 MUTANTS=1000000 REQUESTS=20000, or SEED=1 REPLAY=4711

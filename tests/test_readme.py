@@ -68,7 +68,6 @@ def test_the_tables_of_private_federations_have_the_figures_of_their_csv_file():
     assert sorted(row[1:] for row in table_rows(RESULTS, "Model, records and metric")) == sorted(
         [arm.removesuffix("-8"), score(name, "default"), score(name, arm)] for name, arm in others
     )
-    ratios = (rows.get((source.removeprefix("real-"), "own-8")) for source in SOURCES[:3])
-    assert [row[7] for row in table_rows("README.md", "Model, sites and metric")[:3]] == [
-        f"{float(row['score_over_default']):.2f}" if row else "not run" for row in ratios
+    assert [row[7].split(" (")[0] for row in table_rows("README.md", "Model, sites and metric")] == [
+        "; ".join(score(source.removeprefix("real-"), arm) for arm in ("default", "own-8")) for source in SOURCES
     ]
