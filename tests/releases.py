@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from coordinators import START_SECONDS, to_toml
+from coordinators import to_toml
+
+from raflora.common.settings import TRAINERS_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[1]
 # A program or a state folder of these works with every later release.
@@ -34,8 +36,11 @@ class Release:
 
     @property
     def environment(self) -> dict[str, str]:
-        """In which its own files are found before today's."""
-        return {**os.environ, "PYTHONPATH": str(self.source)}
+        """In which its own files are found before today's. Only today's trainers come from the fork server."""
+        if self.source == ROOT:
+            return dict(os.environ)
+        others = {name: text for name, text in os.environ.items() if name != TRAINERS_VARIABLE}
+        return {**others, "PYTHONPATH": str(self.source)}
 
     def run(self, *arguments: str) -> str:
         """What a verb that ends by itself printed; it must succeed."""
@@ -75,7 +80,7 @@ class Program:
 
     async def says(self, event: str) -> dict[str, Any]:
         """The first line of its log about this, as soon as it stands there."""
-        async with asyncio.timeout(START_SECONDS), self._news:
+        async with asyncio.timeout(_VERB_SECONDS), self._news:
             while True:
                 for line in self.log:
                     if line.get("event") == event:

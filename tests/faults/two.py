@@ -136,7 +136,8 @@ class Two:
                 what, key, status = await self._place.event(WAKE_SECONDS)
                 break
             except TimeoutError:
-                self._wake("a", "b")
+                if not self._given:  # given plans rely on a leader that stays suspended during the whole takeover
+                    self._wake("a", "b")
         else:
             raise TimeoutError
         if what == "ready" and key in self._lines:

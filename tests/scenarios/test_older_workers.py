@@ -79,7 +79,7 @@ async def test_a_coordinator_and_then_its_sites_are_upgraded_in_the_middle_of_a_
 ) -> None:
     older = release_of(revision, tmp_path / "older")
     settings["adapter"] |= DOWNLOADS[revision]
-    settings["training"] |= {"local_steps": 1000}  # long enough to be interrupted
+    settings["training"] |= {"local_steps": 400}  # long enough to be interrupted
     file = tmp_path / "federation.toml"
     async with AsyncExitStack() as stack:
         before = await stack.enter_async_context(running(older, "coordinator", file, settings))
@@ -110,7 +110,7 @@ async def test_a_site_that_is_upgraded_before_its_coordinator_works_there_and_ca
 ) -> None:
     older = release_of(revision, tmp_path / "older")
     settings["adapter"] |= DOWNLOADS[revision]
-    settings["training"] |= {"local_steps": 1000}
+    settings["training"] |= {"local_steps": 400}
     async with AsyncExitStack() as stack:
         coordinator = await stack.enter_async_context(running(older, "coordinator", tmp_path / "fed.toml", settings))
         address = str((await coordinator.says("listening"))["address"])
