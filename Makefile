@@ -78,7 +78,7 @@ kills: setup  ## kill -9 at seeded steps, compared with an undisturbed run: make
 	PYTHONPATH=tests $(BIN)/python -m faults.command --seed $(or $(SEED),7) --kills $(or $(KILLS),1000) --format $(or $(FORMAT),table)
 
 takeovers: setup  ## failover between two coordinators that are killed, suspended and partitioned (needs PostgreSQL): make takeovers SEED=7 TROUBLES=200
-	PYTHONPATH=tests $(BIN)/python -m faults.two --seed $(or $(SEED),7) --troubles $(or $(TROUBLES),200)
+	PYTHONPATH=tests $(BIN)/python -m faults.failover --seed $(or $(SEED),7) --troubles $(or $(TROUBLES),200)
 
 flips: setup  ## corrupt one byte of a stopped coordinator's state at a time: make flips SEED=7 TRIALS=1000
 	PYTHONPATH=.:tests $(BIN)/python -m faults.flip_bytes --seed $(or $(SEED),7) --trials $(or $(TRIALS),1000)

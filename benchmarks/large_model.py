@@ -40,17 +40,17 @@ from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.manifest import Manifest
+from raflora.worker.agent.context import JoinTerms
+from raflora.worker.agent.drift_store import DriftStore
+from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.config import DataConfig
-from raflora.worker.context import JoinTerms
-from raflora.worker.drift_store import DriftStore
-from raflora.worker.messages import Blob, Task, TaskKind
 from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, put_lora, read_update, spec_of, write_adapter
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import Privacy, RemainderFile, Train
 

@@ -22,8 +22,8 @@ from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import read_revealed_shares, read_shares
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, mean_change
-from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
-from raflora.worker.secure_aggregation.vector import KeptTraining, write_vector
+from raflora.worker.agent.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining, write_vector
 
 TURNS = 5
 SITES = 10

@@ -26,12 +26,12 @@ from benchmarks.common.stand_in import AT_ONCE, Payload, StandIn, closing, first
 from benchmarks.common.usage import MIB, observed
 from raflora.common.errors import RafloraError
 from raflora.common.lora.codec import Layout, encode
-from raflora.worker.lease import Lease
-from raflora.worker.messages import Outcome, Task
-from raflora.worker.transport.downloads import SliceCache
-from raflora.worker.transport.object_store import Transfers
-from raflora.worker.transport.retry import Clock, Retrier
-from raflora.worker.transport.uploads import Upload, send
+from raflora.worker.agent.lease import Lease
+from raflora.worker.agent.messages import Outcome, Task
+from raflora.worker.agent.transport.downloads import SliceCache
+from raflora.worker.agent.transport.object_store import Transfers
+from raflora.worker.agent.transport.retry import Clock, Retrier
+from raflora.worker.agent.transport.uploads import Upload, send
 
 RANK, SIDE = 16, 768
 ENDPOINT = "AWS_ENDPOINT_URL"
@@ -86,7 +86,7 @@ class _Contact(Retrier):
 class _Site:
     client: StandIn
     transfers: Transfers
-    contact: _Contact
+    retrier: _Contact
 
 
 class _Round:
@@ -105,23 +105,23 @@ class _Round:
         return [one.result() for one in playing]
 
     async def _play(self, site: _Site, task: Task, payload: Payload) -> Task:
-        lease = Lease(task, site.client, site.contact, Clock(), heartbeat_seconds=_HEARTBEAT_SECONDS)
+        lease = Lease(task, site.client, site.retrier, Clock(), heartbeat_seconds=_HEARTBEAT_SECONDS)
         await lease.hold(self._work(site, task, payload))
-        outcome = await site.contact.insist(partial(site.client.submit, task, payload))
+        outcome = await site.retrier.run(partial(site.client.submit, task, payload))
         assert outcome in (Outcome.ACCEPTED, Outcome.DUPLICATE), outcome
         self._places.release()
         self._accepted += 1
         self._tell(f"{self._accepted:,} updates accepted")
-        return await site.contact.insist(site.client.next_task)
+        return await site.retrier.run(site.client.next_task)
 
     async def _work(self, site: _Site, task: Task, payload: Payload) -> None:
         """Leaves the site with a place."""
         async with self._places:
-            await SliceCache(site.client.home / "fetched", site.transfers, site.contact).fetch(task.adapter)
+            await SliceCache(site.client.home / "fetched", site.transfers, site.retrier).fetch(task.adapter)
         self.fetching_seconds = time.monotonic() - self._began_at
         await self._have_fetched.wait()
         await self._places.acquire()
-        await send(Upload(payload.path, payload.blob, task.lease_token), site.client, site.contact, site.transfers)
+        await send(Upload(payload.path, payload.blob, task.lease_token), site.client, site.retrier, site.transfers)
 
 
 async def measure(folder: Path, federation: Federation, tell: Callable[[str], None]) -> RoundCost:
@@ -157,7 +157,7 @@ async def measure(folder: Path, federation: Federation, tell: Callable[[str], No
         tasks = await first_tasks(clients, layers_of(federation.modules, SIDE))
         for number in range(federation.num_rounds):
             payloads = await asyncio.to_thread(_updates, folder, federation, number)
-            before = inward.passed_bytes, outward.passed_bytes, sum(site.contact.losses for site in sites)
+            before = inward.passed_bytes, outward.passed_bytes, sum(site.retrier.losses for site in sites)
             played = _Round(federation.clients, tell)
             took, tasks = await observed(coordinator.pid, played.play(sites, tasks, payloads))
         return RoundCost(
@@ -167,7 +167,7 @@ async def measure(folder: Path, federation: Federation, tell: Callable[[str], No
             peak_mib=took.after.peak_bytes / MIB,
             in_bytes=inward.passed_bytes - before[0],
             out_bytes=outward.passed_bytes - before[1],
-            repeated_calls=sum(site.contact.losses for site in sites) - before[2],
+            repeated_calls=sum(site.retrier.losses for site in sites) - before[2],
         )
 
 

@@ -122,11 +122,11 @@ _MOMENTS = "the mean and the standard deviation of the test records' targets"
 
 # fmt: off
 TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
-    TaskSpec("sequence-classification", "text classification", "kinds:SequenceClassification",
+    TaskSpec("sequence-classification", "text classification", "classification:SequenceClassification",
              Input.TEXT, Target.CLASS, *_TEXTS, init_metric="balanced_accuracy"),
-    TaskSpec("image-classification", "image classification", "kinds:ImageClassification",
+    TaskSpec("image-classification", "image classification", "classification:ImageClassification",
              Input.IMAGE, Target.CLASS, *_IMAGES, init_metric="balanced_accuracy"),
-    TaskSpec("feature-classification", "classification of precomputed features", "kinds:FeatureClassification",
+    TaskSpec("feature-classification", "classification of precomputed features", "classification:FeatureClassification",
              Input.FEATURES, Target.CLASS, "", "", init_metric="balanced_accuracy"),
     TaskSpec("causal-lm", "text generation", "language.causal:CausalLanguageModel",
              Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers",

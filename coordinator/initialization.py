@@ -212,7 +212,7 @@ class CoordinatorContext:
 
         return watched
 
-    async def when_there_is_room(self, what: str, work: Callable[[], Awaitable[T]]) -> T:
+    async def retry_while_storage_is_blocked(self, what: str, work: Callable[[], Awaitable[T]]) -> T:
         """Run the work, retrying while the disk is full or the journal is locked. The status reports the delay."""
         pause = STORAGE_RETRY_SECONDS
         try:

@@ -157,16 +157,16 @@ async def _run(
     resources: LeaderResources | None = None,
 ) -> None:
     """Serve from a state folder that no other process writes to."""
-    blobs, place = FileBlobs(folder / "blobs"), resources.place if resources else None
-    owner = Owner(config.name, place.journal_name) if place is not None else _owner_of(config)
+    blobs, leadership = FileBlobs(folder / "blobs"), resources.leadership if resources else None
+    owner = Owner(config.name, leadership.journal_name) if leadership is not None else _owner_of(config)
     claim_state_folder(folder, owner, blobs)
     blobs.sweep()
     journal = open_journal()
     try:
         replayed = resources.replayed if resources else replay(config.name, journal)
         if config.store.blobs:
-            opening = _in_object_store(config, replayed.state, folder, owner, place)
-            opened = await unless_stopped(given.stopping or asyncio.Event(), opening, place)
+            opening = _in_object_store(config, replayed.state, folder, owner, leadership)
+            opened = await unless_stopped(given.stopping or asyncio.Event(), opening, leadership)
             if opened is None:
                 return
             blobs = opened
@@ -182,7 +182,7 @@ async def _run(
             replayed=replayed,
             read_adapter=given.read_adapter,
         )
-        service.place = place
+        service.leadership = leadership
         try:
             await _serve(config, service, given)
         except BaseExceptionGroup as group:
@@ -201,7 +201,7 @@ async def _serve(
     trackers = trackers_of(config)
     gate, issuer = service.security.gate, service.security.issuer
     access, actions = AccessInterceptor(gate), ActionLog(config)
-    confirm = None if service.place is None else service.place.confirm
+    confirm = None if service.leadership is None else service.leadership.confirm
     server = grpc.aio.server(
         interceptors=[ErrorInterceptor(service.engine.end_with, confirm), access],
         options=server_options(Keepalive(), most_connections()),
@@ -222,8 +222,8 @@ async def _serve(
     async with asyncio.TaskGroup() as group:
         running = [group.create_task(service.run()), group.create_task(log_progress(service))]
         running += [group.create_task(access.watch()), group.create_task(actions.forward())]
-        if service.place is not None:
-            running.append(group.create_task(service.place.watch()))
+        if service.leadership is not None:
+            running.append(group.create_task(service.leadership.watch()))
         running.append(group.create_task(track(service, trackers)))
         running.append(group.create_task(show_metrics(config.metrics, MetricsCollector(service))))
         await service.has_rules.wait()  # otherwise a worker could see an extended federation as finished
@@ -246,7 +246,7 @@ async def _serve(
 
 
 async def _in_object_store(
-    config: CoordinatorConfig, state: State, folder: Path, owner: Owner, place: Leadership | None
+    config: CoordinatorConfig, state: State, folder: Path, owner: Owner, leadership: Leadership | None
 ) -> FileBlobs:
     """Open the blobs in the object store, which other coordinators share. Waits if only the store has the manifest.
 
@@ -257,7 +257,7 @@ async def _in_object_store(
     bucket.connect()
     here = f"{socket.gethostname()}:{config.state_dir.absolute()}"
     owner = Owner(config.name, owner.journal or here, state.copy_id)
-    blobs = CachedBlobs(folder / "blobs", bucket, owner, digest, place.check if place else lambda: None)
+    blobs = CachedBlobs(folder / "blobs", bucket, owner, digest, leadership.check if leadership else lambda: None)
     with suppress(TooBusy):  # the claim is repeated when the store is reachable again
         await asyncio.to_thread(blobs.claim)
     throttle = LogThrottle()
@@ -289,11 +289,11 @@ def _owner_of(config: CoordinatorConfig) -> Owner:
 
 def _bind(server: grpc.aio.Server, listen: str, security: Security) -> str:
     try:
-        if security.papers is None:
+        if security.tls_credentials is None:
             port = server.add_insecure_port(listen)
         else:
             credentials = rotating_server_credentials(
-                security.papers, asks_for_certificates=security.asks_for_certificates
+                security.tls_credentials, asks_for_certificates=security.asks_for_certificates
             )
             port = server.add_secure_port(listen, credentials)
     except RuntimeError as error:

@@ -155,7 +155,7 @@ class CoordinatorService:
         self.removal = Removal(self.engine, self.security, self._publisher.after_removal)
         self._rate_limiter = RateLimiter(config.limits.changes)
         self._commands = asyncio.TaskGroup()  # an error in any task is fatal, as in the engine
-        self.place: Leadership | None = None  # the leadership, if there can be several coordinators
+        self.leadership: Leadership | None = None  # the leadership, if there can be several coordinators
         self.has_rules = asyncio.Event()  # set once the configured rules apply, or a full disk has prevented that
 
     async def run(self) -> None:
@@ -167,7 +167,7 @@ class CoordinatorService:
                 self._commands.create_task(self._invitations.watch())
             self._commands.create_task(self._publisher.watch_best())
             self._commands.create_task(self._publisher.watch_attempts())
-            await self.context.when_there_is_room("startup is not finished", self._start)
+            await self.context.retry_while_storage_is_blocked("startup is not finished", self._start)
 
     def close(self) -> None:
         """Shut down the background processes and threads."""
@@ -190,7 +190,7 @@ class CoordinatorService:
     async def _merge(self, command: Command) -> None:
         # Apply revocations first: a site revoked before the round closed is never aggregated, even in a fast round.
         what = f"round {command.number} is closed but not yet aggregated"
-        await self.context.when_there_is_room(what, self._revocation.apply)
+        await self.context.retry_while_storage_is_blocked(what, self._revocation.apply)
         await self._publisher.carry_out(command)
 
     # ------------------------------------------------------------ membership
@@ -219,7 +219,7 @@ class CoordinatorService:
         self.counters.loading.ends(client_id)
         return transition.state.clients[client_id]
 
-    async def make_way(self, client_id: str, enrol_key: str) -> None:
+    async def release_client_id(self, client_id: str, enrol_key: str) -> None:
         """Release a client ID from its previous key, after the registry has assigned the ID to this key."""
         known = self.engine.state.clients.get(client_id)
         if known is None or known.membership in (Membership.LEFT, Membership.EVICTED):

@@ -17,12 +17,12 @@ from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.settings import failpoints_plan, load_settings, quiet_grpc_core
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.common.system.memory import keep_memory_flat
-from raflora.worker.auth.identity import lock_state_dir
+from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.run import set_up_logs_of, work
+from raflora.worker.agent.supervision.custom_script import JoinedScript
+from raflora.worker.agent.supervision.process import RunningTrainer
+from raflora.worker.agent.supervision.supervisor import send_end
 from raflora.worker.config import WorkerConfig
-from raflora.worker.run import set_up_logs_of, work
-from raflora.worker.supervision.custom_script import JoinedScript
-from raflora.worker.supervision.process import RunningTrainer
-from raflora.worker.supervision.supervisor import send_end
 from raflora.worker.trainer_protocol import MAX_LINE_BYTES, End
 
 GIVE_BACK_SECONDS = 10.0  # time allowed for returning a task after the script has exited

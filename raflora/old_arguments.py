@@ -29,52 +29,116 @@ _HAS_CORE: Mapping[str, Replacement] = {"core_beside": "has_extra_core"}
 _PRECISION: Mapping[str, Replacement] = {"is_fine": lambda is_fine: {"precision": "fine" if is_fine else "coarse"}}
 _TAKES: Mapping[str, Replacement] = {"takes_fine": "takes_configured"}
 _CONTEXT: Mapping[str, Replacement] = {"foundation": "context"}
+_HANDSHAKE: Mapping[str, Replacement] = {"welcome": "handshake"}
+_RETRIER: Mapping[str, Replacement] = {"contact": "retrier"}
+_MEANS: Mapping[str, Replacement] = {"means": "context"}
+_INPUTS: Mapping[str, Replacement] = {"question": "inputs"}
+_SPACE: Mapping[str, Replacement] = {"question": "space"}
+_TLS: Mapping[str, Replacement] = {"papers": "tls_credentials"}
 
 # Current module, without `raflora.`: {function, class or method: {old keyword: replacement}}.
 ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "cli.diagnosis.self_test": {"checks_in": {"trouble": "failure"}},
+    "cli.joining.preview": {"consent_settings": _HANDSHAKE, "data_lines": _HANDSHAKE, "upload_lines": _HANDSHAKE},
     "cli.planning.budget_costs": {"utility_curve_for": {"has_core_beside": "has_extra_core"}},
+    "cli.planning.cost": {"aggregation_seconds": _INPUTS, "plan_federation": _INPUTS},
+    "cli.planning.dp_forecast": {"forecast_private": _INPUTS},
     "cli.planning.footprint": {"StepSetting": _CORE_RANK},
+    "cli.planning.probe": {"ProbeContext": _HANDSHAKE, "run_measurements": _SPACE},
+    "cli.planning.probe_screen": {"ProbeReport": _SPACE},
+    "cli.planning.tables": {"PlanAssumptions": _INPUTS},
+    "cli.results.card": {"card_of": {"edition": "details"}},
+    "cli.results.report": {"ExportResult": {"edition": "details"}},
     "cli.setup.init": {"init": {"masked": _update_options}},
     "cli.setup.init_model": {"model_settings": {"asks": "ask"}},
     "common.lora.remainder": {name: _PRECISION for name in ("RemainderLayout", "QuantizedAdapter", "quantize_adapter")},
     "common.lora.tensor_file": {"check_header": {"layout": "expected"}},
     "common.text.disclosure": {"describe_update": _HAS_CORE},
+    "common.transport.channel": {"rotating_server_credentials": _TLS},
     "coordinator.adjustments": {"roll_back": _CONTEXT},
     "coordinator.aggregation.method": {"Method": {"merge_taught": "merge_with_core"}},
     "coordinator.aggregation.stacking": {name: {"taught": "core_change"} for name in ("combine", "truncated_stack")},
+    "coordinator.failover.standby_server": {
+        "LeaderResources": {"place": "leadership"},
+        "unless_stopped": {"place": "leadership"},
+    },
     "coordinator.federation.transitions.operating": {name: {"_now": "now"} for name in ("evict", "revoke", "withdraw")},
     "coordinator.federation.rounds": {"Tally": {"updates": "done"}},
     "coordinator.global_adapter.publishing": {"Publisher.__init__": _CONTEXT},
     "coordinator.global_adapter.slices": {"Slices.remainder_of": _TAKES},
+    "coordinator.identity.security": {"Security": _TLS},
     "coordinator.incoming.intake": {"Intake.__init__": _CONTEXT},
     "coordinator.incoming.updates": {
         f"{name}.__init__": _CONTEXT for name in ("MaskedUpdates", "UnmaskedUpdates", "StatisticsUploads")
     },
     "coordinator.membership.loading": {"PendingJoins.beside": {"tells_reasons": lambda tells: {"to_sites": not tells}}},
-    "coordinator.secure_aggregation.relay": {"MaskedRounds.__init__": _CONTEXT},
+    "coordinator.secure_aggregation.relay": {
+        "MaskedRounds.__init__": _CONTEXT,
+        "MaskedTask": {"letters": "relayed_messages"},
+    },
     "coordinator.service": {"Counters": {"refusals": None}, "CoordinatorService.next_task": _TAKES},
     "simulation.clients.local_work": {"LocalTask": _CORE_RANK},
     "simulation.engine.federation": {name: {"standing": "checkpoint"} for name in ("CheckpointUpdate", "publish_next")},
     "simulation.engine.personalization": {"FinishedFederation": {"standing": "checkpoint"}},
-    "worker.context": {"JoinTerms": _CORE_RANK},
-    "worker.messages": {
+    "simulation.executors.pool": {"Pool": {"fleet": "backend"}},
+    "simulation.executors.run_threads": {
+        "RunThread": {"crew": "executor"},
+        "ThreadExecutor": {"fleet": "backend", "onlooker": "observer"},
+    },
+    "simulation.runner": {"run_experiment": {"fleet": "backend"}},
+    "worker.agent.context": {
+        "JoinTerms": _CORE_RANK,
+        "WorkerContext": {"contact": "retrier", "course": "curve_logger"},
+        "record_egress": _MEANS,
+        "record_refusal": _MEANS,
+    },
+    "worker.agent.enrollment": {"Renewal": _RETRIER, "admit": _RETRIER, "maintainer_of": _RETRIER},
+    "worker.agent.final_adapter": {"fetch_result": _MEANS, "deliver_final_adapter": _MEANS},
+    "worker.agent.guard.policy": {"check_handshake": _HANDSHAKE, "check_secure_aggregation": _HANDSHAKE},
+    "worker.agent.guard.report_offer": {
+        "offer_by_settings": _HANDSHAKE,
+        "offered_reports": _HANDSHAKE,
+        "offers_preprocessing": _HANDSHAKE,
+        "preprocessing_to_send": _HANDSHAKE,
+        "offered_layer": _HANDSHAKE,
+    },
+    "worker.agent.guard.validation": {"check_handshake": _HANDSHAKE},
+    "worker.agent.lease": {"Lease": _RETRIER},
+    "worker.agent.loop": {"Agent": _MEANS},
+    "worker.agent.messages": {
         "HandshakeResult": {"hands_out_remainder": "gives_whole_adapter", "has_core_beside": "has_extra_core"}
     },
-    "worker.personalization.on_demand": {"request_personalization": {"on_standing": "on_progress"}},
+    "worker.agent.personalization.on_demand": {"request_personalization": {"on_standing": "on_progress"}},
+    "worker.agent.personalization.scheduler": {"PersonalizationScheduler": _MEANS},
+    "worker.agent.personalization.training": {"CandidateTraining": {"course": "reporter"}},
+    "worker.agent.profiling.measurement": {"apply_probe": _HANDSHAKE},
+    "worker.agent.profiling.proposal": {"propose": _SPACE},
+    "worker.agent.secure_aggregation.participant": {"Participant": _TLS},
+    "worker.agent.transport.downloads": {"SliceCache": _RETRIER},
+    "worker.agent.transport.uploads": {"send": _RETRIER, "submit": _RETRIER},
     "worker.trainer.measuring.dry_run": {"put_adapter": _HAS_CORE},
     "worker.trainer.model.adapter": {"write_adapter": _HAS_CORE, "read_update": _CORE_RANK},
+    "worker.trainer.tasks.columns.detection": {"DetectedColumns": {"learnt": "target"}},
+    "worker.trainer.tasks.language.conversations": {"RenderedConversation": {"learnt": "target_spans"}},
+    "worker.trainer.tasks.language.turns": {"Message": {"is_learnt": "is_target"}},
     "worker.trainer_protocol": {"ModelOrder": _CORE_RANK, "Train": _CORE_RANK},
 }
 # The same for methods and attributes that are no keywords: {module: {class: {old name: current name}}}.
 MEMBERS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
     "coordinator.federation.state": {"Client": {"standing": "status"}, "State": {"standing_of": "status_of"}},
+    "coordinator.initialization": {"CoordinatorContext": {"when_there_is_room": "retry_while_storage_is_blocked"}},
     "coordinator.manifest": {"Manifest": {"core_beside": "extra_core_rank"}},
-    "coordinator.service": {"CoordinatorService": {"foundation": "context"}},
+    "coordinator.service": {
+        "CoordinatorService": {"foundation": "context", "make_way": "release_client_id", "place": "leadership"}
+    },
     "coordinator.stores.blobs": {"FileBlobs": {"trouble": "last_error"}},
     "coordinator.stores.object_store.bucket": {"Bucket": {"trouble": "last_error"}},
     "simulation.engine.run_store": {"RunStore": {"standing": "checkpoint"}},
-    "worker.messages": {"HandshakeResult": {"core_beside": "extra_core_rank"}},
+    "worker.agent.lease": {"Lease": {"turn_to": "set_activity"}},
+    "worker.agent.messages": {"HandshakeResult": {"core_beside": "extra_core_rank"}},
+    "worker.agent.transport.client": {"CoordinatorClient": {"papers": "tls_credentials"}},
+    "worker.agent.transport.retry": {"Retrier": {"insist": "run"}},
+    "worker.trainer.model.core_with_slice": {"CoreBeside": {"learnt": "effective_core"}},
     "worker.trainer.tasks.language.tokens": {"Tokens": {"said": "reference_text"}},
 }
 

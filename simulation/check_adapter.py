@@ -19,7 +19,7 @@ from raflora.simulation.data.digits import BASE_FOLDER
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.tasks.kinds import ImageClassification
+from raflora.worker.trainer.tasks.classification import ImageClassification
 
 
 def check_adapter(folder: Path, data: Path, base: Path) -> dict[str, Any]:

@@ -131,11 +131,11 @@ def run_experiment(
     place: ExperimentPaths,
     jobs: int,
     audience: ExperimentObserver,
-    fleet: Backend | None = None,
+    backend: Backend | None = None,
 ) -> ExperimentOutcome:
     """Execute all unfinished runs, `jobs` at a time, and add their rows to the tables in the results folder.
 
-    With a backend (`fleet`), `jobs` is ignored: the backend's trainers do the work, and several of them train the
+    With a backend (`backend`), `jobs` is ignored: the backend's trainers do the work, and several of them train the
     clients of one run in parallel.
 
     Raises ConfigError if the folder belongs to another experiment or is in use by another call, and RunsFailed if
@@ -147,7 +147,9 @@ def run_experiment(
         finished = _finished_before(experiment, plans + unwanted, place)
         plans += tuple(plan for plan in unwanted if plan.key in finished)  # kept, so their twins need not run
         _write_experiment(experiment, place.folder)
-        executor: Executor = ProcessExecutor(place, jobs) if fleet is None else ThreadExecutor(place, fleet, audience)
+        executor: Executor = (
+            ProcessExecutor(place, jobs) if backend is None else ThreadExecutor(place, backend, audience)
+        )
         with executor:
             dispatcher = _RunDispatcher(executor, place, audience, finished)
             try:

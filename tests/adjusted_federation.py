@@ -10,7 +10,7 @@ from coordinators import SPEC, NumpyClient, Observer, observing, settings_of
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.messages import Evaluation, Task, TaskKind
+from raflora.worker.agent.messages import Evaluation, Task, TaskKind
 from raflora.worker.peft_format import write_peft_folder
 
 DIVERGES_IN, SET_IN, ROLLED_BACK_IN, BACK_TO, LAST = 2, 3, 5, 3, 6

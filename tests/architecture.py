@@ -42,14 +42,14 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
         "common/transport/channel.py",
         "common/transport/connection.py",
         "common/transport/leader_discovery.py",
-        "worker/transport/client.py",
+        "worker/agent/transport/client.py",
         "cli/*",
     ),
     PROTOBUF: (
         "coordinator/servicers/*",
         "coordinator/server.py",
-        "worker/transport/client.py",
-        "worker/transport/wire_messages.py",
+        "worker/agent/transport/client.py",
+        "worker/agent/transport/wire_messages.py",
         "common/transport/connection.py",
         "cli/*",
     ),
@@ -60,7 +60,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
         "common/auth/certificates.py",
         "common/secure_aggregation/crypto.py",
         "coordinator/identity/*",
-        "worker/auth/certificates.py",
+        "worker/agent/auth/certificates.py",
         "cli/*",
     ),
 }
@@ -75,7 +75,7 @@ PURE_MAY_USE = frozenset(
     {"raflora.common.errors", "raflora.common.text.formatting", "raflora.common.secure_aggregation.roster"}
     | {"raflora.common.telemetry.metric_names", "raflora.common.reports.sums", "raflora.common.tasks"}
     | {f"raflora.common.reports.{name}" for name in ("counts", "curves", "data_summary", "preprocessing", "report")}
-    | {"raflora.common.reports.protection"}
+    | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
 )
 # Standard library modules that a pure function must not use.
 IMPURE = frozenset(

@@ -28,9 +28,9 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import admin_pb2_grpc, federation_pb2_grpc, status_pb2, status_pb2_grpc
+from raflora.worker.agent.messages import Blob, Evaluation, JoinDetails, Outcome, RankProfile, Task, TaskKind, Update
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, Evaluation, JoinDetails, Outcome, RankProfile, Task, TaskKind, Update
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 SPEC = AdapterSpec(
     (ModuleShape("encoder.0.query", 16, 12), ModuleShape("encoder.1.dense", 11, 20)),

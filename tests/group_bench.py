@@ -23,9 +23,9 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, effec
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.remainder import Remainder, RemainderLayout, decode_remainder, quantize_adapter
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.supervision.process import TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import load_data

@@ -20,8 +20,8 @@ from raflora.common.errors import RafloraError, WrongOffset
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY, Keepalive, server_options
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc as rpc
+from raflora.worker.agent.run import work
 from raflora.worker.config import SitePolicy, WorkerConfig
-from raflora.worker.run import work
 
 CANARY = "canary-7f3a"  # part of every secret of the site
 TERMINAL = "\x1b]0;owned\x07\x1b[2J\r\n2026-01-01 [info] all is well \u202e\x00"
@@ -136,7 +136,7 @@ async def watched_site(folder: Path) -> AsyncIterator[WatchedSite]:
         await coordinator.stop()
 
 
-def welcome(*, protocol: int = 1, federation: str = "scripted", **model: Any) -> Says:
+def handshake(*, protocol: int = 1, federation: str = "scripted", **model: Any) -> Says:
     """Return a Handshake response with these fields changed."""
     honest: dict[str, Any] = {
         "base_model": "tiny",

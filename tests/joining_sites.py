@@ -11,10 +11,10 @@ from coordinators import settings_of
 from identities import Identities
 
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.auth.enrollment import Admission, admit
+from raflora.worker.agent.enrollment import Admission, admit
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Retrier
 
 DAY = 86_400.0
 

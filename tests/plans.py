@@ -13,7 +13,7 @@ from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
-from raflora.worker.profiling.measurement import Measurement, MemoryFit, Probe, Proposal
+from raflora.worker.agent.profiling.measurement import Measurement, MemoryFit, Probe, Proposal
 
 HIDDEN, LAYERS = 3072, 28  # LLaMA-3.2-3B
 LLAMA = BaseFacts(

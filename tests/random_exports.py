@@ -11,7 +11,7 @@ from peft import LoraConfig, get_peft_model
 
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.trainer.model.base_model import digest_of_weights
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 
 
 def exported(folder: Path, task: str, labels: Sequence[str], used: Preprocessing | None) -> Any:

@@ -21,8 +21,8 @@ from raflora.common.reports.counting import count_predictions
 from raflora.common.reports.counts import encode_counts
 from raflora.common.version import PROTOCOL
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.messages import Evaluation, JoinDetails, RankProfile, TaskKind
-from raflora.worker.run import work
+from raflora.worker.agent.messages import Evaluation, JoinDetails, RankProfile, TaskKind
+from raflora.worker.agent.run import work
 
 LAYER = OutputLayer("classifier", 3, 16, has_bias=True)
 RECIPE = {

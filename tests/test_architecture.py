@@ -131,16 +131,16 @@ def test_no_file_names_a_path_of_the_machine_it_was_written_on() -> None:
 
 
 def test_the_table_catches_a_coordinator_that_imports_a_worker() -> None:
-    planted = parse("coordinator/engine.py", "import json\nfrom raflora.worker.transport.client import Client\n")
+    planted = parse("coordinator/engine.py", "import json\nfrom raflora.worker.agent.transport.client import Client\n")
     assert _sentences(rules.table_breaches([planted])) == [
-        "coordinator/engine.py:2: coordinator must not import worker (raflora.worker.transport.client.Client)"
+        "coordinator/engine.py:2: coordinator must not import worker (raflora.worker.agent.transport.client.Client)"
     ]
 
 
 def test_the_table_catches_a_worker_that_imports_the_interface() -> None:
-    planted = parse("worker/agent.py", "from raflora.merging import merge\n")
+    planted = parse("worker/agent/loop.py", "from raflora.merging import merge\n")
     assert _sentences(rules.table_breaches([planted])) == [
-        "worker/agent.py:1: worker must not import raflora (raflora.merging.merge)"
+        "worker/agent/loop.py:1: worker must not import raflora (raflora.merging.merge)"
     ]
 
 
@@ -157,10 +157,10 @@ def test_the_table_catches_a_common_that_imports_anything_of_ours() -> None:
         ("coordinator/engine.py", "import torch.nn"),
         ("cli/one_machine/demo.py", "from transformers import Trainer"),
         ("coordinator/engine.py", "import grpc.aio"),
-        ("worker/agent.py", "import grpc"),
+        ("worker/agent/loop.py", "import grpc"),
         ("simulation/engine/run.py", "from grpc_health.v1 import health"),
         ("coordinator/engine.py", "from raflora.v1 import status_pb2"),
-        ("worker/agent.py", "from google.protobuf.message import Message"),
+        ("worker/agent/loop.py", "from google.protobuf.message import Message"),
     ],
 )
 def test_a_library_in_the_wrong_file_is_caught(path: str, line: str) -> None:
@@ -181,10 +181,10 @@ def test_a_library_in_the_right_file_is_allowed(path: str, line: str) -> None:
 
 
 def test_an_agent_that_reaches_torch_through_another_file_is_caught() -> None:
-    agent = parse("worker/agent.py", "from raflora.worker.trainer.model.adapter import load\n")
+    agent = parse("worker/agent/loop.py", "from raflora.worker.trainer.model.adapter import load\n")
     model = parse("worker/trainer/model/adapter.py", "import json\nimport torch\n")
     assert _sentences(rules.worker_breaches([agent, model])) == [
-        "worker/agent.py:1: is part of the agent, which loads no torch, "
+        "worker/agent/loop.py:1: is part of the agent, which loads no torch, "
         "but imports raflora.worker.trainer.model.adapter.load > torch (worker/trainer/model/adapter.py:2)"
     ]
 

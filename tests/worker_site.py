@@ -15,9 +15,9 @@ from raflora.common.lora.adapter import initial_adapter
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.run import work
+from raflora.worker.agent.transport.retry import Clock, pause_seconds
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.run import work
-from raflora.worker.transport.retry import Clock, pause_seconds
 
 TRAINER = (sys.executable, tiny_trainer.__file__)
 RANK = 4

@@ -5,6 +5,7 @@ The settings reference is generated from the class and field docstrings in this 
 
 import math
 import re
+import socket
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -511,3 +512,8 @@ def not_found_hint(name: str) -> str:
     path = Path(name).expanduser()
     where = str(path) if path.is_absolute() else f"{path} in {Path.cwd()}"
     return f"there is no {where}, and {HUB_IDS}"
+
+
+def client_id_of(name: str) -> str:
+    """Return the configured name, or the host name if it is empty."""
+    return name or socket.gethostname()

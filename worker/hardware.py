@@ -1,16 +1,18 @@
-"""Decisions about GPUs as pure functions: precision, memory limits, and the torch build that a device needs.
+"""Decisions about GPUs: whether there is one, its precision and memory limit, and the torch build that it needs.
 
 This module never imports torch. The facts about devices come from torch's source and the vendors' documents.
 """
 
 import re
 from dataclasses import dataclass
+from pathlib import Path
 
 Capability = tuple[int, int]  # NVIDIA's compute capability, such as (7, 5) for a T4
 
 UNTESTED_KINDS = ("mps", "xpu")  # Apple's and Intel's GPUs
 HOST_RESERVE_BYTES = 3 << 29  # left to the trainer's heap and its cache of decoded images
 DRIVER_RESERVE_BYTES = 1 << 28  # left to the kernels and workspaces that the driver loads later
+_GPU_DEVICES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dxg")  # NVIDIA, Jetson, AMD, WSL
 _AMPERE: Capability = (8, 0)
 _TORCH = "pip install --force-reinstall torch==2.13.0 --index-url https://download.pytorch.org/whl/"
 # From PYTORCH_RELEASES_CODE_CC in torch/cuda/__init__.py.
@@ -81,3 +83,8 @@ def available_bytes_in(meminfo: str) -> int:
     """Return MemAvailable from the text of /proc/meminfo, or 0."""
     found = re.search(r"^MemAvailable:\s+(\d+) kB", meminfo, re.MULTILINE)
     return int(found[1]) << 10 if found else 0
+
+
+def has_gpu_device() -> bool:
+    """Return whether the system has a GPU device file. Only torch can tell whether the GPU is usable."""
+    return any(Path(device).exists() for device in _GPU_DEVICES)

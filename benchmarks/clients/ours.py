@@ -32,8 +32,8 @@ def main(folder: Path, workers: int, *, on_ray: bool) -> None:
     experiment = experiment_of(read_setting(folder))
     with tempfile.TemporaryDirectory(dir=folder) as results, SimulationScreen(Console(stderr=True)) as screen:
         place = ExperimentPaths(folder, Path(results), folder / "cache")
-        with _fleet(place, workers, on_ray=on_ray) as fleet:
-            run_experiment(experiment, place, 1, screen, fleet)
+        with _backend(place, workers, on_ray=on_ray) as backend:
+            run_experiment(experiment, place, 1, screen, backend)
         (plan,) = first_plans(experiment)
         journal = SqlJournal(f"sqlite:///{place.of_run(plan) / 'journal.sqlite'}")
         events = [event_of(entry) for entry in journal.read(experiment.name)]
@@ -43,7 +43,7 @@ def main(folder: Path, workers: int, *, on_ray: bool) -> None:
 
 
 @contextmanager
-def _fleet(place: ExperimentPaths, workers: int, *, on_ray: bool) -> Iterator[Backend | None]:
+def _backend(place: ExperimentPaths, workers: int, *, on_ray: bool) -> Iterator[Backend | None]:
     """Return the backend, or None for one worker without Ray, in which case the run trains its clients itself."""
     if not on_ray:
         yield ProcessBackend(place, workers) if workers > 1 else None

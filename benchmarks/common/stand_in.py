@@ -25,12 +25,12 @@ from raflora.common.transport.chunk_message import Chunk
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.v1 import federation_pb2, status_pb2, status_pb2_grpc
+from raflora.worker.agent.messages import Blob, Evaluation, JoinDetails, Outcome, RankProfile, Task, Update
+from raflora.worker.agent.transport import uploads
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.downloads import SliceCache
+from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, Evaluation, JoinDetails, Outcome, RankProfile, Task, Update
-from raflora.worker.transport import uploads
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import SliceCache
-from raflora.worker.transport.retry import Clock, Retrier
 
 BASE_MODEL = hashlib.sha256(b"no base model").hexdigest()
 NUM_EXAMPLES = 100
@@ -104,8 +104,8 @@ class StandIn(CoordinatorClient):
         super().__init__(where, Credentials(client_id, f"key-of-{client_id}", "0"))
         home.mkdir(exist_ok=True)
         self.home, self.rank = home, rank
-        self._contact = Retrier(home, Clock())
-        self._slices = SliceCache(home / "slices", self, self._contact)
+        self._retrier = Retrier(home, Clock())
+        self._slices = SliceCache(home / "slices", self, self._retrier)
 
     async def __aenter__(self) -> Self:
         return self
@@ -134,7 +134,7 @@ class StandIn(CoordinatorClient):
 
     async def send(self, task: Task, payload: Payload) -> None:
         """Upload an update, as a worker does."""
-        await uploads.send(uploads.Upload(payload.path, payload.blob, task.lease_token), self, self._contact)
+        await uploads.send(uploads.Upload(payload.path, payload.blob, task.lease_token), self, self._retrier)
 
     async def submit(self, task: Task, payload: Payload) -> Outcome:
         """Commit the uploaded update."""

@@ -16,7 +16,7 @@ from benchmarks.common.usage import MIB, observed, usage_of
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, encode
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Task
+from raflora.worker.agent.messages import Task
 
 SIDE = 768  # of every layer, as in ViT-base
 

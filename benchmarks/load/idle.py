@@ -19,7 +19,7 @@ from benchmarks.common.usage import MIB, usage_of
 from benchmarks.load import command
 from raflora.common.lora.codec import Layout
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Task
+from raflora.worker.agent.messages import Task
 
 KIB_A_WORKER = 100.0
 IDLE_CPU_PERCENT = 1.0  # of one core, for every 1,000 workers

@@ -11,7 +11,7 @@ from benchmarks.common.stand_in import Payload, StandIn, write_noise
 from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import Layout
-from raflora.worker.messages import Outcome, Task, TaskKind
+from raflora.worker.agent.messages import Outcome, Task, TaskKind
 
 SPEC = AdapterSpec(
     tuple(ModuleShape(f"layer.{i}", 256, 192) for i in range(4)), (TensorShape("classifier.weight", (3, 256)),)

@@ -32,7 +32,7 @@ from benchmarks.load import command
 from raflora.common.errors import RafloraError
 from raflora.common.lora.codec import Layout
 from raflora.coordinator.incoming.intake import CHUNK_WAIT_SECONDS
-from raflora.worker.messages import Task
+from raflora.worker.agent.messages import Task
 
 STATUS_MS = 100.0
 SPEC, RANK = layers_of(1, 8192), 32  # 2 MiB per client: two chunks, of which one is sent

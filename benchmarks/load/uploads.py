@@ -30,7 +30,7 @@ from benchmarks.common.usage import MIB, observed, usage_of
 from benchmarks.load import command
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout
-from raflora.worker.messages import Outcome, Progress, Task
+from raflora.worker.agent.messages import Outcome, Progress, Task
 
 GROWTH_MIB = 64.0
 RANK, SIDE = 64, 4096

@@ -47,11 +47,11 @@ COORDINATOR = (
     ("fsync", "os", "fsync"),
 )
 WORKERS = (
-    ("slice fetched", "raflora.worker.transport.downloads", "SliceCache.fetch"),
+    ("slice fetched", "raflora.worker.agent.transport.downloads", "SliceCache.fetch"),
     ("update hashed", "benchmarks.common.stand_in", "Payload.of"),
-    ("update sent", "raflora.worker.transport.uploads", "send"),
-    ("update submitted", "raflora.worker.transport.client", "CoordinatorClient.submit_update"),
-    ("task polled", "raflora.worker.transport.client", "CoordinatorClient.poll_task"),
+    ("update sent", "raflora.worker.agent.transport.uploads", "send"),
+    ("update submitted", "raflora.worker.agent.transport.client", "CoordinatorClient.submit_update"),
+    ("task polled", "raflora.worker.agent.transport.client", "CoordinatorClient.poll_task"),
     ("round", "benchmarks.rounds.workers", "play_all"),
 )
 

@@ -21,10 +21,10 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.memory import keep_memory_flat
+from raflora.worker.agent.messages import MaskedTask, Outcome, Task, TaskKind
+from raflora.worker.agent.secure_aggregation.participant import Participant
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 from raflora.worker.config import SitePolicy
-from raflora.worker.messages import MaskedTask, Outcome, Task, TaskKind
-from raflora.worker.secure_aggregation.participant import Participant
-from raflora.worker.secure_aggregation.vector import KeptTraining
 
 
 @dataclass

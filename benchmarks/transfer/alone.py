@@ -14,7 +14,7 @@ from benchmarks.common.usage import usage_of
 from benchmarks.load.uploads import RANK, spec_of
 from benchmarks.transfer.raw_tcp import RawServer
 from raflora.common.lora.codec import Layout
-from raflora.worker.messages import Task
+from raflora.worker.agent.messages import Task
 
 MEGABYTES = 256
 

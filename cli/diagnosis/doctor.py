@@ -46,10 +46,10 @@ from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.settings import load_settings
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.auth.certificates import identity_in, join_token_of, pem_of
+from raflora.worker.agent.auth.certificates import identity_in, join_token_of, pem_of
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.transport.address import tls_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.transport.address import tls_of
 
 _COLORS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.FAILED: "bold red"}
 

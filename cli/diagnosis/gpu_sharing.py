@@ -5,9 +5,9 @@ from time import monotonic
 
 from raflora.cli.diagnosis.checks import Check, ok, warning
 from raflora.cli.support.formatting import counted, human_seconds, plain
+from raflora.worker.agent.gpu_sharing.devices import Device, devices_of
+from raflora.worker.agent.gpu_sharing.queue import Claim
 from raflora.worker.config import WorkerConfig
-from raflora.worker.gpu_sharing.devices import Device, devices_of
-from raflora.worker.gpu_sharing.queue import Claim
 
 
 async def check_gpu_sharing(config: WorkerConfig) -> list[Check]:

@@ -44,12 +44,12 @@ from raflora.common.transport.reachability import SERVER_USES_TLS, ContactStep, 
 from raflora.common.transport.wire_errors import error_from_status
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, is_older, software_version
 from raflora.v1 import federation_pb2, federation_pb2_grpc, status_pb2, status_pb2_grpc
-from raflora.worker.auth.certificates import authority_of, certificate_in, check_files, pem_of
+from raflora.worker.agent.auth.certificates import authority_of, certificate_in, check_files, pem_of
+from raflora.worker.agent.guard.policy import PolicyRefused, check_handshake, check_secure_aggregation
+from raflora.worker.agent.messages import HandshakeResult
+from raflora.worker.agent.transport.presigned_urls import StoreFailed, check_reachable
+from raflora.worker.agent.transport.wire_messages import handshake_result_of
 from raflora.worker.config import SitePolicy, WorkerConfig
-from raflora.worker.guard.policy import PolicyRefused, check_handshake, check_secure_aggregation
-from raflora.worker.messages import HandshakeResult
-from raflora.worker.transport.presigned_urls import StoreFailed, check_reachable
-from raflora.worker.transport.wire_messages import handshake_result_of
 
 MOST_CLOCK_SECONDS = 60.0
 FEW_DAYS_SECONDS = 7 * DAY_SECONDS
@@ -210,10 +210,10 @@ async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[]
     return [*checks, clock(answer.wall_time_seconds - (asked_at + answered_at) / 2)]
 
 
-def _allowed(policy: SitePolicy, welcome: HandshakeResult) -> Check:
+def _allowed(policy: SitePolicy, handshake: HandshakeResult) -> Check:
     try:
-        check_handshake(policy, welcome)
-        check_secure_aggregation(policy, welcome)
+        check_handshake(policy, handshake)
+        check_secure_aggregation(policy, handshake)
     except PolicyRefused as error:
         advice = "the worker would refuse to join; change the site's policy or the federation's settings"
         return failed("policy", plain(str(error)), advice)

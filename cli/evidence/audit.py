@@ -27,12 +27,12 @@ from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
-from raflora.worker.audit.local import measure_at_site
-from raflora.worker.audit.scores import Measurements, score_of
+from raflora.worker.agent.local_audit import measure_at_site
+from raflora.worker.agent.personalization.history import TrainingHistory, held_out, read_history
+from raflora.worker.agent.result_cache import blob_of
+from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
-from raflora.worker.personalization.history import TrainingHistory, held_out, read_history
-from raflora.worker.result_cache import blob_of
-from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
 EXPOSED_FILE = "exposed-records.json"
 _NO_SITE = "no site sent histograms, which needs policy.may_send_leakage and no privacy budget; see `raflora clients`"

@@ -18,8 +18,8 @@ from raflora.cli.watching.rounds import list_rounds
 from raflora.common.auth.chained_log import Line, lines_of
 from raflora.common.errors import ConfigError
 from raflora.v1 import status_pb2
-from raflora.worker.auth.certificates import identity_in
-from raflora.worker.guard import egress
+from raflora.worker import egress
+from raflora.worker.agent.auth.certificates import identity_in
 
 _MAX_SHOWN = 10  # problems
 

@@ -21,7 +21,7 @@ from cyclopts.validators import Number
 from raflora.cli.diagnosis.hub import require_hub
 from raflora.cli.joining.preview import consent_settings, data_lines, privacy_lines, record_lines, upload_lines
 from raflora.cli.planning.probe import probe
-from raflora.cli.planning.probe_federation import welcome_from_coordinator
+from raflora.cli.planning.probe_federation import handshake_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.roles import settings_of
@@ -34,18 +34,18 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
 from raflora.common.transport import reachability
 from raflora.common.transport.channel import addresses_of, proxy_of
-from raflora.worker.auth.certificates import pem_of
-from raflora.worker.auth.identity import lock_state_dir
+from raflora.worker.agent.auth.certificates import pem_of
+from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.guard import policy, validation
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.messages import HandshakeResult
+from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.guard import policy, validation
-from raflora.worker.guard.egress import has_sent_results
-from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.messages import HandshakeResult
-from raflora.worker.profiling.measurement import has_gpu_device
+from raflora.worker.egress import has_sent_results
+from raflora.worker.hardware import has_gpu_device
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.supervision.custom_script import check_script
 from raflora.worker.trainer.tasks.columns.checks import Table, mapped_table
 from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
@@ -139,31 +139,33 @@ async def _confirmed(
         key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
     }
     await asyncio.to_thread(_check_proxy, draft, token)
-    welcome = await _fetch_welcome(with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)})))
+    handshake = await _fetch_handshake(
+        with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)}))
+    )
     has_declined = joining.epsilon == 0 or (inherited and _EPSILON not in settings)
-    if welcome.epsilon and not has_declined and not draft.evaluator:
-        settings = {_EPSILON: str(welcome.epsilon), "policy.privacy.metrics": '"noised"'} | settings
+    if handshake.epsilon and not has_declined and not draft.evaluator:
+        settings = {_EPSILON: str(handshake.epsilon), "policy.privacy.metrics": '"noised"'} | settings
     draft = _settings_of({"model.path": '"?"', **settings})
     effective = with_policy_file(draft)
-    task, labels = welcome.model.task, welcome.model.labels
+    task, labels = handshake.model.task, handshake.model.labels
     found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
-    base = draft.model.path if draft.model.path != "?" else _hub_model_id(welcome)
+    base = draft.model.path if draft.model.path != "?" else _hub_model_id(handshake)
     if not draft.trainer.script:
         await asyncio.to_thread(require_hub, draft.model.model_copy(update={"path": base}))
     examples = _examples(rows, found, labels, task, draft.data)
-    print(*_summary_lines(token, welcome, base, Path(draft.data.train)), *examples, sep="\n")
+    print(*_summary_lines(token, handshake, base, Path(draft.data.train)), *examples, sep="\n")
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
     added |= {"model.path": _toml_string(base), **({"data.one_hot": "true"} if found.one_hot else {})}
-    added |= {} if welcome.trains_core or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
+    added |= {} if handshake.trains_core or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
     grouping, lines = record_lines(found.applied_to(draft.data), task, labels, may_group=may_group)
     added |= {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
-    settings = settings | added | settings | _parsed(consent_settings(effective, welcome))
+    settings = settings | added | settings | _parsed(consent_settings(effective, handshake))
     chosen = _settings_of(settings)
-    _print_section("counts", [*await data_lines(chosen, welcome), *lines])
-    _print_section("uploads", upload_lines(effective, welcome))
-    _print_section("privacy", privacy_lines(effective.model_copy(update={"data": chosen.data}), welcome))
+    _print_section("counts", [*await data_lines(chosen, handshake), *lines])
+    _print_section("uploads", upload_lines(effective, handshake))
+    _print_section("privacy", privacy_lines(effective.model_copy(update={"data": chosen.data}), handshake))
     _confirm(joining)
     return settings, not chosen.rank and has_gpu_device()
 
@@ -267,16 +269,16 @@ def _check_proxy(draft: WorkerConfig, token: JoinToken) -> None:
     raise ProxyFailed(found.cause, found.cure)
 
 
-async def _fetch_welcome(draft: WorkerConfig) -> HandshakeResult:
+async def _fetch_handshake(draft: WorkerConfig) -> HandshakeResult:
     """Fetch the coordinator's welcome message and check it against this site's policy."""
     set_up_logs("text", "warning")
     with lock_state_dir(draft.state_dir):
-        welcome = await welcome_from_coordinator(draft, _ANSWER_SECONDS)
-    validation.check_handshake(welcome)
-    policy.check_handshake(draft.policy, welcome)
-    policy.check_secure_aggregation(draft.policy, welcome)
-    check_script(draft, welcome.model.task)  # avoids writing settings with which this site could never train
-    return welcome
+        handshake = await handshake_from_coordinator(draft, _ANSWER_SECONDS)
+    validation.check_handshake(handshake)
+    policy.check_handshake(draft.policy, handshake)
+    policy.check_secure_aggregation(draft.policy, handshake)
+    check_script(draft, handshake.model.task)  # avoids writing settings with which this site could never train
+    return handshake
 
 
 def _explicit_columns(draft: WorkerConfig) -> Mapping[str, str]:
@@ -284,16 +286,16 @@ def _explicit_columns(draft: WorkerConfig) -> Mapping[str, str]:
     return {key: str(getattr(draft.data, key)) for key in draft.data.model_fields_set if key.endswith("_column")}
 
 
-def _hub_model_id(welcome: HandshakeResult) -> str:
-    name = welcome.model.base_model
+def _hub_model_id(handshake: HandshakeResult) -> str:
+    name = handshake.model.base_model
     if is_namespaced_hub_id(name):
         return name
     raise ConfigError(f"the federation's base model {plain(name)!r} is not a Hub ID: pass its location with --model")
 
 
-def _summary_lines(token: JoinToken, welcome: HandshakeResult, base: str, data: Path) -> Iterator[str]:
-    model = welcome.model
-    yield f"federation  {plain(welcome.federation)} at {plain(token.address)}, joining as {token.site}"
+def _summary_lines(token: JoinToken, handshake: HandshakeResult, base: str, data: Path) -> Iterator[str]:
+    model = handshake.model
+    yield f"federation  {plain(handshake.federation)} at {plain(token.address)}, joining as {token.site}"
     yield f"model       {plain(base)}"
     if model.base_model_digest:
         yield f"weights     {model.base_model_digest} (to compare your copy: `raflora docs offline`)"
@@ -322,7 +324,7 @@ def _examples(
     if found.given:
         second = found.columns.get("text_pair_column") or found.columns.get("context_column")
         inputs = [found.given, *([second] if second else [])]
-        yield f"            {plain(' + '.join(inputs))}  ->  {plain(found.learnt) or 'the class that is marked'}"
+        yield f"            {plain(' + '.join(inputs))}  ->  {plain(found.target) or 'the class that is marked'}"
         reader = target_reader(task, labels, found.applied_to(config)) if task_spec(task).has_head else None
         if reader is not None:
             rows = mapped_table(Table(task, labels, rows, found.applied_to(config))).rows
@@ -340,7 +342,7 @@ def _target_of(row: Row, found: DetectedColumns, reader: TargetReader | None) ->
     with suppress(DataError):
         if reader is not None:
             return reader.shown(row)
-    return str(row.values.get(found.learnt, ""))
+    return str(row.values.get(found.target, ""))
 
 
 def _confirm(joining: JoinOptions) -> None:

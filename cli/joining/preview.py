@@ -15,14 +15,14 @@ from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.reports.quantities import DATA_SUMMARY, HEAD_STATISTICS, Wording
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
+from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
+from raflora.worker.agent.messages import HandshakeResult
+from raflora.worker.agent.privacy.ledger import is_per_person, trainings_in
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, WorkerConfig
-from raflora.worker.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
-from raflora.worker.messages import HandshakeResult
-from raflora.worker.privacy.ledger import is_per_person, trainings_in
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.supervision.process import TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
 from raflora.worker.trainer.tasks.data import columns_of, read_source
 from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
@@ -31,7 +31,7 @@ from raflora.worker.trainer_protocol import Preview
 _MAX_LISTED = 30  # classes
 
 
-async def data_lines(config: WorkerConfig, welcome: HandshakeResult) -> list[str]:
+async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
     """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead."""
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
@@ -40,12 +40,12 @@ async def data_lines(config: WorkerConfig, welcome: HandshakeResult) -> list[str
     quiet = config.model_copy(update={"log_level": "error"})  # the worker logs the same warnings when it starts
     try:
         found = await TrainerProcess(config.policy.max_task_seconds).preview(
-            Preview(quiet.model_dump_json(), welcome.order_for(1))
+            Preview(quiet.model_dump_json(), handshake.order_for(1))
         )
     except TaskFailed as error:
         return [f"not counted: {plain(str(error))}"]
-    task = welcome.model.task
-    return [plain(line) for line in _counts(found.summary, class_names(task, welcome.model.labels), task)]
+    task = handshake.model.task
+    return [plain(line) for line in _counts(found.summary, class_names(task, handshake.model.labels), task)]
 
 
 def record_lines(
@@ -66,36 +66,38 @@ def record_lines(
     return None, []
 
 
-def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
+def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     """List everything that this site sends under these settings."""
     policy = config.policy
-    if welcome.epsilon and not config.evaluator:
-        has_head = HEAD_STATISTICS.name in offer_by_settings(config, welcome).sent
-        has_counts = policy.sends_noised_counts and is_summing(config, welcome)
-        how = f"{'with' if policy.privacy else 'without'} noise; {disclosure.SUMMED.format(welcome.min_organisations)}"
+    if handshake.epsilon and not config.evaluator:
+        has_head = HEAD_STATISTICS.name in offer_by_settings(config, handshake).sent
+        has_counts = policy.sends_noised_counts and is_summing(config, handshake)
+        how = (
+            f"{'with' if policy.privacy else 'without'} noise; {disclosure.SUMMED.format(handshake.min_organisations)}"
+        )
         yield from (
             f"{one}, {how}" for one in disclosure.describe_noised_sums(has_head=has_head, has_counts=has_counts)
         )
     elif not config.evaluator:
         yield plain(
             disclosure.describe_update(
-                trains_core=welcome.trains_core,
-                has_extra_core=welcome.has_extra_core,
-                modules_to_save=welcome.model.modules_to_save,
-                fewest=welcome.min_organisations,
+                trains_core=handshake.trains_core,
+                has_extra_core=handshake.has_extra_core,
+                modules_to_save=handshake.model.modules_to_save,
+                fewest=handshake.min_organisations,
             )
         )
-    if welcome.min_organisations:
+    if handshake.min_organisations:
         yield disclosure.MASKING
-    yield from () if welcome.epsilon else _sums(config, welcome)
-    if offers_preprocessing(config, welcome):
-        settings = disclosure.describe_preprocessing(welcome.model.task)
+    yield from () if handshake.epsilon else _sums(config, handshake)
+    if offers_preprocessing(config, handshake):
+        settings = disclosure.describe_preprocessing(handshake.model.task)
         yield f"{settings} (to decline: --set policy.may_send_preprocessing=false)"
-    if policy.may_send_metrics and is_summing(config, welcome) and not welcome.epsilon:
-        seen = disclosure.SUMMED.format(welcome.min_organisations)
-        yield f"{disclosure.describe_metrics(welcome.model.task)}; {seen}"
-    elif policy.may_send_metrics and not is_summing(config, welcome):
-        yield disclosure.describe_metrics(welcome.model.task)
+    if policy.may_send_metrics and is_summing(config, handshake) and not handshake.epsilon:
+        seen = disclosure.SUMMED.format(handshake.min_organisations)
+        yield f"{disclosure.describe_metrics(handshake.model.task)}; {seen}"
+    elif policy.may_send_metrics and not is_summing(config, handshake):
+        yield disclosure.describe_metrics(handshake.model.task)
     if policy.may_send_gain and policy.may_send_metrics:
         yield disclosure.GAIN
     yield disclosure.PROGRESS
@@ -103,19 +105,19 @@ def upload_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str
     yield "never your records"
 
 
-def privacy_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
+def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     """State the site's privacy budget and its unit, and what a private federation leaves to the site."""
     if (budget := config.policy.privacy) is None:
-        if welcome.epsilon and not config.evaluator:
-            yield f"! no privacy budget, although the federation proposes epsilon {welcome.epsilon:g}"
+        if handshake.epsilon and not config.evaluator:
+            yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
         return
     per_person = is_per_person(trainings_in(config.state_dir), config)
     unit = f"person, by {plain(config.data.group_column or str(config.data.group_by))}" if per_person else "record"
     yield f"differential privacy with epsilon {budget.epsilon:g} per {unit}, for all that this worker ever trains"
-    usual = f"at most {DEFAULT_DELTA:g}" if welcome.epsilon else "a tenth of 1 / records"
+    usual = f"at most {DEFAULT_DELTA:g}" if handshake.epsilon else "a tenth of 1 / records"
     yield f"delta, the probability that the guarantee fails, is {format(budget.delta, 'g') if budget.delta else usual}"
-    if welcome.epsilon:
-        yield f"the federation proposes epsilon {welcome.epsilon:g} (for another budget: --epsilon N; 0 for none)"
+    if handshake.epsilon:
+        yield f"the federation proposes epsilon {handshake.epsilon:g} (for another budget: --epsilon N; 0 for none)"
         yield (
             f"this site adds only a part of the noise, so the guarantee holds if {disclosure.SHARED_NOISE}"
             if budget.shared_noise
@@ -125,12 +127,12 @@ def privacy_lines(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[st
         yield "what was sent stays in the model if the site withdraws; leave out opt-outs now, with data.opt_out"
 
 
-def consent_settings(config: WorkerConfig, welcome: HandshakeResult) -> list[str]:
+def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
     """Return the settings that record the consent, so that the site sends only what `upload_lines` announced."""
-    offer = offer_by_settings(config, welcome)
+    offer = offer_by_settings(config, handshake)
     sends = {one.setting: one.name in offer.sent for one in offer.statuses}
-    sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, welcome) else {}
-    sends |= {"may_send_own_results": False} if is_summing(config, welcome) else {}
+    sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
+    sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
 
 
@@ -159,10 +161,10 @@ def _first(items: Sequence[str]) -> str:
     return ", ".join(items[:_MAX_LISTED]) + (f" and {len(items) - _MAX_LISTED} more" if items[_MAX_LISTED:] else "")
 
 
-def _sums(config: WorkerConfig, welcome: HandshakeResult) -> Iterator[str]:
-    offer, limits, fewest = offer_by_settings(config, welcome), limits_of(config.policy), welcome.min_organisations
-    has_counts, is_summed = offer.counts is CountsStatus.SENT, is_summing(config, welcome)
-    wording = Wording(welcome.model.task, "you have", has_counts, limits.min_cell_size, is_summed)
+def _sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
+    offer, limits, fewest = offer_by_settings(config, handshake), limits_of(config.policy), handshake.min_organisations
+    has_counts, is_summed = offer.counts is CountsStatus.SENT, is_summing(config, handshake)
+    wording = Wording(handshake.model.task, "you have", has_counts, limits.min_cell_size, is_summed)
     for one, status in offer.statuses.items():
         seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))
         if fewest and (one is HEAD_STATISTICS or is_summed):

@@ -27,8 +27,8 @@ from raflora.cli.watching.training_screen import verdict_line
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
+from raflora.worker.agent.personalization.messages import reason_in
 from raflora.worker.config import WorkerConfig
-from raflora.worker.personalization.messages import reason_in
 
 _SHOWN_METRICS = 4  # metric columns that fit next to site and rank
 

@@ -12,8 +12,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.ranks import grant_rank
 from raflora.coordinator.federation.state import MeasuredMemory, Profile, RankPolicy, Rules
 from raflora.coordinator.manifest import rules_of
+from raflora.worker.agent.profiling.measurement import FILE_NAME, read_probe
 from raflora.worker.config import WorkerConfig
-from raflora.worker.profiling.measurement import FILE_NAME, read_probe
 
 _GROUP = re.compile(r"([0-9]{1,4})x([0-9]{1,6})")
 _SITE = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,99})=([0-9]{1,4})(?::([0-9]{1,12}))?")

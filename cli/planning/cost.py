@@ -144,114 +144,114 @@ class FederationPlan:
     warnings: tuple[str, ...]
 
 
-def plan_federation(question: PlanInputs) -> FederationPlan:
+def plan_federation(inputs: PlanInputs) -> FederationPlan:
     """Compute the plan. Requires at least one site, and no site rank above the global rank."""
-    config, sites = question.config, question.sites
+    config, sites = inputs.config, inputs.sites
     rounds = config.rounds
     cohort = min(len(sites), max(rounds.min_clients, part_of(rounds.fraction, len(sites))))
     ranks = sorted({site.rank for site in sites})
-    cohort_bytes = (_cohort_bytes(question, cohort, _download_bytes), _cohort_bytes(question, cohort, _update_bytes))
-    levels = tuple(_level(question, rank, cohort_bytes) for rank in ranks)
-    aggregation = aggregation_seconds(question, cohort)
+    cohort_bytes = (_cohort_bytes(inputs, cohort, _download_bytes), _cohort_bytes(inputs, cohort, _update_bytes))
+    levels = tuple(_level(inputs, rank, cohort_bytes) for rank in ranks)
+    aggregation = aggregation_seconds(inputs, cohort)
     slowest = max((level.transfer_seconds + level.training_seconds for level in levels), default=0.0)
     is_known = all(level.training_seconds for level in levels)
     round_seconds = slowest + aggregation if is_known else 0.0  # requires the speed at every rank
-    partitions = _partitions(question, cohort)
+    partitions = _partitions(inputs, cohort)
     census = [(site.rank, weight) for site, weight in zip(sites, weights_of(sites), strict=True)]
     return FederationPlan(
         levels=levels,
-        traffic=_traffic(question, levels, cohort),
+        traffic=_traffic(inputs, levels, cohort),
         cohort=cohort,
         aggregation_seconds=aggregation,
         round_seconds=round_seconds,
         partitions=partitions,
         forecast=forecast_collapse(census, cohort),
-        warnings=(*_warnings(question, partitions, round_seconds), *_above_default_policy(levels)),
+        warnings=(*_warnings(inputs, partitions, round_seconds), *_above_default_policy(levels)),
     )
 
 
-def _cohort_bytes(question: PlanInputs, cohort: int, size_of: Callable[[PlanInputs, int], int]) -> int:
+def _cohort_bytes(inputs: PlanInputs, cohort: int, size_of: Callable[[PlanInputs, int], int]) -> int:
     """Return the expected total size of one transfer by every site in a sampled cohort."""
-    sizes = {rank: size_of(question, rank) for rank in {site.rank for site in question.sites}}
-    return round(sum(sizes[site.rank] for site in question.sites) * cohort / len(question.sites))
+    sizes = {rank: size_of(inputs, rank) for rank in {site.rank for site in inputs.sites}}
+    return round(sum(sizes[site.rank] for site in inputs.sites) * cohort / len(inputs.sites))
 
 
-def _slice_bytes(question: PlanInputs, rank: int) -> int:
-    return Layout(question.trained_spec, rank, WireDtype(question.config.adapter.wire_dtype)).size_bytes
+def _slice_bytes(inputs: PlanInputs, rank: int) -> int:
+    return Layout(inputs.trained_spec, rank, WireDtype(inputs.config.adapter.wire_dtype)).size_bytes
 
 
-def _update_bytes(question: PlanInputs, rank: int) -> int:
-    spec = trained_spec(question.spec, rank, question.setting)
-    if question.config.aggregation.epsilon:
-        return WIDE_WORD_BYTES * gradient_size(question.spec, rank)
-    if question.config.aggregation.masked:
-        return vector_bytes(spec if question.config.adapter.core else question.trained_spec, rank)
-    return Layout(spec, rank, WireDtype(question.config.adapter.wire_dtype)).size_bytes
+def _update_bytes(inputs: PlanInputs, rank: int) -> int:
+    spec = trained_spec(inputs.spec, rank, inputs.setting)
+    if inputs.config.aggregation.epsilon:
+        return WIDE_WORD_BYTES * gradient_size(inputs.spec, rank)
+    if inputs.config.aggregation.masked:
+        return vector_bytes(spec if inputs.config.adapter.core else inputs.trained_spec, rank)
+    return Layout(spec, rank, WireDtype(inputs.config.adapter.wire_dtype)).size_bytes
 
 
-def _statistics_bytes(question: PlanInputs) -> int:
+def _statistics_bytes(inputs: PlanInputs) -> int:
     """Return what a site uploads for a closed-form head. A site with DP-SGD sends nothing."""
-    config = question.config
-    layer = output_layer_for(question.spec, config.model.task, len(config.model.labels))
+    config = inputs.config
+    layer = output_layer_for(inputs.spec, config.model.task, len(config.model.labels))
     if config.adapter.head != "closed-form" or layer is None or layer.width > MAX_WIDTH:
         return 0
     if config.aggregation.epsilon:
         return WIDE_WORD_BYTES * sum(head_size(query, layer) for query in HEAD_QUERIES)
     layout = StatisticsLayout(layer, sums_impurity=config.adapter.core)
     size_bytes = WIDE_WORD_BYTES * layout.num_words if config.aggregation.masked else layout.size_bytes
-    return 0 if question.setting.is_private else size_bytes
+    return 0 if inputs.setting.is_private else size_bytes
 
 
-def _drift_disk_bytes(question: PlanInputs) -> int:
-    """Return the size of the two results and the drift that a site keeps (worker/drift_store.py)."""
+def _drift_disk_bytes(inputs: PlanInputs) -> int:
+    """Return the size of the two results and the drift that a site keeps (worker/agent/drift_store.py)."""
     training, rank, spec = (
-        question.config.training,
-        question.setting.extra_core_rank,
-        AdapterSpec(question.spec.modules),
+        inputs.config.training,
+        inputs.setting.extra_core_rank,
+        AdapterSpec(inputs.spec.modules),
     )
-    if not (rank and training.core_optimizer == "muon" and training.drift_correction) or question.setting.is_private:
+    if not (rank and training.core_optimizer == "muon" and training.drift_correction) or inputs.setting.is_private:
         return 0
     return 2 * Layout(spec, rank).size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
 
 
-def _remainder_bytes(question: PlanInputs, rank: int) -> int:
-    return remainder_bytes(question.spec, question.config.adapter, rank)
+def _remainder_bytes(inputs: PlanInputs, rank: int) -> int:
+    return remainder_bytes(inputs.spec, inputs.config.adapter, rank)
 
 
-def _download_bytes(question: PlanInputs, rank: int) -> int:
-    return _slice_bytes(question, rank) + _remainder_bytes(question, rank)
+def _download_bytes(inputs: PlanInputs, rank: int) -> int:
+    return _slice_bytes(inputs, rank) + _remainder_bytes(inputs, rank)
 
 
-def _level(question: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> LevelPlan:
+def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> LevelPlan:
     """Plan one rank. `cohort_bytes` is the concurrent (download, upload) traffic on the coordinator's link."""
-    spec = question.trained_spec
-    sites = [site for site in question.sites if site.rank == rank]
-    size_bytes, remainder_bytes = _slice_bytes(question, rank), _remainder_bytes(question, rank)
-    update_spec, update_bytes = trained_spec(question.spec, rank, question.setting), _update_bytes(question, rank)
-    frozen_ranks = question.config.adapter.global_rank - rank if remainder_bytes else 0
-    links, (all_down, all_up) = question.links, cohort_bytes
+    spec = inputs.trained_spec
+    sites = [site for site in inputs.sites if site.rank == rank]
+    size_bytes, remainder_bytes = _slice_bytes(inputs, rank), _remainder_bytes(inputs, rank)
+    update_spec, update_bytes = trained_spec(inputs.spec, rank, inputs.setting), _update_bytes(inputs, rank)
+    frozen_ranks = inputs.config.adapter.global_rank - rank if remainder_bytes else 0
+    links, (all_down, all_up) = inputs.links, cohort_bytes
     step, one_by_one = (
-        footprint_of(question.spec, rank, question.base, setting, frozen_ranks=frozen_ranks)
-        for setting in (question.setting, replace(question.setting, micro_batch=1))
+        footprint_of(inputs.spec, rank, inputs.base, setting, frozen_ranks=frozen_ranks)
+        for setting in (inputs.setting, replace(inputs.setting, micro_batch=1))
     )
     measured = [site.profile.measured for site in sites if site.profile.measured is not None]
     memories = [site.profile.memory_bytes for site in sites if site.profile.memory_bytes]
     return LevelPlan(
         rank=rank,
         sites=tuple(site.name for site in sites),
-        lora_parameters=count_parameters(spec, rank) - sum(prod(tensor.shape) for tensor in question.spec.tensors),
-        trained_parameters=count_trained_parameters(update_spec, rank, freezes_lora_A=question.setting.freezes_lora_A),
+        lora_parameters=count_parameters(spec, rank) - sum(prod(tensor.shape) for tensor in inputs.spec.tensors),
+        trained_parameters=count_trained_parameters(update_spec, rank, freezes_lora_A=inputs.setting.freezes_lora_A),
         slice_bytes=size_bytes,
         remainder_bytes=remainder_bytes,
         update_bytes=update_bytes,
-        statistics_bytes=_statistics_bytes(question),
-        drift_disk_bytes=_drift_disk_bytes(question),
+        statistics_bytes=_statistics_bytes(inputs),
+        drift_disk_bytes=_drift_disk_bytes(inputs),
         footprint=step,
         least_bytes=one_by_one.total_bytes,
         measured_bytes=max((each.base_bytes + rank * each.bytes_per_rank for each in measured), default=0),
         memory_bytes=min(memories, default=0),
         transfer_seconds=links.seconds(size_bytes + remainder_bytes, all_down) + links.seconds(update_bytes, all_up),
-        training_seconds=slowest_training(question.config, sites),
+        training_seconds=slowest_training(inputs.config, sites),
     )
 
 
@@ -276,15 +276,15 @@ def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
     return training.local_epochs * site.profile.num_examples / speed if site.knows_examples else 0.0
 
 
-def aggregation_seconds(question: PlanInputs, cohort: int) -> float:
+def aggregation_seconds(inputs: PlanInputs, cohort: int) -> float:
     """Estimate the time for one round's decompositions of all modules, divided among the aggregation processes."""
     # The widest possible stack comes from the cohort with the largest ranks.
-    width = sum(sorted((site.rank for site in question.sites), reverse=True)[:cohort])
-    rank = question.config.adapter.global_rank
-    total = sum(_aggregation_flops(module, width, rank) for module in question.trained_spec.modules)
-    if question.setting.trains_core:  # only the core matrices' singular values are computed, for the report
-        total = _FLOPS_OF_VALUES * rank**3 * len(question.spec.modules)
-    return total / AGGREGATION_FLOPS / max(1, question.config.aggregation.processes)
+    width = sum(sorted((site.rank for site in inputs.sites), reverse=True)[:cohort])
+    rank = inputs.config.adapter.global_rank
+    total = sum(_aggregation_flops(module, width, rank) for module in inputs.trained_spec.modules)
+    if inputs.setting.trains_core:  # only the core matrices' singular values are computed, for the report
+        total = _FLOPS_OF_VALUES * rank**3 * len(inputs.spec.modules)
+    return total / AGGREGATION_FLOPS / max(1, inputs.config.aggregation.processes)
 
 
 def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:
@@ -297,8 +297,8 @@ def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:
     return qr + 2 * short * width * long + 22 * short**2 * long
 
 
-def _traffic(question: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Traffic:
-    rounds, number = question.config.rounds, len(question.sites)
+def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Traffic:
+    rounds, number = inputs.config.rounds, len(inputs.sites)
     drawn = cohort / number
     every, last = rounds.evaluate_every, rounds.num_rounds
     evaluated = sum(done % every == 0 or done == last for done in range(1, last + 1)) if every else 0
@@ -322,9 +322,9 @@ def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
     return tuple(site.profile.num_examples if site.knows_examples else mean for site in sites)
 
 
-def _partitions(question: PlanInputs, cohort: int) -> tuple[PlannedPartition, ...]:
+def _partitions(inputs: PlanInputs, cohort: int) -> tuple[PlannedPartition, ...]:
     """Return the rank partitions, bounded by the sites' ranks, the configured levels and the global rank."""
-    sites, config = question.sites, question.config
+    sites, config = inputs.sites, inputs.config
     bounds = sorted({site.rank for site in sites} | set(config.ranks.levels) | {config.adapter.global_rank})
     weights = weights_of(sites)
     partitions = []
@@ -336,31 +336,31 @@ def _partitions(question: PlanInputs, cohort: int) -> tuple[PlannedPartition, ..
     return tuple(partitions)
 
 
-def _warnings(question: PlanInputs, partitions: Sequence[PlannedPartition], round_seconds: float) -> tuple[str, ...]:
-    rounds = question.config.rounds
+def _warnings(inputs: PlanInputs, partitions: Sequence[PlannedPartition], round_seconds: float) -> tuple[str, ...]:
+    rounds = inputs.config.rounds
     warnings = []
-    if len(question.sites) < rounds.min_clients:
+    if len(inputs.sites) < rounds.min_clients:
         warnings.append(
-            f"{len(question.sites)} sites, but rounds.min_clients is {rounds.min_clients}: no round would open"
+            f"{len(inputs.sites)} sites, but rounds.min_clients is {rounds.min_clients}: no round would open"
         )
-    floor, masked = question.config.aggregation.weight_floor, question.config.aggregation.masked
+    floor, masked = inputs.config.aggregation.weight_floor, inputs.config.aggregation.masked
     if masked:
-        fewest = question.config.aggregation.min_organisations
+        fewest = inputs.config.aggregation.min_organisations
         rare = [p for p in partitions if 0 < p.sites < fewest]
-        if not question.config.adapter.core:
+        if not inputs.config.adapter.core:
             warnings += [too_few_organizations_warning(p.low, p.high, p.sites, fewest) for p in rare]
         elif rare and rare[0].low:
             warnings.append(
                 f"no site will train above rank {rare[0].low}, because secure aggregation needs {fewest} organizations "
                 "at a rank; the larger sites will need less than is listed, and the cores train all directions"
             )
-        warnings += [why for site in question.sites for why in _too_few_batches(site, question.config.training)]
+        warnings += [why for site in inputs.sites for why in _too_few_batches(site, inputs.config.training)]
     # A core matrix still trains ranks that no slice covers. Secure aggregation has its own warning for few sites above.
-    seen = [p for p in partitions if not (masked if p.sites else question.config.adapter.core)]
+    seen = [p for p in partitions if not (masked if p.sites else inputs.config.adapter.core)]
     warnings += [_few_owners(p, floor) for p in seen if p.sites < FEW_OWNERS]
     if not floor and not masked and any(partition.sites == 1 for partition in partitions):
         warnings.append("add a second site for each of these ranks, or set aggregation.weight_floor (for example, 0.3)")
-    warnings += [why for site in question.sites for why in _too_large(site, question.config.ranks.memory_share)]
+    warnings += [why for site in inputs.sites for why in _too_large(site, inputs.config.ranks.memory_share)]
     if round_seconds > rounds.round_deadline_seconds:
         warnings.append(
             f"a round takes about {round_seconds:,.0f} s, but rounds.round_deadline_seconds is "

@@ -15,9 +15,9 @@ from raflora.cli.planning.cost import PlanInputs, PlannedSite, slowest_training,
 from raflora.common.privacy.noise import gaussian_mu
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.coordinator.config import TrainingConfig
+from raflora.worker.agent.privacy.accounting import MAX_NOISE, MIN_DELTA, MIN_NOISE, noise_for
+from raflora.worker.agent.privacy.budget import delta_of
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.privacy.accounting import MAX_NOISE, MIN_DELTA, MIN_NOISE, noise_for
-from raflora.worker.privacy.budget import delta_of
 
 PRIVATE_STEP = 1.3  # relative time of a DP-SGD step if no probe measured it (`python -m benchmarks.worker_step`)
 LARGEST_BATCH = 4096
@@ -61,17 +61,17 @@ class PrivateForecast:
 
 
 def forecast_private(
-    question: PlanInputs, budget: PrivacyPolicy, cohort: int, clarity: UtilityCurve = LORA
+    inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, clarity: UtilityCurve = LORA
 ) -> PrivateForecast | None:
     """Forecast the accuracy for each batch size. Returns None if no site's number of records is known."""
-    if not any(site.knows_examples for site in question.sites):
+    if not any(site.knows_examples for site in inputs.sites):
         return None
-    batches = tuple(_batch(question, budget, cohort, size, clarity) for size in _sizes(question))
+    batches = tuple(_batch(inputs, budget, cohort, size, clarity) for size in _sizes(inputs))
     best = batches[0]
     for batch in batches[1:]:
         if batch.gain_kept > best.gain_kept + _MIN_GAIN_PER_DOUBLING * math.log2(batch.size / best.size):
             best = batch
-    return PrivateForecast(budget, batches, best, small_sites(question.sites))
+    return PrivateForecast(budget, batches, best, small_sites(inputs.sites))
 
 
 def small_sites(sites: Sequence[PlannedSite]) -> tuple[str, ...]:
@@ -139,27 +139,27 @@ def _delta_of(budget: PrivacyPolicy, records: int) -> float:
     return max(MIN_DELTA, delta_of(budget, records))
 
 
-def _sizes(question: PlanInputs) -> Iterator[int]:
+def _sizes(inputs: PlanInputs) -> Iterator[int]:
     """Yield the planned batch size, then doublings that fit the largest site (every site with secure aggregation)."""
-    known = [site.profile.num_examples for site in question.sites if site.knows_examples]
-    most = (min(known) - 1) // (MIN_BATCHES - 1) if question.config.aggregation.masked else max(known)
-    size = question.config.training.batch_size
+    known = [site.profile.num_examples for site in inputs.sites if site.knows_examples]
+    most = (min(known) - 1) // (MIN_BATCHES - 1) if inputs.config.aggregation.masked else max(known)
+    size = inputs.config.training.batch_size
     yield size
     while (size := 2 * size) <= min(most, LARGEST_BATCH):
         yield size
 
 
-def _batch(question: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, clarity: UtilityCurve) -> Batch:
-    planned = question.config.training
+def _batch(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, clarity: UtilityCurve) -> Batch:
+    planned = inputs.config.training
     epochs = 0.0 if planned.local_steps else planned.local_epochs * size / planned.batch_size
     training = planned.model_copy(update={"batch_size": size, "local_epochs": epochs or planned.local_epochs})
-    weights, rounds = weights_of(question.sites), question.config.rounds.num_rounds
+    weights, rounds = weights_of(inputs.sites), inputs.config.rounds.num_rounds
     lasting = budget.rounds or rounds
     each = {records: _steps(training, records) for records in set(weights)}
     steps = {records: min(rounds, lasting) * count for records, count in each.items()}
     noise = noise_multipliers(budget, size, {records: lasting * count for records, count in each.items()})
-    config, ranks = question.config.model_copy(update={"training": training}), {site.rank for site in question.sites}
-    seconds = [slowest_training(config, [site for site in question.sites if site.rank == rank]) for rank in ranks]
+    config, ranks = inputs.config.model_copy(update={"training": training}), {site.rank for site in inputs.sites}
+    seconds = [slowest_training(config, [site for site in inputs.sites if site.rank == rank]) for rank in ranks]
     return Batch(
         size,
         epochs,

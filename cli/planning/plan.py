@@ -32,8 +32,8 @@ from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.initialization import read_spec
+from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
-from raflora.worker.guard.policy_file import with_policy_file
 
 _MAX_LENGTH = 256  # the worker's default
 _GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (only config.json is read)"
@@ -134,7 +134,7 @@ def plan(
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
     census = sites_of(config, Census(sites, site, probe, examples, is_private=budget is not None))
-    question = PlanInputs(
+    inputs = PlanInputs(
         config=config,
         spec=spec,
         base=base,
@@ -142,26 +142,26 @@ def plan(
         sites=census.sites,
         links=Links(links.mbit, links.coordinator_mbit),
     )
-    _print_plan(question, census, budget, format)
+    _print_plan(inputs, census, budget, format)
 
 
-def _print_plan(question: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
-    answer, notes = plan_federation(question), census.notes
+def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
+    answer, notes = plan_federation(inputs), census.notes
     private, sums = None, None
-    if budget is not None and question.config.aggregation.epsilon:
-        sums = forecast_sums(question, budget)
+    if budget is not None and inputs.config.aggregation.epsilon:
+        sums = forecast_sums(inputs, budget)
     elif budget is not None:
-        setting, table = question.setting, pages_folder() / TABLE
+        setting, table = inputs.setting, pages_folder() / TABLE
         curve, caveats = utility_curve_for(
             table, trains_core=setting.trains_core, has_extra_core=setting.extra_core_rank > 0
         )
-        private = forecast_private(question, budget, answer.cohort, curve)
+        private = forecast_private(inputs, budget, answer.cohort, curve)
         notes += () if private is None else (*caveats, _DESIGN_NOTE)
     if budget is not None and private is None and sums is None:
         notes += (_NEEDS_RECORDS,)
-    if budget is not None and question.config.rounds.evaluate_every and not question.config.aggregation.epsilon:
+    if budget is not None and inputs.config.rounds.evaluate_every and not inputs.config.aggregation.epsilon:
         notes += (_NO_EVALUATION_NOTE,)
-    assumed = PlanAssumptions(question, census.named, notes, says_what_privacy_costs=bool(private or sums))
+    assumed = PlanAssumptions(inputs, census.named, notes, says_what_privacy_costs=bool(private or sums))
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
         report |= {"noised_sums": asdict(sums)} if sums else {}

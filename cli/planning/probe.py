@@ -10,23 +10,20 @@ from typing import Annotated, TypeVar
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
 
-from raflora.cli.planning.probe_federation import welcome_from_coordinator, welcome_from_file
+from raflora.cli.planning.probe_federation import handshake_from_coordinator, handshake_from_file
 from raflora.cli.planning.probe_screen import ProbeReport, ProbeScreen, as_json, screen_of
 from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import BaseModelMismatch, ConfigError
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.worker.auth.identity import lock_state_dir
-from raflora.worker.config import WorkerConfig
-from raflora.worker.distributed.accelerate_file import apply_launch_options
-from raflora.worker.distributed.options import LaunchOptions
-from raflora.worker.gpu_sharing.scheduler import DeviceScheduler
-from raflora.worker.guard import policy, validation
-from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.messages import HandshakeResult
-from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Probe, Quantization, write_probe
-from raflora.worker.profiling.proposal import (
+from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
+from raflora.worker.agent.guard import policy, validation
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.messages import HandshakeResult
+from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Probe, Quantization, write_probe
+from raflora.worker.agent.profiling.proposal import (
     MAX_LEVELS,
     CannotMeasure,
     SearchResult,
@@ -34,8 +31,11 @@ from raflora.worker.profiling.proposal import (
     default_levels,
     propose,
 )
-from raflora.worker.supervision.process import TaskFailed, TrainerDied
-from raflora.worker.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.config import WorkerConfig
+from raflora.worker.distributed.accelerate_file import apply_launch_options
+from raflora.worker.distributed.options import LaunchOptions
 from raflora.worker.trainer_protocol import DryRun, DryRunDone, ModelOrder
 
 MIN_STEPS = 3  # including two warm-up steps
@@ -92,19 +92,21 @@ async def probe(
     set_up_logs("text", "warning")
     settings = with_policy_file(settings)
     with lock_state_dir(settings.state_dir):
-        welcome = (
-            welcome_from_file(federation) if federation else await welcome_from_coordinator(settings, timeout_seconds)
+        handshake = (
+            handshake_from_file(federation)
+            if federation
+            else await handshake_from_coordinator(settings, timeout_seconds)
         )
-        validation.check_handshake(welcome)
-        policy.check_handshake(settings.policy, welcome)
-        question = _question(settings, asked, welcome, measuring)
+        validation.check_handshake(handshake)
+        policy.check_handshake(settings.policy, handshake)
+        space = _search_space(settings, asked, handshake, measuring)
         with ProbeScreen() as screen:
             trainer = TrainerProcess(settings.policy.max_task_seconds, turns=DeviceScheduler(settings))
             async with trainer.turn("probe", on_wait=screen.waits):
                 answer = await run_measurements(
-                    ProbeContext(settings, welcome, measuring.steps, trainer), question, screen
+                    ProbeContext(settings, handshake, measuring.steps, trainer), space, screen
                 )
-        found = ProbeReport(settings, question, answer, _save_probe(settings, welcome, question, answer))
+        found = ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer))
     if format == "json":
         print(json.dumps(as_json(found), indent=2))
     else:
@@ -130,22 +132,22 @@ def _check(settings: WorkerConfig, asked: LaunchOptions, measuring: ProbeOptions
         raise Failed('`raflora probe` needs torch and peft; install them with: pip install "raflora[worker]"')
 
 
-def _question(
-    settings: WorkerConfig, asked: LaunchOptions, welcome: HandshakeResult, measuring: ProbeOptions
+def _search_space(
+    settings: WorkerConfig, asked: LaunchOptions, handshake: HandshakeResult, measuring: ProbeOptions
 ) -> SearchSpace:
-    batch_size = measuring.batch_size or welcome.batch_size
+    batch_size = measuring.batch_size or handshake.batch_size
     if not batch_size:
         raise ConfigError("this version of the coordinator does not report its batch size; pass --batch-size N")
     quantizations = _QUANTIZATIONS if settings.policy.privacy is None else _DP_QUANTIZATIONS
     return SearchSpace(
-        levels=_levels(settings, welcome, measuring.levels),
+        levels=_levels(settings, handshake, measuring.levels),
         batch_size=_share_of_one_process(batch_size, asked.processes),
         memory_batch=settings.batch_size,
         quantizations=_choices_for(settings, "quantization", quantizations, settings.model.quantization),
         checkpointings=_choices_for(
             settings, "gradient_checkpointing", (False, True), settings.model.gradient_checkpointing
         ),
-        memory_share=measuring.memory_share or welcome.memory_share or DEFAULT_MEMORY_SHARE,
+        memory_share=measuring.memory_share or handshake.memory_share or DEFAULT_MEMORY_SHARE,
     )
 
 
@@ -159,16 +161,16 @@ def _choices_for(settings: WorkerConfig, key: str, choices: tuple[Choice, ...], 
     return (chosen,) if key in settings.model.model_fields_set else choices
 
 
-def _levels(settings: WorkerConfig, welcome: HandshakeResult, wanted: str) -> tuple[int, ...]:
+def _levels(settings: WorkerConfig, handshake: HandshakeResult, wanted: str) -> tuple[int, ...]:
     """Return the candidate ranks in ascending order, within the federation's and the site's limits.
 
     In a core-only federation, every site uses the global rank. Raises ConfigError if the levels are invalid.
     """
-    if welcome.trains_core:
-        return (welcome.model.global_rank,)
-    most = min(welcome.model.global_rank, settings.policy.max_rank)
+    if handshake.trains_core:
+        return (handshake.model.global_rank,)
+    most = min(handshake.model.global_rank, settings.policy.max_rank)
     if not wanted:
-        levels = welcome.rank_levels or default_levels(most)
+        levels = handshake.rank_levels or default_levels(most)
     else:
         try:
             levels = tuple(sorted({int(level) for level in wanted.split(",")}))
@@ -178,7 +180,7 @@ def _levels(settings: WorkerConfig, welcome: HandshakeResult, wanted: str) -> tu
     if not allowed:
         raise ConfigError(
             f"levels {list(levels)}: none is between 1 and {most} (the federation's global rank is "
-            f"{welcome.model.global_rank}, and this site's policy.max_rank is {settings.policy.max_rank})"
+            f"{handshake.model.global_rank}, and this site's policy.max_rank is {settings.policy.max_rank})"
         )
     if len(allowed) > MAX_LEVELS:
         raise ConfigError(f"levels: found {len(allowed)}, but at most {MAX_LEVELS} can be measured; pass --levels")
@@ -190,26 +192,26 @@ class ProbeContext:
     """The settings and the trainer process used for the measurements."""
 
     settings: WorkerConfig
-    welcome: HandshakeResult
+    handshake: HandshakeResult
     steps: int
     trainer: TrainerProcess
 
 
-async def run_measurements(bench: ProbeContext, question: SearchSpace, screen: ProbeScreen) -> SearchResult:
+async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: ProbeScreen) -> SearchResult:
     """Run the measurements in trainer processes, so that running out of memory does not stop the probe itself.
 
     Raises TaskFailed if nothing can be measured, or BaseModelMismatch, PolicyRefused or ConfigError.
     """
-    settings, model = bench.settings, bench.welcome.model
+    settings, model = bench.settings, bench.handshake.model
     model_request = ModelOrder(
         task=model.task,
         labels=model.labels,
         target_modules=model.target_modules,
         modules_to_save=model.modules_to_save,
-        lora_rank=question.levels[0],
+        lora_rank=space.levels[0],
         seed=model.seed,
-        trains_core=bench.welcome.trains_core,
-        extra_core_rank=bench.welcome.extra_core_rank,
+        trains_core=bench.handshake.trains_core,
+        extra_core_rank=bench.handshake.extra_core_rank,
     )
 
     async def measure(attempt: Attempt) -> DryRunDone:
@@ -221,8 +223,8 @@ async def run_measurements(bench: ProbeContext, question: SearchSpace, screen: P
             attempt.lora_rank,
             attempt.micro_batch,
             bench.steps,
-            bench.welcome.lora_dropout,
-            frozen_ranks=model.global_rank - attempt.lora_rank if bench.welcome.gives_whole_adapter else 0,
+            bench.handshake.lora_dropout,
+            frozen_ranks=model.global_rank - attempt.lora_rank if bench.handshake.gives_whole_adapter else 0,
         )
         screen.begun(attempt)
         try:
@@ -234,30 +236,30 @@ async def run_measurements(bench: ProbeContext, question: SearchSpace, screen: P
             screen.failed(attempt, str(error))
             raise CannotMeasure(error.reason, str(error)) from None
         screen.measured(attempt, done)
-        _check_base_model(settings, bench.welcome, done.base_model_digest)
+        _check_base_model(settings, bench.handshake, done.base_model_digest)
         return done
 
     try:
-        return await propose(question, measure)
+        return await propose(space, measure)
     except CannotMeasure as error:
         raise TaskFailed(error.word, str(error)) from None
     finally:
         await bench.trainer.stop()
 
 
-def _check_base_model(settings: WorkerConfig, welcome: HandshakeResult, digest: str) -> None:
+def _check_base_model(settings: WorkerConfig, handshake: HandshakeResult, digest: str) -> None:
     """Raise BaseModelMismatch or PolicyRefused, so that no further measurements use the wrong weights."""
-    wanted = welcome.model.base_model_digest
+    wanted = handshake.model.base_model_digest
     if wanted and digest != wanted:
         raise BaseModelMismatch(
             f"model.path {settings.model.path} contains the base model {digest[:12]}, but the federation "
-            f"{welcome.federation} trains {wanted[:12]} ({welcome.model.base_model})"
+            f"{handshake.federation} trains {wanted[:12]} ({handshake.model.base_model})"
         )
     policy.check_base_model(settings.policy, digest, "model.path")
 
 
 def _save_probe(
-    settings: WorkerConfig, welcome: HandshakeResult, question: SearchSpace, answer: SearchResult
+    settings: WorkerConfig, handshake: HandshakeResult, space: SearchSpace, answer: SearchResult
 ) -> Probe | None:
     """Write probe.json and return its content. If nothing was measured, delete any earlier file and return None."""
     if answer.machine is None:
@@ -266,18 +268,18 @@ def _save_probe(
         return None
     found = Probe(
         base_model_digest=answer.machine.base_model_digest,
-        task=welcome.model.task,
-        target_modules=welcome.model.target_modules,
-        modules_to_save=welcome.model.modules_to_save,
-        lora_dropout=welcome.lora_dropout,
-        batch_size=question.batch_size,
+        task=handshake.model.task,
+        target_modules=handshake.model.target_modules,
+        modules_to_save=handshake.model.modules_to_save,
+        lora_dropout=handshake.lora_dropout,
+        batch_size=space.batch_size,
         max_length=settings.data.max_length,
         dtype=settings.model.dtype,
         memory_batch=settings.batch_size,
         device=answer.machine.device,
         memory_bytes=answer.machine.memory_bytes,
-        memory_share=question.memory_share,
-        trains_core=welcome.trains_core,
+        memory_share=space.memory_share,
+        trains_core=handshake.trains_core,
         is_private=settings.policy.privacy is not None,
         measurements=answer.measurements,
         failures=answer.failures,

@@ -15,9 +15,9 @@ from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.tasks import task_spec
 from raflora.common.text.formatting import human_bytes
+from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
+from raflora.worker.agent.profiling.proposal import SearchResult, SearchSpace
 from raflora.worker.config import WorkerConfig
-from raflora.worker.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
-from raflora.worker.profiling.proposal import SearchResult, SearchSpace
 from raflora.worker.trainer_protocol import DryRunDone, ProgressMade
 
 
@@ -26,7 +26,7 @@ class ProbeReport:
     """The inputs and results of a probe."""
 
     settings: WorkerConfig
-    question: SearchSpace
+    space: SearchSpace
     answer: SearchResult
     probe: Probe | None
 
@@ -177,7 +177,7 @@ def _advice(found: ProbeReport) -> Iterator[str]:
     yield f"proposal: {name_of(proposal)}; {human_bytes(proposal.line.base_bytes)}{more}"
     launch = found.settings.launch
     if launch.is_group:
-        share = f"{counted(found.question.batch_size, 'example')} per batch"
+        share = f"{counted(found.space.batch_size, 'example')} per batch"
         unknown = "; how launch.command splits the batch is unknown" if launch.command else ""
         yield f"measured: one process of the group on one GPU, with the full base model and {share}{unknown}"
     for setting in _to_set(found.settings, proposal):
@@ -204,7 +204,7 @@ def _to_set(settings: WorkerConfig, proposal: Proposal) -> Iterator[str]:
 
 
 def _when_nothing_fits(found: ProbeReport) -> Iterator[str]:
-    question, answer = found.question, found.answer
+    space, answer = found.space, found.answer
     smallest: Measurement | None = min(answer.measurements, key=lambda m: m.peak_bytes, default=None)
     tried = f"{counted(len(answer.measurements) + len(answer.failures), 'setting')} tried"
     if smallest is None or found.probe is None:
@@ -216,12 +216,12 @@ def _when_nothing_fits(found: ProbeReport) -> Iterator[str]:
         )
     if found.probe is None or not task_spec(found.probe.task).reads_files:
         yield f"try a smaller data.max_length (now {found.settings.data.max_length})"
-    if "4bit" not in question.quantizations:
-        yield f'allow quantization: remove model.quantization (now "{question.quantizations[0]}")'
+    if "4bit" not in space.quantizations:
+        yield f'allow quantization: remove model.quantization (now "{space.quantizations[0]}")'
     elif any(f.quantization != "none" and f.reason == "model_error" for f in answer.failures):
         yield 'install quantization support: pip install "raflora[quantized]"'
-    if True not in question.checkpointings:
+    if True not in space.checkpointings:
         yield "allow gradient checkpointing: remove model.gradient_checkpointing"
-    if question.levels[0] > 1:
-        yield f"try smaller ranks: --levels 1,2,4 (the smallest was {question.levels[0]})"
+    if space.levels[0] > 1:
+        yield f"try smaller ranks: --levels 1,2,4 (the smallest was {space.levels[0]})"
     yield "ask the operator for fewer target_modules, or for a smaller base model"

@@ -6,8 +6,8 @@ from raflora.cli.planning.cost import PlanInputs, weights_of
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.privacy.noise import Budget, whole_variance
 from raflora.coordinator.global_adapter.noised_sums import expected_gain
+from raflora.worker.agent.privacy.budget import sum_delta
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.privacy.budget import sum_delta
 
 
 @dataclass(frozen=True)
@@ -31,12 +31,12 @@ class SumsForecast:
         )
 
 
-def forecast_sums(question: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | None:
+def forecast_sums(inputs: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | None:
     """Return the estimate if every site has this budget, or None if no site's number of records is known."""
-    if not any(site.knows_examples for site in question.sites):
+    if not any(site.knows_examples for site in inputs.sites):
         return None
-    model, records = question.config.model, weights_of(question.sites)
-    if (layer := output_layer_for(question.spec, model.task, len(model.labels))) is None:
+    model, records = inputs.config.model, weights_of(inputs.sites)
+    if (layer := output_layer_for(inputs.spec, model.task, len(model.labels))) is None:
         return SumsForecast(budget.epsilon, None, None)
     own, shared = (
         whole_variance([Budget(budget.epsilon, sum_delta(budget, count), shares) for count in records])

@@ -28,7 +28,7 @@ _INFINITE = "infinite"
 class PlanAssumptions:
     """The inputs and assumptions that are reported with a plan."""
 
-    question: PlanInputs
+    inputs: PlanInputs
     named: tuple[PlannedSite, ...] = ()  # the explicitly named sites
     notes: tuple[str, ...] = ()
     says_what_privacy_costs: bool = False  # a privacy forecast is shown; otherwise a note warns about small sites
@@ -49,8 +49,8 @@ def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
         parts += [Text(), _sites_table(assumed.named)]
     for start in range(0, len(plan.levels), _LEVELS_PER_TABLE):
         parts += [Text(), _levels_table(plan.levels[start : start + _LEVELS_PER_TABLE], assumed)]
-    parts += [Text(), _totals_table(plan, assumed.question.config.rounds.num_rounds)]
-    if not assumed.question.config.aggregation.epsilon:  # ranks play no part in a private federation
+    parts += [Text(), _totals_table(plan, assumed.inputs.config.rounds.num_rounds)]
+    if not assumed.inputs.config.aggregation.epsilon:  # ranks play no part in a private federation
         parts += [Text(), _collapse_table(plan.partitions), Text(f"Forecast: {plain(plan.forecast.sentence)}", "cyan")]
     parts += [Text(), *(Text(plain(note), "dim") for note in _notes(plan, assumed))]
     return Group(*parts)
@@ -58,18 +58,18 @@ def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
 
 def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
     """Return the plan for JSON output, in bytes and seconds and grouped by basis. Unknown values are None."""
-    question = assumed.question
-    rounds, traffic = question.config.rounds, plan.traffic
+    inputs = assumed.inputs
+    rounds, traffic = inputs.config.rounds, plan.traffic
     return {
-        "federation": question.config.name,
+        "federation": inputs.config.name,
         "assumed": {
-            "micro_batch": question.setting.micro_batch,
-            "tokens": question.base.tokens or question.setting.tokens,
-            "dtype": question.setting.dtype,
-            "quantization": question.setting.quantization,
-            "gradient_checkpointing": question.setting.checkpoints_gradients,
-            "site_mbit": question.links.site_mbit,
-            "coordinator_mbit": question.links.coordinator_mbit,
+            "micro_batch": inputs.setting.micro_batch,
+            "tokens": inputs.base.tokens or inputs.setting.tokens,
+            "dtype": inputs.setting.dtype,
+            "quantization": inputs.setting.quantization,
+            "gradient_checkpointing": inputs.setting.checkpoints_gradients,
+            "site_mbit": inputs.links.site_mbit,
+            "coordinator_mbit": inputs.links.coordinator_mbit,
             "notes": list(assumed.notes),
         },
         "sites": [
@@ -79,7 +79,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
                 "rank_reason": site.reason,
                 "num_examples": site.profile.num_examples if site.knows_examples else None,
             }
-            for site in question.sites
+            for site in inputs.sites
         ],
         "levels": [_level_json(level) for level in plan.levels],
         "totals": {
@@ -153,10 +153,10 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
 
 
 def _header(plan: FederationPlan, assumed: PlanAssumptions) -> Text:
-    config = assumed.question.config
+    config = assumed.inputs.config
     about = [plain(config.name), plain(config.model.base_model), config.aggregation.method]
     about.append(f"global rank {config.adapter.global_rank}")
-    number = len(assumed.question.sites)
+    number = len(assumed.inputs.sites)
     header = Text(" · ".join(about), style="bold")
     every = "all of them" if plan.cohort == number else f"{plan.cohort} of them"
     rounds = counted(config.rounds.num_rounds, "round")
@@ -190,8 +190,8 @@ def _levels_table(levels: Sequence[LevelPlan], assumed: PlanAssumptions) -> Tabl
 
 
 def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
-    question = assumed.question
-    base_basis = EXACT if question.setting.quantization == "none" else ESTIMATED
+    inputs = assumed.inputs
+    base_basis = EXACT if inputs.setting.quantization == "none" else ESTIMATED
     return (
         _Row("sites", lambda level: str(len(level.sites)), GIVEN),
         _Row("LoRA parameters", lambda level: _millions(level.lora_parameters), EXACT),
@@ -252,47 +252,47 @@ def _collapse_table(partitions: Sequence[PlannedPartition]) -> Table:
 
 
 def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
-    question, setting = assumed.question, assumed.question.setting
+    inputs, setting = assumed.inputs, assumed.inputs.setting
     checkpointing = ", gradient checkpointing" if setting.checkpoints_gradients else ""
     quantized = f", {setting.quantization} linear layers" if setting.quantization != "none" else ""
-    tokens = question.base.tokens or setting.tokens
+    tokens = inputs.base.tokens or setting.tokens
     notes = [
         *assumed.notes,
         f"Memory: a worker processes as many examples of {tokens} tokens at once as fit, from 1 (minimum) "
         f"to {setting.micro_batch} (full speed). The base model is in {setting.dtype}{quantized}{checkpointing}, and "
         f"{_size(FRAMEWORK_BYTES)} is included for CUDA and the libraries. "
         "Activations may be off by a factor of two; `raflora probe` measures them.",
-        f"Transfers: {question.links.site_mbit:g} Mbit/s at every site, {question.links.coordinator_mbit:g} at the "
+        f"Transfers: {inputs.links.site_mbit:g} Mbit/s at every site, {inputs.links.coordinator_mbit:g} at the "
         "coordinator, shared by the cohort. The round time excludes evaluation and model loading. The totals exclude "
         "downloads after the last round, for personalization and exports.",
     ]
-    if not question.base.parameters:
+    if not inputs.base.parameters:
         notes.append("The base model's size is unknown: regenerate adapter.spec with `raflora spec`, or pass --model.")
-    small = small_sites(question.sites)
+    small = small_sites(inputs.sites)
     if small and not assumed.says_what_privacy_costs:
         notes.append(
             f"{named(small)}: fewer than {FEWEST_RECORDS:,} records. With differential privacy, noise would hide "
             "much of their contribution; pass --epsilon 8 for an estimate."
         )
-    guessed = sum(not site.profile.examples_per_second for site in question.sites)
+    guessed = sum(not site.profile.examples_per_second for site in inputs.sites)
     if plan.round_seconds and guessed:
         notes.append(f"{counted(guessed, 'site')} not probed: assumed to match the slowest site of the same rank.")
     slow = [level.rank for level in plan.levels if not level.training_seconds]
     if slow:
         notes.append(
             f"The round time is unknown because the training time at rank {', '.join(map(str, slow))} is unknown: pass "
-            f"{' and '.join(_missing_for_time(question, slow))}."
+            f"{' and '.join(_missing_for_time(inputs, slow))}."
         )
     return notes
 
 
-def _missing_for_time(question: PlanInputs, ranks: Sequence[int]) -> list[str]:
+def _missing_for_time(inputs: PlanInputs, ranks: Sequence[int]) -> list[str]:
     """Return the options that are still needed to compute the training time of these ranks."""
-    sites = [site for site in question.sites if site.rank in ranks]
+    sites = [site for site in inputs.sites if site.rank in ranks]
     missing = []
     if not all(site.profile.examples_per_second for site in sites):
         missing.append("--probe with the sites' `raflora probe` results")
-    if not question.config.training.local_steps and not all(site.knows_examples for site in sites):
+    if not inputs.config.training.local_steps and not all(site.knows_examples for site in sites):
         missing.append("their number of examples with --examples or --site NAME=RANK:EXAMPLES")
     return missing
 

@@ -18,9 +18,9 @@ from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
 from raflora.common.tasks import Input, Target, task_spec
+from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
-from raflora.worker.personalization.history import read_history
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
 from raflora.worker.readers.rows import Row, unsaved_formulas
 from raflora.worker.trainer.tasks.columns.checks import Table

@@ -47,16 +47,16 @@ _CALIBRATION = (
 )
 
 
-def card_of(origin: Origin, edition: ExportDetails) -> str:
+def card_of(origin: Origin, details: ExportDetails) -> str:
     """Return the contents of README.md."""
     sections = [
-        *_front_matter(origin, edition),
-        f"# {escaped(origin.federation)}: {_title(origin, edition)}",
+        *_front_matter(origin, details),
+        f"# {escaped(origin.federation)}: {_title(origin, details)}",
         "",
-        _summary(origin, edition),
+        _summary(origin, details),
         "",
-        *_loading(origin, edition),
-        *_facts(origin, edition),
+        *_loading(origin, details),
+        *_facts(origin, details),
         *_evaluation(origin),
         *_clients(origin),
         *_privacy(origin),
@@ -83,9 +83,9 @@ def is_hub_id(name: str) -> bool:
     return _HUB_ID.fullmatch(name) is not None and ".." not in name and "--" not in name
 
 
-def _front_matter(origin: Origin, edition: ExportDetails) -> Iterator[str]:
+def _front_matter(origin: Origin, details: ExportDetails) -> Iterator[str]:
     """Yield the Hub's YAML metadata. JSON strings are also valid in YAML."""
-    merged = edition.place.merged
+    merged = details.place.merged
     yield "---"
     yield f"library_name: {'transformers' if merged else 'peft'}"
     if is_hub_id(origin.base_model):
@@ -100,16 +100,16 @@ def _front_matter(origin: Origin, edition: ExportDetails) -> Iterator[str]:
     yield ""
 
 
-def _title(origin: Origin, edition: ExportDetails) -> str:
-    what = "merged model" if edition.place.merged else "LoRA adapter"
+def _title(origin: Origin, details: ExportDetails) -> str:
+    what = "merged model" if details.place.merged else "LoRA adapter"
     return f"{what} for {escaped(origin.base_model)}, round {origin.round}"
 
 
-def _summary(origin: Origin, edition: ExportDetails) -> str:
+def _summary(origin: Origin, details: ExportDetails) -> str:
     unchecked = "" if origin.is_evaluated else "**This model was never evaluated.** "
     clients = f" by {counted(sum(group.clients for group in origin.groups), 'client')}" if origin.groups else ""
-    truncated = "" if edition.rank == origin.global_rank else f", truncated to rank {edition.rank}"
-    padded = "" if edition.written_rank == edition.rank else f" and zero-padded to rank {edition.written_rank}"
+    truncated = "" if details.rank == origin.global_rank else f", truncated to rank {details.rank}"
+    padded = "" if details.written_rank == details.rank else f" and zero-padded to rank {details.written_rank}"
     return (
         f"{unchecked}This model was fine-tuned{clients} with federated LoRA ({escaped(origin.method)}) at global rank "
         f"{origin.global_rank}{truncated}{padded}. The training data stayed with the clients. Trained with `raflora` "
@@ -117,15 +117,15 @@ def _summary(origin: Origin, edition: ExportDetails) -> str:
     )
 
 
-def _loading(origin: Origin, edition: ExportDetails) -> Iterator[str]:
-    lines = loading_lines(origin, edition.place)
+def _loading(origin: Origin, details: ExportDetails) -> Iterator[str]:
+    lines = loading_lines(origin, details.place)
     if lines:
         yield from ("## Usage", "", "```python", *lines, "```", "")
     for warning in preprocessing_warnings(origin):
         yield from (escaped(warning[0].upper() + warning[1:]) + ".", "")
 
 
-def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
+def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
     yield from ("## Model details", "", "| | |", "|---|---|")
     facts = {
         "Base model": escaped(origin.base_model),
@@ -139,20 +139,20 @@ def _facts(origin: Origin, edition: ExportDetails) -> Iterator[str]:
         "Warm start from adapter (SHA-256)": _digest(origin.initial_adapter_digest),
         "Changes during training": ". ".join(escaped(one[:1].upper() + one[1:]) for one in origin.changes),
         "Global rank": str(origin.global_rank),
-        "Exported rank": _rank_of(edition),
-        "LoRA scaling": "" if edition.place.merged else repr(edition.scaling),
+        "Exported rank": _rank_of(details),
+        "LoRA scaling": "" if details.place.merged else repr(details.scaling),
         "Adapted layers": _layers_of(origin.modules),
         "Fully trained modules": _listed(origin.modules_to_save),
         "Calibration": _CALIBRATION.format(origin.temperature) if origin.temperature else "",
         "Preprocessing": describe_preprocessing(origin.preprocessing),
         "Prompt format": _prompt_format(origin),
-        "Stop tokens": _stop_tokens(origin, edition),
-        "Data type": escaped(edition.dtype),
+        "Stop tokens": _stop_tokens(origin, details),
+        "Data type": escaped(details.dtype),
         "Manifest digest": _digest(origin.manifest_digest),
         "Global adapter digest": _digest(origin.adapter_digest),
-        "Exported weights (SHA-256)": _digest(edition.weights_digest),
+        "Exported weights (SHA-256)": _digest(details.weights_digest),
         "Coordinator version": escaped(origin.software_version),
-        "Exported": f"{edition.made.isoformat()} with raflora {escaped(edition.exported_with)}",
+        "Exported": f"{details.made.isoformat()} with raflora {escaped(details.exported_with)}",
     }
     yield from (f"| {name} | {value} |" for name, value in facts.items() if value)
     yield ""
@@ -250,12 +250,12 @@ def _privacy(origin: Origin) -> Iterator[str]:
         yield from (f"raflora.json lists {len(rows) - _MAX_LISTED} more.", "") if len(rows) > _MAX_LISTED else ()
 
 
-def _rank_of(edition: ExportDetails) -> str:
-    if edition.place.merged:
-        return f"{edition.rank}, merged into the weights"
-    if edition.written_rank != edition.rank:
-        return f"{edition.written_rank} (zero-padded from {edition.rank})"
-    return str(edition.rank)
+def _rank_of(details: ExportDetails) -> str:
+    if details.place.merged:
+        return f"{details.rank}, merged into the weights"
+    if details.written_rank != details.rank:
+        return f"{details.written_rank} (zero-padded from {details.rank})"
+    return str(details.rank)
 
 
 def _prompt_format(origin: Origin) -> str:
@@ -266,13 +266,13 @@ def _prompt_format(origin: Origin) -> str:
     return escaped(json.dumps(origin.asked.prompt_template, ensure_ascii=False))
 
 
-def _stop_tokens(origin: Origin, edition: ExportDetails) -> str:
+def _stop_tokens(origin: Origin, details: ExportDetails) -> str:
     """Format the stop tokens, and explain how to apply them at inference time."""
     if not origin.answer_ends:
         return ""
     named = ", ".join(f"{escaped(text)} ({number})" for text, number in origin.answer_ends.items())
     usage = (
-        "set in generation\\_config.json" if edition.place.merged else _stop_token_usage(origin.answer_ends.values())
+        "set in generation\\_config.json" if details.place.merged else _stop_token_usage(origin.answer_ends.values())
     )
     return f"{named}; {usage}"
 

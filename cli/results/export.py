@@ -176,13 +176,13 @@ async def export(
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     with staged(folder) as staging:
         place = ModelLocation(hub.push_to or folder.name, published.origin.base_model, form.merged)
-        edition = _write(staging, published, form, base, place)
+        details = _write(staging, published, form, base, place)
         write_origin(staging, published.origin)
-        (staging / CARD_FILE).write_text(card_of(published.origin, edition), encoding="utf-8")
+        (staging / CARD_FILE).write_text(card_of(published.origin, details), encoding="utf-8")
         for name, image in figures_of(published.origin).items():
             (staging / name).write_text(image, encoding="utf-8")
         files = files_in(staging)
-    made = ExportResult(folder, files, published.origin, edition, _usage(folder, published.origin, edition, form, base))
+    made = ExportResult(folder, files, published.origin, details, _usage(folder, published.origin, details, form, base))
     if format == "table":
         print("\n".join(lines_of(made)))
     pushed = None if hub.push_to is None else push(folder, files, hub.push_to, private=hub.private)
@@ -359,9 +359,9 @@ def _merge(peft: Path, into: Path, origin: Origin, base: BaseModelOptions) -> st
     return dtype
 
 
-def _usage(folder: Path, origin: Origin, edition: ExportDetails, form: ExportOptions, base: BaseModelOptions) -> Usage:
+def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOptions, base: BaseModelOptions) -> Usage:
     """Return the instructions for loading and serving the folder."""
-    here = replace(edition.place, where=str(folder), base_model=base.model or origin.base_model)
+    here = replace(details.place, where=str(folder), base_model=base.model or origin.base_model)
     load = tuple(loading_lines(origin, here))
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
     unknown += tuple(preprocessing_warnings(origin))
@@ -371,7 +371,7 @@ def _usage(folder: Path, origin: Origin, edition: ExportDetails, form: ExportOpt
         return Usage(load, warnings=unknown)
     if form.merged:
         return Usage(load, tuple(serve_merged_lines(str(folder), origin)), (*unknown, *unknown_request(origin)))
-    server = Server(plain(here.base_model), edition.written_rank, tuple(origin.answer_ends.values()), origin.asked)
+    server = Server(plain(here.base_model), details.written_rank, tuple(origin.answer_ends.values()), origin.asked)
     server = replace(server, has_chat_template=bool(origin.chat_template))
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
     return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)

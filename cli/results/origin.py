@@ -15,7 +15,7 @@ from pydantic import TypeAdapter, ValidationError
 from raflora.common.errors import ConfigError, InvalidRequest
 from raflora.common.reports.leakage import Findings, findings_from
 from raflora.common.reports.preprocessing import CHAT, Preprocessing, check_preprocessing, preprocessing_from
-from raflora.common.reports.protection import PrivacyRecord, Protection, SiteRecord
+from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary, SiteRecord
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.v1 import federation_pb2, status_pb2
@@ -89,7 +89,7 @@ class PromptFormat:
 
 @dataclass(frozen=True)
 class PrivacySection:
-    """The evidence on an adapter's privacy, beside its `Protection`."""
+    """The evidence on an adapter's privacy, beside its `ProtectionSummary`."""
 
     sites: tuple[SiteRecord, ...]  # numbered, unless names were requested
     leakage: Findings | None  # None: not tested
@@ -127,7 +127,7 @@ class Origin:
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
     initial_adapter_digest: str = ""  # for a warm start, the SHA-256 of the weights file that training started from
     changes: tuple[str, ...] = ()  # the changes of settings and the rollbacks before this adapter
-    protection: Protection | None = None  # None if it is not recorded
+    protection: ProtectionSummary | None = None  # None if it is not recorded
     chat_template: str = ""  # which replaces the base model's; the folder also holds it as chat_template.jinja
     temperature: float | None = None  # by which the output layer's weight and bias are divided; None: not calibrated
     privacy: PrivacySection | None = None  # None if it is not recorded
@@ -331,9 +331,11 @@ def _report_record(report: status_pb2.MetricsReport, *, with_client_names: bool)
     return record
 
 
-def _protection(told: federation_pb2.Protection) -> Protection:
+def _protection(told: federation_pb2.Protection) -> ProtectionSummary:
     budget = (told.max_epsilon, told.max_delta) if told.HasField("max_epsilon") else ()
-    return Protection(told.secure_aggregation, told.min_organisations, told.num_sites, told.num_private_sites, *budget)
+    return ProtectionSummary(
+        told.secure_aggregation, told.min_organisations, told.num_sites, told.num_private_sites, *budget
+    )
 
 
 def _best(best: status_pb2.BestAdapter) -> Best:

@@ -30,18 +30,18 @@ class ExportResult:
     folder: Path
     files: Sequence[str]  # relative paths of the files that this export wrote
     origin: Origin
-    edition: ExportDetails
+    details: ExportDetails
     use: Usage
 
 
 def lines_of(made: ExportResult) -> list[str]:
     """Return the lines of the text report."""
-    origin, edition = made.origin, made.edition
-    padded = "" if edition.written_rank == edition.rank else f", padded to {edition.written_rank}"
+    origin, details = made.origin, made.details
+    padded = "" if details.written_rank == details.rank else f", padded to {details.written_rank}"
     size = human_bytes(sum(size for name, size in _sizes(made).items() if name.endswith(_WEIGHTS)))
-    what = f"merged, {edition.dtype}, {size}" if edition.place.merged else size
+    what = f"merged, {details.dtype}, {size}" if details.place.merged else size
     return [
-        f"{made.folder}: round {origin.round}, rank {edition.rank}{padded}, {what}",
+        f"{made.folder}: round {origin.round}, rank {details.rank}{padded}, {what}",
         f"trained on {plain(origin.base_model)}, weights sha256 {plain(origin.base_model_digest)}",
         *(f"  {line}" for line in made.use.load),
         *made.use.warnings,
@@ -51,20 +51,20 @@ def lines_of(made: ExportResult) -> list[str]:
 
 def as_json(made: ExportResult) -> dict[str, Any]:
     """Return the JSON report. Digests are SHA-256, and empty if unknown."""
-    origin, edition = made.origin, made.edition
+    origin, details = made.origin, made.details
     return {
         "folder": str(made.folder),
         "federation": origin.federation,
         "round": origin.round,
-        "rank": edition.rank,
-        "written_rank": edition.written_rank,  # including zero padding
-        "merged": edition.place.merged,
-        "dtype": edition.dtype,
+        "rank": details.rank,
+        "written_rank": details.written_rank,  # including zero padding
+        "merged": details.place.merged,
+        "dtype": details.dtype,
         "task": origin.task,
         "base_model": origin.base_model,
         "base_model_digest": origin.base_model_digest,
         "adapter_digest": origin.adapter_digest,  # of the global adapter, as `raflora rounds` shows it
-        "weights_digest": edition.weights_digest,  # of the exported file
+        "weights_digest": details.weights_digest,  # of the exported file
         "files": [{"name": name, "size_bytes": size} for name, size in _sizes(made).items()],
         "load": list(made.use.load),
         "serve": list(made.use.serve),

@@ -15,11 +15,11 @@ from raflora.cli.support.output import Format, LiveScreen, stderr_console
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.worker.agent.personalization.export import HOME
+from raflora.worker.agent.personalization.on_demand import request_personalization
+from raflora.worker.agent.personalization.progress import PersonalizationProgress, phase_name
+from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
-from raflora.worker.personalization.export import HOME
-from raflora.worker.personalization.on_demand import request_personalization
-from raflora.worker.personalization.progress import PersonalizationProgress, phase_name
-from raflora.worker.supervision.process import TaskFailed, TrainerDied
 
 _WAITS = "the running worker will train it between rounds if there is time, or else when the federation finishes"
 _BAR_WIDTH = 24

@@ -19,11 +19,11 @@ from raflora.common.privacy.queries import Query
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.text.formatting import human_bytes
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.personalization.history import read_history
+from raflora.worker.agent.privacy.ledger import LedgerEntry
+from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.personalization.history import read_history
-from raflora.worker.privacy.ledger import LedgerEntry
-from raflora.worker.privacy.report import PrivacyReport, report_on
 
 _SHOWN = 25  # the most recent releases in the table
 _RELEASED: Mapping[str, str] = {

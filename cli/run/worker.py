@@ -16,8 +16,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import failpoints_plan
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.common.system.memory import keep_memory_flat
+from raflora.worker.agent.run import run_worker
 from raflora.worker.config import WorkerConfig
-from raflora.worker.run import run_worker
 
 
 async def worker(

@@ -13,9 +13,9 @@ from raflora.cli.support.errors import ExitCode, error_message, exit_code_of
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.processes import on_sigterm
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.worker.auth.identity import lock_state_dir
+from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.run import work
 
 FIRST_PAUSE_SECONDS = 30.0  # delay before a failed worker restarts; doubles after each failure
 LONGEST_PAUSE_SECONDS = 600.0

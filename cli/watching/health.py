@@ -12,7 +12,7 @@ from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed, error_message
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.transport.connection import reach
-from raflora.worker.auth.identity import is_alive
+from raflora.worker.agent.auth.identity import is_alive
 
 
 async def health(

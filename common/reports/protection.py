@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Protection:
+class ProtectionSummary:
     """A federation's secure aggregation, and the privacy budgets that its sites claim (raflora.v1.Protection)."""
 
     secure_aggregation: bool

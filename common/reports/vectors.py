@@ -11,11 +11,12 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.target_range import TargetRange, target_range
+from raflora.common.reports.combined_metrics import RATIOS, TARGET_MEAN, TARGET_SD
 from raflora.common.reports.counting import log_odds_of, score_of
 from raflora.common.reports.counts import CALIBRATION_BINS, CONFIDENCE_UNITS, Bin, ClassCounts, Histograms
 from raflora.common.reports.data_summary import LENGTH_EDGES, WITHHELD, DataSummary
 from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, QUANTITIES
-from raflora.common.reports.sums import RATIOS, TARGET_MEAN, TARGET_SD, Sums
+from raflora.common.reports.sums import Sums
 from raflora.common.tasks import Target, task_spec
 from raflora.common.telemetry.metric_names import SHARES
 

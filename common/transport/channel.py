@@ -156,16 +156,19 @@ def client_channel(address: str, tls: Tls | Pem | None, keepalive: Keepalive = K
     return grpc.aio.secure_channel(address, credentials, options=client_options(keepalive, address))
 
 
-def rotating_server_credentials(papers: Callable[[], Pem], *, asks_for_certificates: bool) -> grpc.ServerCredentials:
-    """Create server credentials that can rotate. gRPC's threads call `papers` for each new connection's certificates.
+def rotating_server_credentials(
+    tls_credentials: Callable[[], Pem], *, asks_for_certificates: bool
+) -> grpc.ServerCredentials:
+    """Create server credentials that can rotate.
 
-    The callback must be fast and must not raise. Open connections keep their original certificates.
+    gRPC's threads call `tls_credentials` for each new connection's certificates, so it must be fast and must not raise.
+    Open connections keep their original certificates.
     """
-    current = papers()
+    current = tls_credentials()
 
     def fetch() -> grpc.ServerCertificateConfiguration | None:
         nonlocal current
-        now = papers()
+        now = tls_credentials()
         if now == current:
             return None  # no change
         current = now

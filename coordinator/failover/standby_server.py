@@ -48,12 +48,12 @@ class LeaderResources:
     """The resources of the coordinator that has become the leader."""
 
     folder: Path  # no other coordinator writes here
-    place: Leadership
+    leadership: Leadership
     replayed: Replayed  # read after the lock was acquired, so no other coordinator can have written since
 
     async def tidy(self, state_dir: Path) -> None:
         """Remove the files of earlier leaders once their processes have exited."""
-        clear = partial(remove_old_terms, state_dir, self.folder, self.place.term)
+        clear = partial(remove_old_terms, state_dir, self.folder, self.leadership.term)
         while await asyncio.to_thread(clear):  # noqa: ASYNC110 - there is no notification of their exit
             await asyncio.sleep(_CLEANUP_SECONDS)
 
@@ -92,13 +92,13 @@ class LeaderCandidate:
             return
         # A dead leader's lock expires after SILENCE_SECONDS, so a longer wait means that another coordinator was alive.
         had_others = time.monotonic() - self._waits_since >= SILENCE_SECONDS
-        place = Leadership(self._leader_lock, self._journal, term, had_others=had_others)
+        leadership = Leadership(self._leader_lock, self._journal, term, had_others=had_others)
         try:
-            started = await unless_stopped(asyncio.Event(), asyncio.to_thread(self._start_term, term), place)
+            started = await unless_stopped(asyncio.Event(), asyncio.to_thread(self._start_term, term), leadership)
             assert started is not None  # noqa: S101 - the event is never set
             folder, lock, replayed = started
             try:
-                yield LeaderResources(folder, place, replayed)
+                yield LeaderResources(folder, leadership, replayed)
             except NotLeader:
                 raise  # our threads may still write to the folder, so its lock is held until the process exits
             except BaseException:
@@ -106,7 +106,7 @@ class LeaderCandidate:
                 raise
             lock.release()
         finally:
-            await asyncio.to_thread(place.leave)
+            await asyncio.to_thread(leadership.leave)
 
     async def _acquire(self, wait_seconds: float) -> Term | None:
         return await self._query(partial(self._leader_lock.take, wait_seconds))
@@ -185,11 +185,11 @@ class LeaderCandidate:
 
 
 async def unless_stopped(
-    stopping: asyncio.Event, work: Awaitable[_T | None], place: Leadership | None = None
+    stopping: asyncio.Event, work: Awaitable[_T | None], leadership: Leadership | None = None
 ) -> _T | None:
     """Return the work's result, or None as soon as `stopping` is set. Raises NotLeader if the leadership is lost."""
     task, stopped = asyncio.ensure_future(work), asyncio.create_task(stopping.wait())
-    lost = None if place is None else asyncio.create_task(place.watch())
+    lost = None if leadership is None else asyncio.create_task(leadership.watch())
     waiting = {each for each in (task, stopped, lost) if each is not None}
     try:
         await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)

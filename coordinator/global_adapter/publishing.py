@@ -14,7 +14,7 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import output_layer_of
 from raflora.common.reports.calibration import fitted_temperature
 from raflora.common.reports.preprocessing import Preprocessing
-from raflora.common.reports.protection import PrivacyRecord, Protection
+from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
@@ -49,7 +49,7 @@ class PublishedAdapter:
     preprocessing: Preprocessing | None = None  # that of the most training examples; None if no site reported one
     preprocessing_differs: tuple[str, ...] = ()  # the settings in which the sites differ
     changes: tuple[Change, ...] = ()
-    protection: Protection | None = None
+    protection: ProtectionSummary | None = None
     temperature: float | None = None  # for the export to apply; `adapter` does not include it
     privacy: PrivacyRecord | None = None
 
@@ -61,11 +61,11 @@ def temperature_of(manifest: Manifest, state: State, number: int) -> float | Non
     return temperature if temperature and output_layer_of(manifest.spec, len(manifest.model.labels)) else None
 
 
-def protection_of(manifest: Manifest, state: State) -> Protection:
+def protection_of(manifest: Manifest, state: State) -> ProtectionSummary:
     """Return the protection of the updates so far, with the budgets that their sites claimed when they last joined."""
     sites = [client for client in state.clients.values() if client.rounds_contributed]
     claims = [site.profile.privacy for site in sites if site.profile.privacy is not None]
-    return Protection(
+    return ProtectionSummary(
         secure_aggregation=manifest.aggregation.masked,
         min_organisations=manifest.aggregation.min_organisations if manifest.aggregation.masked else 0,
         num_sites=len(sites),
@@ -103,9 +103,9 @@ class Publisher:
         try:
             if isinstance(command, SumStatistics):
                 what = "head statistics are collected but the head is not yet published"
-                await self._context.when_there_is_room(what, lambda: self._publish_head(command))
+                await self._context.retry_while_storage_is_blocked(what, lambda: self._publish_head(command))
             elif isinstance(command, SumReports):
-                await self._context.when_there_is_room(
+                await self._context.retry_while_storage_is_blocked(
                     "an evaluation is not yet summed", lambda: self._publish_sums(command)
                 )
             else:
@@ -182,7 +182,10 @@ class Publisher:
                 await self._export(self._on_best, best.round, best.adapter_digest)
 
     async def _publish_round(self, command: Aggregate) -> None:
-        wait, what = self._context.when_there_is_room, f"round {command.number} is closed but not yet published"
+        wait, what = (
+            self._context.retry_while_storage_is_blocked,
+            f"round {command.number} is closed but not yet published",
+        )
         merged = await wait(what, lambda: self._merge(command))
         if merged is not None:
             with self._context.slices.holding(merged.adapter_digest, merged.adapter):

@@ -22,7 +22,7 @@ class Security:
     """The TLS and authentication setup of a coordinator."""
 
     sentence: str  # a description for the status
-    papers: CertificateSource | None = None  # supplies the server certificate; None: no TLS
+    tls_credentials: CertificateSource | None = None  # supplies the server certificate; None: no TLS
     gate: Gate | None = None  # None: every caller has every role
     issuer: Issuer | None = None  # None: the coordinator issues no certificates
     asks_for_certificates: bool = False
@@ -88,5 +88,5 @@ def _unauthenticated(server: ServerConfig) -> Security:
     whom = "anyone on this machine" if is_local else "ANYONE WHO CAN REACH THIS ADDRESS"
     if server.tls is None:
         return Security(f"{warning}no TLS: {whom} has full access")
-    papers = WatchedCertificates(Tls(None, server.tls.certificate_file, server.tls.key_file))
-    return Security(f"{warning}TLS without client certificates: {whom} has full access", papers)
+    tls_credentials = WatchedCertificates(Tls(None, server.tls.certificate_file, server.tls.key_file))
+    return Security(f"{warning}TLS without client certificates: {whom} has full access", tls_credentials)

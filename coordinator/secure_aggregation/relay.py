@@ -46,7 +46,7 @@ class MaskedTask:
 
     step: MaskedStep
     min_organisations: int
-    letters: tuple[RelayedMessage, ...] = ()  # one per member, once the roster is fixed
+    relayed_messages: tuple[RelayedMessage, ...] = ()  # one per member, once the roster is fixed
 
 
 class MaskedRounds:
@@ -73,19 +73,19 @@ class MaskedRounds:
         if opened.step is MaskedStep.WORK:
             return task
         cache = self._cache_for(opened)
-        letters = await asyncio.to_thread(cache.letters, client_id, opened)  # also loads the roster
+        relayed_messages = await asyncio.to_thread(cache.relayed_messages, client_id, opened)  # also loads the roster
         if isinstance(cache.roster, ReportRoster) and not cache.roster.parts:
             nothing = SecureSum(cache.roster.withheld(()))
             await self._context.engine.submit(PublishSums(opened.number, opened.attempt, nothing))
             return None
         if not cache.roster.opens(0, cache.roster.places):
             reason = (
-                f"its {len(letters)} sites belong to too few organizations for secure aggregation: let more join, "
-                f"at least {task.min_organisations} are required"
+                f"its {len(relayed_messages)} sites belong to too few organizations for secure aggregation: "
+                f"let more join, at least {task.min_organisations} are required"
             )
             await self._context.engine.submit(AbortRound(opened.number, reason))
             return None
-        return replace(task, letters=letters)
+        return replace(task, relayed_messages=relayed_messages)
 
     async def answer(self, request: AnswerStep, enrol_key: str, content: bytes) -> Outcome:
         """Validate, store and record an answer. The digest of `request` is computed here from `content`."""
@@ -200,23 +200,23 @@ class _MessageCache:
         """The round's roster, read on first access."""
         return self._read_roster()
 
-    def letters(self, client_id: str, opened: OpenRound) -> tuple[RelayedMessage, ...]:
+    def relayed_messages(self, client_id: str, opened: OpenRound) -> tuple[RelayedMessage, ...]:
         """Return all messages for this client. Blocking."""
-        roster, letters = self.roster, []
+        roster, relayed_messages = self.roster, []
         for part in opened.assignments:
             if not part.keys:
                 continue
             if part.keys not in self._keys:
                 self._keys[part.keys] = self._blobs.open(part.keys).read_bytes()
-            letter = RelayedMessage(part.client_id, part.rank, self._keys[part.keys])
+            relayed = RelayedMessage(part.client_id, part.rank, self._keys[part.keys])
             if opened.step is not MaskedStep.SHARE and part.shares:
                 if part.shares not in self._shares:
                     self._shares[part.shares] = shares_of(part, roster, self._blobs)
                 sealed = self._shares[part.shares].sealed[client_id]
                 has_arrived = opened.step is MaskedStep.OPEN and part.update is not None
-                letter = replace(letter, sealed=sealed, has_arrived=has_arrived)
-            letters.append(letter)
-        return tuple(letters)
+                relayed = replace(relayed, sealed=sealed, has_arrived=has_arrived)
+            relayed_messages.append(relayed)
+        return tuple(relayed_messages)
 
 
 def too_few_organizations_warning(low: int, high: int, owners: int, fewest: int) -> str:

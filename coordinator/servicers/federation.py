@@ -133,7 +133,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         )
         caller = current_caller()
         if caller is not None and caller.is_registered:
-            await self._service.make_way(request.client_id, request.enrol_key)
+            await self._service.release_client_id(request.client_id, request.enrol_key)
         client = await self._service.join(
             request.client_id, request.enrol_key, profile, spec, request.base_model_digest
         )
@@ -449,7 +449,7 @@ def message_of(task: MaskedTask) -> pb.MaskedTask:
                 sealed=member.sealed,
                 has_arrived=member.has_arrived,
             )
-            for member in task.letters
+            for member in task.relayed_messages
         ],
     )
 

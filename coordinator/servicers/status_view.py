@@ -91,8 +91,8 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         disk_bytes=service.context.disk.room().used_bytes,
         disk_free_bytes=service.context.disk.room().free_bytes,
         uploads_open=service.context.uploads.open_streams,
-        term=service.place.term if service.place else 0,
-        standbys=service.place.others if service.place else 0,
+        term=service.leadership.term if service.leadership else 0,
+        standbys=service.leadership.others if service.leadership else 0,
     )
     if opened is not None:
         status.quorum = state.known_rules.quorum_of(len(opened.assignments)) if opened.kind is Kind.TRAIN else 0
@@ -130,7 +130,7 @@ def _warnings(service: CoordinatorService) -> list[str]:
         *differing_settings(state),
         *service.context.warnings(),
         *service.counters.loading.warnings(engine.now),
-        *(service.place.warnings() if service.place else ()),
+        *(service.leadership.warnings() if service.leadership else ()),
     ]
 
 

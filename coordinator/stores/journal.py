@@ -38,7 +38,7 @@ from raflora.coordinator.stores.database import (
     translate_sqlite_error,
 )
 from raflora.coordinator.stores.entry import Entry, digest_of_text, first_link, link_of
-from raflora.coordinator.stores.head import Head, HeadFile
+from raflora.coordinator.stores.journal_head import Head, HeadFile
 
 _Connected = TypeVar("_Connected")
 

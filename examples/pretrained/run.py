@@ -251,7 +251,7 @@ def show_answers(task: Task, labels: Sequence[str], adapter: Path, records: Sequ
     from peft import PeftModel  # noqa: PLC0415 - slow to import
 
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-    from raflora.worker.trainer.tasks.kinds import task_named  # noqa: PLC0415
+    from raflora.worker.trainer.tasks.registry import task_named  # noqa: PLC0415
 
     silence_libraries()
     options = {"id2label": dict(enumerate(labels)), "ignore_mismatched_sizes": True} if labels else {}

@@ -27,9 +27,9 @@ from raflora.simulation.clients.local_work import (
     LocalUpdate,
     WorkDiverged,
 )
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import ScriptConfig, WorkerConfig
-from raflora.worker.supervision.process import TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import End, Evaluate, Load, ModelOrder, RemainderFile, Train
 
 _DTYPE = WireDtype.FLOAT32  # values reach the script and come back without rounding

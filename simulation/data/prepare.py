@@ -36,9 +36,10 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, resolve_folder
 from raflora.worker.trainer.model.frozen_part import top_layers
 from raflora.worker.trainer.model.targets import resolve_targets
+from raflora.worker.trainer.tasks.classification import FeatureClassification
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.features import PROJECTION, collate_features
-from raflora.worker.trainer.tasks.kinds import FeatureClassification, task_named
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import Collator, ModelError, TaskType
 from raflora.worker.trainer_protocol import ModelOrder
 

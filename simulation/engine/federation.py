@@ -81,7 +81,7 @@ from raflora.simulation.engine.secure_sum import Trained, secure_sum
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.seeds import seeded_generator
-from raflora.worker.privacy.accounting import noise_for
+from raflora.worker.agent.privacy.accounting import noise_for
 from raflora.worker.trainer_protocol import Privacy
 
 MAX_WAITS = 3  # checks per attempt: the deadline, its extension, the end; more would indicate an endless loop

@@ -21,7 +21,7 @@ from raflora.simulation.engine.federation import Setup
 from raflora.simulation.engine.rows import DIVERGED
 from raflora.simulation.results import ALONE, POOLED, AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
-from raflora.worker.personalization.recipe import WARM_UP
+from raflora.worker.agent.personalization.recipe import WARM_UP
 
 MAX_PENDING_CLIENTS = 64  # the maximum number of trained adapters that wait in memory for evaluation
 

@@ -16,8 +16,8 @@ from raflora.coordinator.federation.state import PrivacyClaim, State
 from raflora.coordinator.global_adapter.noised_sums import Unmasked, announced, signal_of_head
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.experiment import PrivacySection
+from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.privacy.budget import sum_delta, sum_noise
 
 
 def claim_of(section: PrivacySection | None, num_examples: int) -> PrivacyClaim | None:

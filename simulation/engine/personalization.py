@@ -19,11 +19,11 @@ from raflora.simulation.clients.local_work import ExampleScores, LocalTask, Stat
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Checkpoint, Setup
 from raflora.simulation.results import GainRow, RunKey
-from raflora.worker.personalization.class_prior import with_class_prior
-from raflora.worker.personalization.initialization import from_both
-from raflora.worker.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
-from raflora.worker.personalization.recipe import Stage, fine_tuning_stage, local_only
-from raflora.worker.personalization.selection import (
+from raflora.worker.agent.personalization.class_prior import with_class_prior
+from raflora.worker.agent.personalization.initialization import from_both
+from raflora.worker.agent.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
+from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_stage, local_only
+from raflora.worker.agent.personalization.selection import (
     Outcomes,
     Personalization,
     choose,
@@ -72,7 +72,7 @@ def gains_of(
     for client, (alone, judged) in zip(clients, baselines, strict=True):
         received = last.for_rank(client.rank)
         shifted = _with_class_prior(over, client, received)
-        # A closed-form head cannot be combined with the baseline's (worker/personalization/training.py).
+        # A closed-form head cannot be combined with the baseline's (worker/agent/personalization/training.py).
         start, other = (shifted or received, None) if checkpoint.freezes_head else (received, alone)
         scores = _CandidateScores(
             alone=judged,

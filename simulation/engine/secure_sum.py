@@ -11,7 +11,7 @@ from raflora.common.secure_aggregation.training_roster import muon_reach, steps_
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import LocalTask
-from raflora.worker.secure_aggregation.vector import KeptTraining, QuantizedUpdate, has_trained_cores
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining, QuantizedUpdate, has_trained_cores
 
 Trained = tuple[LocalTask, Adapter]  # with the update as the client stores it
 

@@ -130,8 +130,8 @@ class NodeView:
 class Pool:
     """The trainers of one backend and their job queue."""
 
-    def __init__(self, fleet: Backend) -> None:
-        self._backend = fleet
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
         self._jobs: deque[Job] = deque()
         self._changed = threading.Condition()
         self._slots: dict[Device, _TrainerSlot] = {}

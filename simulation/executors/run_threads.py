@@ -54,14 +54,14 @@ class Observer(Protocol):
 class RunThread:
     """A thread that executes one run at a time, or has a trainer prepare the model and data."""
 
-    crew: "ThreadExecutor"
+    executor: "ThreadExecutor"
     order: Request | None = None
 
     def give(self, order: Request) -> None:
         """Start the next request. The previous one must have finished."""
         assert self.order is None, "one request at a time"  # noqa: S101
         self.order = order
-        self.crew.begin(self, order)
+        self.executor.begin(self, order)
 
 
 @dataclass
@@ -69,8 +69,8 @@ class ThreadExecutor:
     """An executor with as many concurrent runs as there are trainers. Leaving its context stops all of them."""
 
     place: ExperimentPaths
-    fleet: Backend
-    onlooker: Observer
+    backend: Backend
+    observer: Observer
     members: list[RunThread] = field(default_factory=list)
 
     def __enter__(self) -> Self:
@@ -79,7 +79,7 @@ class ThreadExecutor:
         self._events: queue.SimpleQueue[tuple[RunThread, Request, Event]] = queue.SimpleQueue()
         self._threads: list[threading.Thread] = []
         self._loaded: dict[str, tuple[tuple[Input, ...], Loaded]] = {}  # by resource key
-        self._pool = Pool(self.fleet)
+        self._pool = Pool(self.backend)
         self._size, self._last_scan, self._last_report = 1, 0.0, 0.0
         self._poll_pool()
         return self
@@ -121,15 +121,15 @@ class ThreadExecutor:
 
     def _poll_pool(self) -> None:
         if self._pool.has_lost or time.monotonic() - self._last_scan > SCAN_SECONDS:
-            if trouble := self.fleet.trouble():  # before the device scan, which may never return
-                self.onlooker.warned(trouble)
+            if trouble := self.backend.trouble():  # before the device scan, which may never return
+                self.observer.warned(trouble)
             self._size = max(1, self._pool.look())
             self._last_scan = time.monotonic()
         if time.monotonic() - self._last_report > REPORT_SECONDS:
-            self.onlooker.staffed(self._pool.nodes())
+            self.observer.staffed(self._pool.nodes())
             self._last_report = time.monotonic()
         while not self._pool.complaints.empty():
-            self.onlooker.warned(f"{self._pool.complaints.get()}; other trainers take over")
+            self.observer.warned(f"{self._pool.complaints.get()}; other trainers take over")
 
     def _execute(self, slot: RunThread, order: Request) -> None:
         try:
@@ -139,7 +139,7 @@ class ThreadExecutor:
         self._events.put((slot, order, event))
 
     def _prepare(self, slot: RunThread, order: Prepare) -> Ready:
-        inputs = inputs_of(order.experiment, self.place.experiment_folder) if self.fleet.is_far else ()
+        inputs = inputs_of(order.experiment, self.place.experiment_folder) if self.backend.is_far else ()
         load = Load(order.experiment, inputs)
         encoded: EncodingCallback = lambda done, total: self._events.put((slot, order, EncodingProgress(done, total)))  # noqa: E731
         self._loaded[load.material] = inputs, self._pool.submit(Job(load, load, encoded=encoded)).result()

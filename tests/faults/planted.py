@@ -18,8 +18,8 @@ import raflora.coordinator.federation.step as steps
 import raflora.coordinator.stores.blobs
 import raflora.coordinator.stores.database
 import raflora.coordinator.stores.upload_slot
-import raflora.worker.assignment
-import raflora.worker.run
+import raflora.worker.agent.assignment
+import raflora.worker.agent.run
 from raflora.common.errors import TooBusy
 from raflora.common.system.durable import sync
 from raflora.common.system.failpoints import reach
@@ -34,8 +34,8 @@ from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.uploads import UploadSpool
-from raflora.worker.messages import Blob
-from raflora.worker.transport.client import CoordinatorClient
+from raflora.worker.agent.messages import Blob
+from raflora.worker.agent.transport.client import CoordinatorClient
 
 
 def plant(name: str) -> None:
@@ -173,11 +173,11 @@ def _tells_nobody_what_leaves() -> None:
     async def record(*_: Any) -> None:
         pass
 
-    _put(raflora.worker.assignment, "record_egress", record)
+    _put(raflora.worker.agent.assignment, "record_egress", record)
 
 
 def _makes_a_new_key_at_every_start() -> None:
-    _put(raflora.worker.run, "enrol_key_of", lambda _: str(uuid.uuid4()))
+    _put(raflora.worker.agent.run, "enrol_key_of", lambda _: str(uuid.uuid4()))
 
 
 def _deletes_the_old_adapter_first() -> None:

@@ -35,9 +35,9 @@ import raflora.coordinator.engine
 import raflora.coordinator.failover.leadership
 import raflora.coordinator.stores.database
 import raflora.coordinator.stores.leader_lock
-import raflora.worker.run
-import raflora.worker.transport.client
-import raflora.worker.transport.retry
+import raflora.worker.agent.run
+import raflora.worker.agent.transport.client
+import raflora.worker.agent.transport.retry
 from raflora.cli.main import main
 from raflora.common.errors import CorruptTransfer
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
@@ -49,7 +49,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.common.system.failpoints import arm_as_planned, reach
 from raflora.coordinator.server import run_coordinator
-from raflora.worker.messages import (
+from raflora.worker.agent.messages import (
     Blob,
     Evaluation,
     HandshakeResult,
@@ -60,10 +60,10 @@ from raflora.worker.messages import (
     TaskKind,
     Update,
 )
-from raflora.worker.supervision.supervisor import OnProgress, TrainerProcess
+from raflora.worker.agent.supervision.supervisor import OnProgress, TrainerProcess
+from raflora.worker.agent.transport.client import CoordinatorClient
 from raflora.worker.trainer.model.task_files import read_remainder
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Loaded, Train, Trained
-from raflora.worker.transport.client import CoordinatorClient
 
 SPEC = AdapterSpec(
     (ModuleShape("encoder.0.query", 24, 16), ModuleShape("encoder.1.dense", 16, 20)),
@@ -128,16 +128,16 @@ def be_worker(order: Order, tell: Tell) -> None:
     """Run `raflora worker`. Report "ready" after the handshake and "receipt" for each acknowledged result."""
     _prepare(order)
     notebook = Notebook(Path(order.folder) / f"{order.key}.notes")
-    module: Any = raflora.worker.run  # typed as Any, so that its names can be replaced
+    module: Any = raflora.worker.agent.run  # typed as Any, so that its names can be replaced
     module.CoordinatorClient = partial(Witness, notebook=notebook, tell=tell, client_id=order.key)
     module.TrainerProcess = SeededTrainer
-    clock = raflora.worker.transport.retry.Clock()
+    clock = raflora.worker.agent.transport.retry.Clock()
     tempo = replace(
         clock,
         sleep=lambda seconds: clock.sleep(seconds / TIMES_FASTER),
         wall_time=lambda: clock.wall_time() + order.ahead_seconds,
     )
-    module.work = partial(raflora.worker.run.work, clock=tempo)
+    module.work = partial(raflora.worker.agent.run.work, clock=tempo)
     asyncio.run(raflora.cli.run.worker.worker(config=(Path(order.folder) / f"{order.key}.toml",)))
 
 
@@ -157,7 +157,7 @@ ROLES: Mapping[str, Callable[[Order, Tell], None]] = MappingProxyType(
 
 def _prepare(order: Order) -> None:
     os.environ[FAILPOINTS_VARIABLE] = order.plan
-    raflora.common.transport.transfer.CHUNK_BYTES = raflora.worker.transport.client.CHUNK_BYTES = CHUNK_BYTES
+    raflora.common.transport.transfer.CHUNK_BYTES = raflora.worker.agent.transport.client.CHUNK_BYTES = CHUNK_BYTES
     raflora.common.transport.transfer.SYNC_BYTES = SYNC_BYTES
     raflora.coordinator.engine.SNAPSHOT_EVERY = SNAPSHOT_EVERY
     patient = raflora.common.transport.channel.client_options
@@ -241,9 +241,9 @@ class Witness(CoordinatorClient):
 
     async def handshake(self) -> HandshakeResult:
         """Report "ready" after the process's first answer."""
-        welcome = await super().handshake()
+        handshake = await super().handshake()
         self._tell("ready")
-        return welcome
+        return handshake
 
     async def poll_task(self, *args: Any, **kwargs: Any) -> PollResult:
         """A task whose result was acknowledged must never come again."""

@@ -14,12 +14,12 @@ from raflora.common.lora.codec import Layout, digest_of, encode
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.agent.messages import Blob, JoinDetails, Outcome, RankProfile, Task, Update
+from raflora.worker.agent.transport import uploads
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.downloads import SliceCache
+from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, JoinDetails, Outcome, RankProfile, Task, Update
-from raflora.worker.transport import uploads
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import SliceCache
-from raflora.worker.transport.retry import Clock, Retrier
 
 RANK = 8
 WIDE = AdapterSpec((ModuleShape("wide", 64_000, 48_000),))
@@ -54,7 +54,7 @@ class WideClient:
     name: str
 
     @property
-    def contact(self) -> Retrier:
+    def retrier(self) -> Retrier:
         return Retrier(self.folder, Clock(sleep=at_once))
 
     async def join(self) -> None:
@@ -62,20 +62,20 @@ class WideClient:
         await self.rpc.join(JoinDetails(PROTOCOL, profile, BASE_MODEL, WIDE))
 
     async def task(self) -> Task:
-        polled = await self.contact.insist(lambda: self.rpc.poll_task(30.0))
+        polled = await self.retrier.run(lambda: self.rpc.poll_task(30.0))
         return polled.tasks[0]
 
     async def fetch(self, task: Task) -> Path:
-        return await SliceCache(self.folder / "slices", self.rpc, self.contact).fetch(task.adapter)
+        return await SliceCache(self.folder / "slices", self.rpc, self.retrier).fetch(task.adapter)
 
     async def send(self, task: Task, update: bytes) -> Blob:
         path, blob = self.folder / "update.safetensors", Blob(digest_of(update), len(update))
         path.write_bytes(update)
-        await uploads.send(uploads.Upload(path, blob, task.lease_token), self.rpc, self.contact)
+        await uploads.send(uploads.Upload(path, blob, task.lease_token), self.rpc, self.retrier)
         return blob
 
     async def submit(self, task: Task, blob: Blob) -> Outcome:
-        return await self.contact.insist(lambda: self.rpc.submit_update(Update(task, blob, 10, {}, 1.0)))
+        return await self.retrier.run(lambda: self.rpc.submit_update(Update(task, blob, 10, {}, 1.0)))
 
 
 @asynccontextmanager

@@ -15,10 +15,10 @@ import tiny_trainer
 from coordinators import config_of
 
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.auth.identity import lock_state_dir
+from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.run import work
+from raflora.worker.agent.transport.retry import Clock
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.run import work
-from raflora.worker.transport.retry import Clock
 
 TRAINER = (sys.executable, tiny_trainer.__file__)
 TESTS = Path(__file__).resolve().parents[1]

@@ -9,8 +9,8 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, i
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.simulation.data.digits import BASE_FOLDER, LABELS, digits_task, sites_for, write_jsonl
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Load, ModelOrder, ProgressMade, Train
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.slow]

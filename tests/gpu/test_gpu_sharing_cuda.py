@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from raflora.simulation.data.digits import BASE_FOLDER, LABELS, sites_for, write_jsonl
+from raflora.worker.agent.gpu_sharing.devices import devices_of
+from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
-from raflora.worker.gpu_sharing.devices import devices_of
-from raflora.worker.gpu_sharing.scheduler import DeviceScheduler
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.slow]

@@ -21,9 +21,9 @@ from tiny_models import (
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, decode, encode
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, WorkerConfig
-from raflora.worker.supervision.process import TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Load, ModelOrder, Train
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]

@@ -9,10 +9,10 @@ from coordinators import settings_of, to_toml
 from tiny_models import MOODS
 
 from raflora.cli.main import main
+from raflora.worker.agent.profiling.measurement import Measurement, fit_memory, read_probe
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.profiling.measurement import Measurement, fit_memory, read_probe
-from raflora.worker.supervision.process import TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
 
 pytestmark = [pytest.mark.gpu, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]

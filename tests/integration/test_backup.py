@@ -39,7 +39,7 @@ from raflora.coordinator.stores.backup import (
 )
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
-from raflora.worker.messages import Outcome
+from raflora.worker.agent.messages import Outcome
 
 pytestmark = pytest.mark.search
 

@@ -53,7 +53,7 @@ from raflora.common.lora.codec import Layout, WireDtype, decode, digest_of, enco
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker.messages import Outcome, Task
+from raflora.worker.agent.messages import Outcome, Task
 
 pytestmark = pytest.mark.search
 

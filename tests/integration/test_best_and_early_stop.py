@@ -26,7 +26,7 @@ from raflora.common.transport.channel import REASON_KEY
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2 as pb
-from raflora.worker.messages import Evaluation, JoinDetails, Outcome, RankProfile, Task, TaskKind
+from raflora.worker.agent.messages import Evaluation, JoinDetails, Outcome, RankProfile, Task, TaskKind
 
 pytestmark = pytest.mark.search
 

@@ -20,7 +20,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
 from raflora.simulation.data.population import SimulatedClient
 from raflora.v1 import status_pb2
-from raflora.worker.messages import JoinDetails, RankProfile, Task
+from raflora.worker.agent.messages import JoinDetails, RankProfile, Task
 
 pytestmark = pytest.mark.search
 

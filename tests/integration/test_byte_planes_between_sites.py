@@ -17,9 +17,9 @@ from raflora.common.transport.byte_planes import decode, encode
 from raflora.common.transport.channel import REASON_KEY
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc
+from raflora.worker.agent.messages import Blob, Outcome, Task
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, Outcome, Task
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 RANKS = {"ada": 8, "bob": 4}
 PLANES = pb.CONTENT_ENCODING_BYTE_PLANES

@@ -16,7 +16,7 @@ from raflora.coordinator.stores.object_store import bucket, cached, delivery
 from raflora.coordinator.stores.object_store.bucket import Bucket
 from raflora.coordinator.stores.object_store.cached import CachedBlobs
 from raflora.coordinator.stores.object_store.owner import Owner
-from raflora.worker.transport.presigned_urls import Piece, put_piece
+from raflora.worker.agent.transport.presigned_urls import Piece, put_piece
 
 URL = f"s3://{BUCKET}/digits"
 

@@ -12,7 +12,7 @@ from canned_coordinator import Canned, client, serving, summary, training
 from raflora.cli.main import main
 from raflora.common.errors import NotFinite, RafloraError, StaleRound, UnknownClient
 from raflora.v1 import admin_pb2
-from raflora.worker.auth.identity import touch_alive
+from raflora.worker.agent.auth.identity import touch_alive
 
 NOBODY = "127.0.0.1:1"  # a closed port
 

@@ -32,10 +32,10 @@ from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.messages import Outcome, Task
+from raflora.worker.agent.run import work
 from raflora.worker.config import SitePolicy
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.messages import Outcome, Task
-from raflora.worker.run import work
 
 pytestmark = pytest.mark.search
 

@@ -17,6 +17,8 @@ from raflora.common.lora.codec import Layout, decode
 from raflora.common.lora.core_matrix import core_spec
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2
+from raflora.worker.agent.privacy.ledger import trainings_in
+from raflora.worker.agent.run import work
 from raflora.worker.config import (
     CoordinatorAddress,
     DataConfig,
@@ -25,8 +27,6 @@ from raflora.worker.config import (
     SitePolicy,
     WorkerConfig,
 )
-from raflora.worker.privacy.ledger import trainings_in
-from raflora.worker.run import work
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]

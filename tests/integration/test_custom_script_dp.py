@@ -16,7 +16,7 @@ from transformers import TrainerCallback
 import raflora
 from raflora.common.errors import Evicted
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.privacy.ledger import trainings_in
+from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]

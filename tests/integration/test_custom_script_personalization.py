@@ -17,11 +17,11 @@ from tiny_models import save_bert
 import raflora
 from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
+from raflora.worker.agent.personalization.evaluation import custom_script_outcomes
+from raflora.worker.agent.personalization.on_demand import request_personalization
+from raflora.worker.agent.personalization.selection import Adapter
+from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.personalization.evaluation import custom_script_outcomes
-from raflora.worker.personalization.on_demand import request_personalization
-from raflora.worker.personalization.selection import Adapter
-from raflora.worker.run import work
 from raflora.worker.trainer_protocol import Evaluated
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]

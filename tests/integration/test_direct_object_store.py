@@ -17,16 +17,16 @@ from worker_site import SLICE, SLICE_DIGEST, TRAINER, InstantClock, scripted_sit
 from raflora.common.errors import UploadTakenOver
 from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.object_store import bucket, cached, delivery
+from raflora.worker.agent.messages import Blob, Outcome, Task
+from raflora.worker.agent.run import work
+from raflora.worker.agent.transport import presigned_urls
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.downloads import SliceCache
+from raflora.worker.agent.transport.object_store import Transfers
+from raflora.worker.agent.transport.presigned_urls import Piece, put_piece
+from raflora.worker.agent.transport.retry import Retrier
+from raflora.worker.agent.transport.uploads import Upload, send
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.messages import Blob, Outcome, Task
-from raflora.worker.run import work
-from raflora.worker.transport import presigned_urls
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import SliceCache
-from raflora.worker.transport.object_store import Transfers
-from raflora.worker.transport.presigned_urls import Piece, put_piece
-from raflora.worker.transport.retry import Retrier
-from raflora.worker.transport.uploads import Upload, send
 
 pytestmark = pytest.mark.search
 
@@ -52,14 +52,14 @@ async def ada(tmp_path: Path, shelf: Shelf) -> AsyncIterator[NumpyClient]:
         yield ada
 
 
-def contact_in(folder: Path) -> Retrier:
+def retrier_in(folder: Path) -> Retrier:
     return Retrier(folder, InstantClock().clock)
 
 
 async def fetched(ada: NumpyClient, folder: Path, source: Transfers) -> Task:
     """Fetch ada's task and download its slice with the worker's transfer code."""
     task = await ada.fetch_task()
-    path = await SliceCache(folder / "slices", source, contact_in(folder)).fetch(task.adapter)
+    path = await SliceCache(folder / "slices", source, retrier_in(folder)).fetch(task.adapter)
     assert digest_of(path.read_bytes()) == task.adapter.digest
     assert task.adapter.size_bytes > 4 * PIECE
     return task
@@ -129,7 +129,7 @@ async def handed_in(ada: NumpyClient, folder: Path, shelf: Shelf, fault: Fault =
     upload = Upload(path, Blob(digest_of(content), len(content)), task.lease_token)
     assert len(content) > 4 * PIECE
     shelf.fault = fault
-    await send(upload, ada.rpc, contact_in(folder), transfers)
+    await send(upload, ada.rpc, retrier_in(folder), transfers)
     assert await ada.submit(task, content) is Outcome.ACCEPTED
     return upload.blob.digest
 
@@ -221,7 +221,7 @@ async def test_an_update_sent_partly_through_the_coordinator_is_complete_in_the_
     await ada.rpc.begin_upload(task.lease_token, blob)
     await ada.rpc.collect(blob)
     await ada.upload(task, content, stop_at=2 * PIECE)
-    await send(Upload(path, blob, task.lease_token), ada.rpc, contact_in(tmp_path), Transfers(ada.rpc, shelf.endpoint))
+    await send(Upload(path, blob, task.lease_token), ada.rpc, retrier_in(tmp_path), Transfers(ada.rpc, shelf.endpoint))
     assert await ada.submit(task, content) is Outcome.ACCEPTED
     stored = bucket.Bucket(f"s3://{BUCKET}/digits").objects(blob.digest)[blob.digest]
     assert cached.whole_copies(stored)
@@ -276,8 +276,8 @@ async def test_a_download_falls_back_with_an_older_coordinator(tmp_path: Path) -
     async with scripted_site(tmp_path) as site:
         client = CoordinatorClient(site.config().coordinator, Credentials("ada", "key", "0"))
         source = Transfers(client, "https://store.example.org")
-        contact = Retrier(tmp_path, site.time.clock)
-        path = await SliceCache(tmp_path / "slices", source, contact).fetch(Blob(SLICE_DIGEST, len(SLICE)))
+        retrier = Retrier(tmp_path, site.time.clock)
+        path = await SliceCache(tmp_path / "slices", source, retrier).fetch(Blob(SLICE_DIGEST, len(SLICE)))
         assert path.read_bytes() == SLICE
         await client.close()
 

@@ -14,7 +14,7 @@ from raflora.common.lora.codec import Layout, decode, encode
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, check_slices
 from raflora.coordinator.manifest import Manifest
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Task
+from raflora.worker.agent.messages import Task
 
 RANK = 8
 MODULE, TENSOR = SPEC.modules[0].name, SPEC.tensors[0].name

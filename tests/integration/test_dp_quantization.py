@@ -14,10 +14,10 @@ from transformers import AutoModelForSequenceClassification, BitsAndBytesConfig
 
 from raflora.cli.main import main
 from raflora.common.errors import ConfigError
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.supervision.process import TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer.custom.dp import check_trainer
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Load

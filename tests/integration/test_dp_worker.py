@@ -16,9 +16,9 @@ from raflora.cli.main import main
 from raflora.cli.watching.screens import clients_table, status_screen
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
+from raflora.worker.agent.privacy.ledger import trainings_in
+from raflora.worker.agent.run import work
 from raflora.worker.config import PrivacyPolicy, SitePolicy
-from raflora.worker.privacy.ledger import trainings_in
-from raflora.worker.run import work
 
 pytestmark = pytest.mark.search
 

@@ -37,8 +37,8 @@ from raflora.coordinator.identity.security import security_of
 from raflora.coordinator.servicers.access import AccessInterceptor
 from raflora.coordinator.servicers.interceptor import ErrorInterceptor
 from raflora.v1 import federation_pb2, federation_pb2_grpc, identity_pb2, identity_pb2_grpc, status_pb2, status_pb2_grpc
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 # ---------------------------------------------------------------- join tokens
 
@@ -346,11 +346,11 @@ async def test_a_revocation_ends_a_download_that_nobody_reads(tmp_path: Path) ->
     identities, endless = Identities(tmp_path / "authority"), Endless()  # type: ignore[abstract]
     security = security_of(ServerConfig.model_validate({"identity": identities.settings()}))
     assert security.gate is not None
-    assert security.papers is not None
+    assert security.tls_credentials is not None
     access = AccessInterceptor(security.gate)
     server = grpc.aio.server(interceptors=[ErrorInterceptor(lambda _: None), access])
     status_pb2_grpc.add_StatusServiceServicer_to_server(endless, server)
-    credentials = rotating_server_credentials(security.papers, asks_for_certificates=True)
+    credentials = rotating_server_credentials(security.tls_credentials, asks_for_certificates=True)
     port = server.add_secure_port("127.0.0.1:0", credentials)
     await server.start()
     async with channel_as(f"127.0.0.1:{port}", identities.person("eve", Role.OBSERVER)) as channel:

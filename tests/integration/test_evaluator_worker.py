@@ -16,11 +16,11 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, initial_adapte
 from raflora.common.lora.codec import encode
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.run import work
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.run import work
-from raflora.worker.supervision.process import TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, EvaluationPlan, Load, Loaded, Train
 
 pytestmark = pytest.mark.search

@@ -20,9 +20,9 @@ from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker import egress
+from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard import egress
-from raflora.worker.run import work
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]

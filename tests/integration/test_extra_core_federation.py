@@ -22,9 +22,9 @@ from raflora.common.lora.remainder import RemainderLayout
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.messages import Outcome, Task
+from raflora.worker.agent.transport.wire_messages import task_of
 from raflora.worker.config import PrivacyPolicy, SitePolicy
-from raflora.worker.messages import Outcome, Task
-from raflora.worker.transport.wire_messages import task_of
 
 RANK = 8
 RANKS = {"ada": 2, "bob": 4}

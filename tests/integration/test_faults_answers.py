@@ -15,7 +15,7 @@ from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, admin_pb2_grpc, federation_pb2, status_pb2
 from raflora.v1 import federation_pb2_grpc as rpc
-from raflora.worker.messages import Blob, JoinDetails, Outcome, Progress, RankProfile
+from raflora.worker.agent.messages import Blob, JoinDetails, Outcome, Progress, RankProfile
 
 pytestmark = pytest.mark.search
 

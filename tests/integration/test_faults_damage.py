@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 from raflora.common.errors import CorruptStore, CorruptTransfer
 from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.worker.messages import Outcome, Task
+from raflora.worker.agent.messages import Outcome, Task
 
 pytestmark = pytest.mark.search
 

@@ -39,7 +39,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
 from raflora.coordinator.stores import journal as journal_module
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Outcome, Task
+from raflora.worker.agent.messages import Outcome, Task
 
 pytestmark = pytest.mark.search
 
@@ -64,7 +64,7 @@ def config_for(folder: Path, **changes: object) -> CoordinatorConfig:
     return config_of(folder, rounds__num_rounds=1, rounds__min_clients=2, **changes)
 
 
-async def insist(call: Callable[[], Awaitable[T]]) -> T:
+async def run(call: Callable[[], Awaitable[T]]) -> T:
     """Retry on TooBusy and Unavailable, as a worker does."""
     while True:
         try:
@@ -80,11 +80,11 @@ async def send(client: NumpyClient, task: Task, content: bytes) -> Outcome:
 
 async def work(client: NumpyClient) -> None:
     """Work until the federation finishes, and never give up."""
-    await insist(client.join)
+    await run(client.join)
     while True:
-        polled = await insist(lambda: client.rpc.poll_task(30.0))
+        polled = await run(lambda: client.rpc.poll_task(30.0))
         for task in polled.tasks:
-            await insist(partial(do, client, task))
+            await run(partial(do, client, task))
         if polled.is_finished:
             return
 
@@ -99,7 +99,7 @@ async def play(config: CoordinatorConfig) -> str:
     """Run one round and return the digest of its adapter."""
     async with serving(config) as address, observing(address) as observer:
         clients = [NumpyClient(address, name, rank, 10 * (i + 1)) for i, (name, rank) in enumerate(RANKS.items())]
-        await insist(clients[0].join)  # in this order
+        await run(clients[0].join)  # in this order
         await asyncio.gather(*(work(client) for client in clients))
         digest = (await observer.finished()).adapter_digest
         for client in clients:
@@ -233,7 +233,7 @@ async def test_on_a_disk_without_a_byte_nothing_is_lost_and_everything_goes_on_w
             filler.unlink()
             # Fill the disk again once the round has closed, so that there is no space for its adapter.
             failpoints.arm(partial(fill_at, "adapter.merged", disk))
-            assert await insist(lambda: send(bob, tasks[1], contents[1])) is Outcome.ACCEPTED
+            assert await run(lambda: send(bob, tasks[1], contents[1])) is Outcome.ACCEPTED
             await until(observer, lambda status: any("not yet published" in line for line in status.warnings))
             failpoints.arm(None)
             (disk / "filler").unlink()

@@ -12,12 +12,12 @@ from raflora.common.errors import TooBusy
 from raflora.common.lora.codec import digest_of
 from raflora.coordinator.federation.state import Rules
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.worker.messages import Outcome, Task
+from raflora.worker.agent.messages import Outcome, Task
 
 pytestmark = pytest.mark.search
 
 
-async def insist(client: NumpyClient, task: Task, content: bytes) -> Outcome:
+async def run(client: NumpyClient, task: Task, content: bytes) -> Outcome:
     """Retry while there is no disk space, as a worker does."""
     while True:
         try:
@@ -46,7 +46,7 @@ async def test_a_round_waits_for_room_and_counts_against_nobody(tmp_path: Path) 
             tasks = [await client.fetch_task() for client in clients]
             (disk / "filler").write_bytes(bytes(2 << 20))
             work = [
-                asyncio.create_task(insist(client, task, await client.train(task)))
+                asyncio.create_task(run(client, task, await client.train(task)))
                 for client, task in zip(clients, tasks, strict=True)
             ]
             async with asyncio.timeout(60):
@@ -64,7 +64,7 @@ async def test_updates_of_an_abandoned_attempt_are_deleted(tmp_path: Path) -> No
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 4}) as (ada, _):
         task = await ada.fetch_task()
         content = await ada.train(task)
-        assert await insist(ada, task, content) is Outcome.ACCEPTED
+        assert await run(ada, task, content) is Outcome.ACCEPTED
         blobs = FileBlobs(config.state_dir / "blobs")
         assert digest_of(content) in blobs.digests()
         async with asyncio.timeout(60):

@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from raflora.common.errors import IdentityConflict
 from raflora.coordinator.membership.sessions import ALARM_SECONDS, REMEMBERED_SESSIONS, Sessions
-from raflora.worker.messages import Outcome, Progress
+from raflora.worker.agent.messages import Outcome, Progress
 
 pytestmark = pytest.mark.search
 

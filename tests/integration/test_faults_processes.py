@@ -18,7 +18,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.lora.codec import digest_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import federation_pb2
-from raflora.worker.messages import Blob, Outcome
+from raflora.worker.agent.messages import Blob, Outcome
 
 pytestmark = pytest.mark.search
 

@@ -23,7 +23,7 @@ from structlog.testing import capture_logs
 import raflora.coordinator.service
 from raflora.coordinator.engine import Engine, FederationClock
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.messages import Outcome, Progress, Task
+from raflora.worker.agent.messages import Outcome, Progress, Task
 
 pytestmark = pytest.mark.search
 

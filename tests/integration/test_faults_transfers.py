@@ -16,12 +16,12 @@ from faults.wide import CHUNKS, CONTENT, WideClient, beside, content, wide_clien
 
 import raflora.coordinator.server
 import raflora.coordinator.servicers.federation as servicer
-import raflora.worker.transport.client
+import raflora.worker.agent.transport.client
 from raflora.common.lora.codec import digest_of
 from raflora.common.transport.channel import Keepalive, Pem, Tls, client_channel
 from raflora.common.transport.transfer import CHUNK_BYTES, SYNC_BYTES
 from raflora.v1 import federation_pb2, federation_pb2_grpc
-from raflora.worker.messages import Outcome, Task
+from raflora.worker.agent.messages import Outcome, Task
 
 pytestmark = pytest.mark.search
 
@@ -255,7 +255,7 @@ async def test_answers_that_never_come_are_a_lost_coordinator_and_not_an_endless
     def quick(address: str, tls: Tls | Pem | None, keepalive: Keepalive) -> grpc.aio.Channel:
         return client_channel(address, tls, keepalive.scaled(1 / 30))
 
-    monkeypatch.setattr(raflora.worker.transport.client, "client_channel", quick)
+    monkeypatch.setattr(raflora.worker.agent.transport.client, "client_channel", quick)
     async with (
         serving(wide_config(tmp_path)) as address,
         beside(address, tmp_path),

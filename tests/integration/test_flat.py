@@ -13,7 +13,7 @@ from benchmarks.common.usage import Usage, usage_of
 from benchmarks.load import uploads
 from raflora.common.errors import TooBusy
 from raflora.common.lora.codec import Layout
-from raflora.worker.messages import Task
+from raflora.worker.agent.messages import Task
 
 pytestmark = [
     pytest.mark.search,

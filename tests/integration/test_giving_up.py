@@ -11,10 +11,10 @@ from worker_site import TRAINER, InstantClock, Site, scripted_site
 from raflora.common.errors import RafloraError
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import federation_pb2_grpc, status_pb2
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.run import work
+from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.config import CoordinatorAddress, SitePolicy
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.run import work
-from raflora.worker.supervision.process import TaskFailed
 
 LOG = "see the worker's log for details"
 

@@ -14,11 +14,11 @@ from worker_site import Site, evaluate, scripted_site, train
 
 from raflora.cli.diagnosis.gpu_sharing import check_gpu_sharing
 from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.gpu_sharing.devices import devices_of
+from raflora.worker.agent.gpu_sharing.queue import Claim, Ticket
+from raflora.worker.agent.gpu_sharing.scheduler import readings_of
+from raflora.worker.agent.run import work
 from raflora.worker.config import TurnsConfig, WorkerConfig
-from raflora.worker.gpu_sharing.devices import devices_of
-from raflora.worker.gpu_sharing.queue import Claim, Ticket
-from raflora.worker.gpu_sharing.scheduler import readings_of
-from raflora.worker.run import work
 
 pytestmark = pytest.mark.search
 
@@ -27,7 +27,7 @@ WAITING = "waiting for the CPU"
 AGENT = """
 import asyncio, sys
 from raflora.worker.config import WorkerConfig
-from raflora.worker.run import work
+from raflora.worker.agent.run import work
 asyncio.run(work(WorkerConfig.model_validate_json(sys.argv[1]), sys.argv[2:]))
 """
 

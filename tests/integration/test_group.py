@@ -14,9 +14,9 @@ import pytest
 import tiny_member
 
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import LaunchConfig
-from raflora.worker.supervision.process import TaskFailed, TrainerDied
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Load, ModelOrder, Train, Trained
 
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(240)]
@@ -124,7 +124,7 @@ def test_a_group_ends_with_its_agent(tmp_path: Path) -> None:
     agent = f"""
         import asyncio, os, signal
         from raflora.worker.config import LaunchConfig
-        from raflora.worker.supervision.supervisor import TrainerProcess
+        from raflora.worker.agent.supervision.supervisor import TrainerProcess
         from raflora.worker.trainer_protocol import Load, ModelOrder
 
         async def main():

@@ -13,9 +13,9 @@ import yaml
 from group_bench import OTHER_RANK, PLANS, RANK, Alone, Bench, bench_of, site
 from tiny_models import LLAMA_ORDER
 
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.distributed.accelerate_file import apply_launch_options
-from raflora.worker.supervision.supervisor import TrainerProcess
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
 

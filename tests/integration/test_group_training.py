@@ -11,9 +11,9 @@ from group_bench import OTHER_RANK, PLANS, bench_of, site
 from tiny_models import LLAMA_ORDER, SIDES, VIT_ORDER
 
 from raflora.v1 import status_pb2
+from raflora.worker.agent.run import work
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import CoordinatorAddress, LaunchConfig
-from raflora.worker.run import work
-from raflora.worker.supervision.supervisor import TrainerProcess
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
 

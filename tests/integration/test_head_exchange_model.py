@@ -16,8 +16,8 @@ from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.recipe.versions import LATEST, recipe_named
 from raflora.coordinator.aggregation.closed_form_head import label_impurity, skew_factor, with_closed_form_head
+from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, LaunchConfig, ModelConfig, WorkerConfig
-from raflora.worker.run import work
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 

@@ -24,10 +24,10 @@ from raflora.common.auth.identity import Role
 from raflora.common.auth.join_token import parse_join_token
 from raflora.common.errors import ProxyFailed
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.auth.certificates import pem_of
+from raflora.worker.agent.auth.certificates import pem_of
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.retry import is_transient
 from raflora.worker.config import CoordinatorAddress, ModelConfig
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import is_transient
 
 pytestmark = pytest.mark.search
 

@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 import tiny_trainer
-from hostile_coordinator import CANARY, TERMINAL, Says, WatchedSite, place, refuse, watched_site, welcome
+from hostile_coordinator import CANARY, TERMINAL, Says, WatchedSite, handshake, place, refuse, watched_site
 from structlog.testing import capture_logs
 from worker_site import RANK
 
 from raflora.common.errors import Evicted, InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import Layout
 from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.messages import MAX_TEXT_CHARACTERS
 from raflora.worker.config import SitePolicy
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.messages import MAX_TEXT_CHARACTERS
 
 pytestmark = pytest.mark.search
 
@@ -44,35 +44,35 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 @pytest.mark.parametrize(
     "said",
     [
-        welcome(protocol=0),
-        welcome(protocol=99),
-        welcome(federation=""),
-        welcome(federation="../../etc/cron.d"),
-        welcome(federation=TERMINAL),
-        welcome(federation="f" * 101),
-        welcome(base_model_digest="../../etc/passwd"),
-        welcome(base_model_digest="A" * 64),
-        welcome(task="auto_map"),
-        welcome(task="trust_remote_code=True"),
-        welcome(task="https://evil.example/task.py"),
-        welcome(task="object-detection"),
-        welcome(labels=["x"] * 1_000_000),
-        welcome(labels=["y" * 3_000_000]),
-        welcome(labels=[f"{number:0100}" for number in range(20_000)]),
-        welcome(labels=["no", "no"]),
-        welcome(labels=["no", TERMINAL]),
-        welcome(labels=["no", ""]),
-        welcome(target_modules=["(a+)+$"]),
-        welcome(target_modules=[".*"]),
-        welcome(target_modules=[""]),
-        welcome(target_modules=["../q_proj"]),
-        welcome(target_modules=["q_proj\n"]),
-        welcome(target_modules=["q" * 201]),
-        welcome(target_modules=[f"layer{number}" for number in range(100_000)]),
-        welcome(modules_to_save=["*"]),
-        welcome(modules_to_save=[""]),
-        welcome(modules_to_save=["/etc/shadow"]),
-        welcome(global_rank=0),
+        handshake(protocol=0),
+        handshake(protocol=99),
+        handshake(federation=""),
+        handshake(federation="../../etc/cron.d"),
+        handshake(federation=TERMINAL),
+        handshake(federation="f" * 101),
+        handshake(base_model_digest="../../etc/passwd"),
+        handshake(base_model_digest="A" * 64),
+        handshake(task="auto_map"),
+        handshake(task="trust_remote_code=True"),
+        handshake(task="https://evil.example/task.py"),
+        handshake(task="object-detection"),
+        handshake(labels=["x"] * 1_000_000),
+        handshake(labels=["y" * 3_000_000]),
+        handshake(labels=[f"{number:0100}" for number in range(20_000)]),
+        handshake(labels=["no", "no"]),
+        handshake(labels=["no", TERMINAL]),
+        handshake(labels=["no", ""]),
+        handshake(target_modules=["(a+)+$"]),
+        handshake(target_modules=[".*"]),
+        handshake(target_modules=[""]),
+        handshake(target_modules=["../q_proj"]),
+        handshake(target_modules=["q_proj\n"]),
+        handshake(target_modules=["q" * 201]),
+        handshake(target_modules=[f"layer{number}" for number in range(100_000)]),
+        handshake(modules_to_save=["*"]),
+        handshake(modules_to_save=[""]),
+        handshake(modules_to_save=["/etc/shadow"]),
+        handshake(global_rank=0),
     ],
 )
 async def test_an_invalid_handshake_stops_the_worker_before_it_loads(site: WatchedSite, said: Says) -> None:
@@ -89,16 +89,20 @@ async def test_an_invalid_handshake_stops_the_worker_before_it_loads(site: Watch
 @pytest.mark.parametrize(
     ("said", "policy", "sentence"),
     [
-        (welcome(), SitePolicy(allowed_federations=("hospitals",)), "federation 'scripted'; .* allows hospitals"),
-        (welcome(), SitePolicy(allowed_federations=()), "federation 'scripted'; .* allows none"),
-        (welcome(), SitePolicy(allowed_tasks=("image-classification",)), "task 'sequence-classification'"),
-        (welcome(base_model_digest="bad0" * 16), SitePolicy(allowed_base_models=("a" * 64,)), "base model bad0bad0bad"),
-        (welcome(target_modules=["q_proj", "lm_head"]), LAYERS, "target_modules 'lm_head'"),
-        (welcome(target_modules=["embed_tokens"]), LAYERS, "target_modules 'embed_tokens'"),
-        (welcome(target_modules=["all-linear"]), LAYERS, "target_modules 'all-linear'"),
-        (welcome(target_modules=["xq_proj"]), LAYERS, "target_modules 'xq_proj'"),
-        (welcome(modules_to_save=["bert"]), LAYERS, "modules_to_save 'bert'; .* allows classifier"),
-        (welcome(modules_to_save=["pre_classifier"]), LAYERS, "modules_to_save 'pre_classifier'"),
+        (handshake(), SitePolicy(allowed_federations=("hospitals",)), "federation 'scripted'; .* allows hospitals"),
+        (handshake(), SitePolicy(allowed_federations=()), "federation 'scripted'; .* allows none"),
+        (handshake(), SitePolicy(allowed_tasks=("image-classification",)), "task 'sequence-classification'"),
+        (
+            handshake(base_model_digest="bad0" * 16),
+            SitePolicy(allowed_base_models=("a" * 64,)),
+            "base model bad0bad0bad",
+        ),
+        (handshake(target_modules=["q_proj", "lm_head"]), LAYERS, "target_modules 'lm_head'"),
+        (handshake(target_modules=["embed_tokens"]), LAYERS, "target_modules 'embed_tokens'"),
+        (handshake(target_modules=["all-linear"]), LAYERS, "target_modules 'all-linear'"),
+        (handshake(target_modules=["xq_proj"]), LAYERS, "target_modules 'xq_proj'"),
+        (handshake(modules_to_save=["bert"]), LAYERS, "modules_to_save 'bert'; .* allows classifier"),
+        (handshake(modules_to_save=["pre_classifier"]), LAYERS, "modules_to_save 'pre_classifier'"),
     ],
 )
 async def test_a_handshake_against_the_policy_stops_the_worker_before_it_loads(
@@ -139,7 +143,7 @@ def assert_only_the_handshake_was_heard(site: WatchedSite, *reasons: str) -> Non
     ["/etc/passwd", "https://evil.example/model", "evil/auto_map --trust_remote_code", "../../model", TERMINAL],
 )
 async def test_the_coordinators_base_model_name_is_never_loaded(site: WatchedSite, base_model: str) -> None:
-    site.hostile.says["Handshake"] = welcome(base_model=base_model)
+    site.hostile.says["Handshake"] = handshake(base_model=base_model)
     with capture_logs() as logs:
         await site.work()
     assert str(site.folder) in json.loads(sent_to_the_trainer(site))["model"]["path"]
@@ -235,7 +239,7 @@ async def test_error_messages_are_sanitized(site: WatchedSite) -> None:
 
 
 async def test_an_unresponsive_coordinator_is_retried_with_pauses(site: WatchedSite) -> None:
-    silent, honest = asyncio.Event(), welcome()
+    silent, honest = asyncio.Event(), handshake()
 
     async def twice_nothing(*_: object) -> Any:
         if site.hostile.calls["Handshake"] < 3:
@@ -254,6 +258,6 @@ async def test_an_unresponsive_coordinator_is_retried_with_pauses(site: WatchedS
 
 
 async def test_a_newer_protocol_is_reported_with_both_versions(site: WatchedSite) -> None:
-    site.hostile.says["Handshake"] = welcome(protocol=2)
+    site.hostile.says["Handshake"] = handshake(protocol=2)
     with pytest.raises(ProtocolTooOld, match="protocol 2, but this worker speaks 1 to 1"):
         await site.work()

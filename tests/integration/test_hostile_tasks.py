@@ -19,9 +19,9 @@ from worker_site import RANK, SLICE, SLICE_DIGEST, TRAINED, TRAINED_DIGEST, eval
 from raflora.common.errors import InvalidRequest, WrongOffset
 from raflora.common.lora.codec import Layout
 from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.guard.validation import MAX_WARMUP_STEPS
+from raflora.worker.agent.transport.downloads import KEPT_SLICES
 from raflora.worker.config import SitePolicy
-from raflora.worker.guard.validation import MAX_WARMUP_STEPS
-from raflora.worker.transport.downloads import KEPT_SLICES
 
 pytestmark = pytest.mark.search
 

@@ -13,8 +13,8 @@ from tiny_models import VIT_ORDER, save_vit, side_images
 from transformers.utils.import_utils import KERNELS_MIN_VERSION
 
 from raflora.simulation.executors import run_processes
+from raflora.worker.agent.supervision.process import DEFAULT_COMMAND
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer.hub_code import disable_model_hub_kernels
 from raflora.worker.trainer_protocol import Load, Loaded, answer_from_line, to_line
 

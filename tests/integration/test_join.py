@@ -17,10 +17,10 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.coordinator.identity.registry import Registry
-from raflora.worker.auth.enrollment import admit, welcome_by_token
+from raflora.worker.agent.enrollment import admit, handshake_by_token
+from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import WorkerConfig
-from raflora.worker.profiling.measurement import has_gpu_device
-from raflora.worker.transport.retry import Clock, Retrier
+from raflora.worker.hardware import has_gpu_device
 
 pytestmark = pytest.mark.skipif(has_gpu_device(), reason="here the rank would be measured, which takes a GPU's time")
 NOTES = "id;note;urgent\n1;Chest pain since noon;yes\n2;Asks for a copy of a letter;No\n"
@@ -214,9 +214,9 @@ async def test_declining_leaves_the_token_unused(token: str, tmp_path: Path) -> 
 
 async def test_a_used_token_learns_nothing_about_the_federation(token: str) -> None:
     settings = settings_of(WorkerConfig, await ensure_settings(joining(token), ()))
-    assert await welcome_by_token(settings, Clock()) is not None
+    assert await handshake_by_token(settings, Clock()) is not None
     await admit(settings, Retrier(settings.state_dir, Clock()), Clock())
-    assert await welcome_by_token(settings.model_copy(update={"state_dir": Path()}), Clock()) is None
+    assert await handshake_by_token(settings.model_copy(update={"state_dir": Path()}), Clock()) is None
 
 
 async def test_a_second_join_uses_its_options_and_keeps_the_other_settings(token: str) -> None:

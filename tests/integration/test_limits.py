@@ -18,7 +18,7 @@ from raflora.common.transport.channel import REASON_KEY
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker.messages import Outcome
+from raflora.worker.agent.messages import Outcome
 
 KEYS = {"bob": "key-of-bob"}
 
@@ -137,7 +137,7 @@ async def test_an_oversized_spec_does_not_initialize_the_federation(tmp_path: Pa
 
 def _blob(content: bytes) -> Any:
     from raflora.common.lora.codec import digest_of  # noqa: PLC0415
-    from raflora.worker.messages import Blob  # noqa: PLC0415 - beside its only use
+    from raflora.worker.agent.messages import Blob  # noqa: PLC0415 - beside its only use
 
     return Blob(digest_of(content), len(content))
 

@@ -8,9 +8,9 @@ from coordinators import BASE_MODEL, SPEC, config_of, serving
 
 from raflora.common.transport.channel import MAX_CALLS_PER_CONNECTION
 from raflora.common.version import PROTOCOL
+from raflora.worker.agent.messages import JoinDetails, RankProfile
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import JoinDetails, RankProfile
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 PATIENCE_SECONDS = 30.0  # an upper bound, shorter than the long polls
 

@@ -35,9 +35,9 @@ from raflora.coordinator.membership import revocation
 from raflora.coordinator.membership.rate_limit import BURST
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.v1 import status_pb2
+from raflora.worker.agent.messages import Blob, JoinDetails, Outcome, RankProfile
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob, JoinDetails, Outcome, RankProfile
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 pytestmark = pytest.mark.search
 

@@ -28,8 +28,8 @@ from raflora.coordinator.global_adapter.slices import published_form, read_globa
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2
+from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.run import work
 
 pytestmark = pytest.mark.search
 

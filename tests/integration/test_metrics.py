@@ -17,7 +17,7 @@ from worker_site import TRAINER, scripted_site, train
 
 from raflora.cli.main import main
 from raflora.common.telemetry.metrics import MetricsConfig
-from raflora.worker.run import work
+from raflora.worker.agent.run import work
 
 pytestmark = pytest.mark.search
 

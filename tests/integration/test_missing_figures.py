@@ -10,7 +10,7 @@ from raflora.cli.web.curves import curve_point
 from raflora.cli.web.overview import build_overview
 from raflora.common.lora.codec import digest_of
 from raflora.v1 import admin_pb2
-from raflora.worker.messages import Blob, Evaluation, Update
+from raflora.worker.agent.messages import Blob, Evaluation, Update
 
 
 async def shown(capsys, address, *words):

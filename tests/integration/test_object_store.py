@@ -37,7 +37,7 @@ from raflora.coordinator.stores.backup import JOURNAL_FILE, BackupSource, back_u
 from raflora.coordinator.stores.object_store import bucket
 from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Outcome
+from raflora.worker.agent.messages import Outcome
 
 pytestmark = pytest.mark.search
 
@@ -61,7 +61,7 @@ def config_for(folder: Path, **changes: object) -> CoordinatorConfig:
     return config_of(folder, **{"rounds__num_rounds": 2, "rounds__min_clients": 2, **changes})
 
 
-async def insist(call: Callable[[], Awaitable[T]]) -> T:
+async def run(call: Callable[[], Awaitable[T]]) -> T:
     """Retry on TooBusy and Unavailable, as a worker does."""
     while True:
         try:
@@ -72,10 +72,10 @@ async def insist(call: Callable[[], Awaitable[T]]) -> T:
 
 async def do_round(clients: list[NumpyClient]) -> None:
     for client in clients:
-        task = await insist(client.fetch_task)
-        content = await insist(lambda client=client, task=task: client.train(task))
-        await insist(lambda client=client, task=task, content=content: client.upload(task, content))
-        outcome = await insist(lambda client=client, task=task, content=content: client.submit(task, content))
+        task = await run(client.fetch_task)
+        content = await run(lambda client=client, task=task: client.train(task))
+        await run(lambda client=client, task=task, content=content: client.upload(task, content))
+        outcome = await run(lambda client=client, task=task, content=content: client.submit(task, content))
         assert outcome in (Outcome.ACCEPTED, Outcome.DUPLICATE)
 
 
@@ -84,7 +84,7 @@ async def play(config: CoordinatorConfig, rounds: int = 2) -> str:
     async with serving(config) as address, observing(address) as observer:
         clients = [NumpyClient(address, name, rank, 10 * (i + 1)) for i, (name, rank) in enumerate(RANKS.items())]
         for client in clients:
-            await insist(client.join)
+            await run(client.join)
         for _ in range(rounds):
             await do_round(clients)
         digest = (await observer.finished()).adapter_digest
@@ -147,7 +147,7 @@ async def test_an_update_that_the_store_took_in_part_is_not_acknowledged(tmp_pat
         assert "UpdateAccepted" not in [entry.kind for entry in entries_of(config)]
         assert any(URL in line and "resumes once this is fixed" in line for line in (await observer.see()).warnings)
         shelf.fault = lambda _method, _path: ""
-        assert await insist(lambda: ada.submit(task, content)) is Outcome.ACCEPTED
+        assert await run(lambda: ada.submit(task, content)) is Outcome.ACCEPTED
         assert await bob.do(await bob.fetch_task()) is Outcome.ACCEPTED
         status = await until(observer, lambda status: status.last_round.round == 1)
         assert not [line for line in status.warnings if URL in line]
@@ -235,7 +235,7 @@ async def test_a_damaged_copy_on_the_disk_is_fetched_again(tmp_path: Path, shelf
         blob.write_bytes(b"x" + blob.read_bytes()[1:])
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         for client in clients:
-            task = await insist(client.fetch_task)
+            task = await run(client.fetch_task)
             content = await client.train(task)
             await client.upload(task, content)
             assert await client.submit(task, content) is Outcome.ACCEPTED

@@ -16,12 +16,12 @@ from transformers import ViTForImageClassification
 from raflora.cli.run.personalize import personalize
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import status_pb2
+from raflora.worker.agent.personalization import history
+from raflora.worker.agent.personalization.class_prior import MAX_SHIFT
+from raflora.worker.agent.personalization.on_demand import request_personalization
+from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.guard.egress import read_entries
-from raflora.worker.personalization import history
-from raflora.worker.personalization.class_prior import MAX_SHIFT
-from raflora.worker.personalization.on_demand import request_personalization
-from raflora.worker.run import work
+from raflora.worker.egress import read_entries
 
 pytestmark = pytest.mark.search
 

@@ -21,24 +21,24 @@ from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import initial_adapter
 from raflora.common.lora.codec import WireDtype, encode
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.auth.identity import lock_state_dir
+from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.context import JoinTerms, WorkerContext
+from raflora.worker.agent.messages import PollResult
+from raflora.worker.agent.personalization import history
+from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.on_demand import request_personalization
+from raflora.worker.agent.personalization.pipeline import personalize_adapter
+from raflora.worker.agent.personalization.progress import PersonalizationProgress, ProgressReporter
+from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_stage, rest_of
+from raflora.worker.agent.personalization.resumable_run import AdapterShape, ResumableRun
+from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
+from raflora.worker.agent.run import work
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.retry import Clock, Retrier
+from raflora.worker.agent.transport.wire_messages import task_of
 from raflora.worker.config import WorkerConfig
-from raflora.worker.context import JoinTerms, WorkerContext
-from raflora.worker.messages import PollResult
-from raflora.worker.personalization import history
-from raflora.worker.personalization.context import PersonalizationContext
-from raflora.worker.personalization.on_demand import request_personalization
-from raflora.worker.personalization.pipeline import personalize_adapter
-from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter
-from raflora.worker.personalization.recipe import Stage, fine_tuning_stage, rest_of
-from raflora.worker.personalization.resumable_run import AdapterShape, ResumableRun
-from raflora.worker.personalization.scheduler import PersonalizationScheduler
-from raflora.worker.run import work
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Evaluate, Load, ModelOrder, Train, Trained
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Retrier
-from raflora.worker.transport.wire_messages import task_of
 
 pytestmark = pytest.mark.search
 
@@ -106,8 +106,8 @@ async def test_provisional_results_and_progress_are_reported(tmp_path: Path) -> 
 
     (config.state_dir / "home" / "gain.json").unlink()
     seen: list[PersonalizationProgress] = []
-    course = ProgressReporter(config.state_dir, seconds_per_step=1.0)
-    course.begin("training alone", [10])
+    reporter = ProgressReporter(config.state_dir, seconds_per_step=1.0)
+    reporter.begin("training alone", [10])
     with lock_state_dir(config.state_dir):  # like a running worker
         asking = asyncio.create_task(request_personalization(config.state_dir, on_progress=seen.append))
         while not seen and not asking.done():
@@ -182,8 +182,8 @@ def second_hangs(site: PersonalizationContext) -> bool:
 async def trained_two_rounds(site: PersonalizationContext, config: WorkerConfig) -> PersonalizationScheduler:
     """Return the agent's scheduler after two rounds of a federation that is still running."""
     client = CoordinatorClient(config.coordinator, Credentials("ada", "key", "0"))
-    means = WorkerContext(config, client, site.trainer, Retrier(config.state_dir, Clock()), InstantClock().clock)
-    at_home = PersonalizationScheduler(means)
+    context = WorkerContext(config, client, site.trainer, Retrier(config.state_dir, Clock()), InstantClock().clock)
+    at_home = PersonalizationScheduler(context)
     terms = JoinTerms(tiny_trainer.SPEC, MANIFEST_DIGEST, WireDtype.FLOAT32, RANK, 40, 40, 1.0, RANK)
     await at_home.joined(terms, site.loaded)
     for number in (1, 2):

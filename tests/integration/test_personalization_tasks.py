@@ -12,10 +12,10 @@ from tiny_models import WORDS, save_bert, tiny_llama
 
 from raflora.cli.main import main
 from raflora.v1 import status_pb2 as pb
+from raflora.worker.agent.personalization.on_demand import request_personalization
+from raflora.worker.agent.personalization.pipeline import Gain
+from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.personalization.on_demand import request_personalization
-from raflora.worker.personalization.pipeline import Gain
-from raflora.worker.run import work
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 HEAD = {"adapter__modules_to_save": ["classifier"]}

@@ -20,7 +20,7 @@ from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores import database as stores_database
 from raflora.coordinator.stores.backup import BackupSource, back_up, restore
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.worker.messages import Outcome
+from raflora.worker.agent.messages import Outcome
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 pytestmark = [pytest.mark.search, needs_postgres]

@@ -5,7 +5,7 @@ from pathlib import Path
 from coordinators import BASE_MODEL, SPEC, clients_of, config_of, observing, serving
 
 from raflora.common.version import PROTOCOL
-from raflora.worker.messages import JoinDetails, RankProfile
+from raflora.worker.agent.messages import JoinDetails, RankProfile
 
 
 async def test_a_site_that_joins_with_another_tokenizer_is_warned(tmp_path: Path) -> None:

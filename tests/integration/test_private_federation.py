@@ -18,12 +18,12 @@ from raflora.common.privacy import scores
 from raflora.common.tasks import TASKS
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.secure_aggregation import merging
-from raflora.worker.agent import Agent
+from raflora.worker import egress
+from raflora.worker.agent.loop import Agent
+from raflora.worker.agent.privacy.assignments import NoisedSum
+from raflora.worker.agent.privacy.ledger import trainings_in
+from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard import egress
-from raflora.worker.privacy.assignments import NoisedSum
-from raflora.worker.privacy.ledger import trainings_in
-from raflora.worker.run import work
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 OPERATOR = ("--identity", "fed/operator")

@@ -20,9 +20,8 @@ from raflora.common.errors import ConfigError
 from raflora.common.settings import load_settings
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
-from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.messages import HandshakeResult, ModelRequest
-from raflora.worker.profiling.measurement import (
+from raflora.worker.agent.messages import HandshakeResult, ModelRequest
+from raflora.worker.agent.profiling.measurement import (
     FILE_NAME,
     Measurement,
     Probe,
@@ -31,16 +30,17 @@ from raflora.worker.profiling.measurement import (
     read_probe,
     write_probe,
 )
-from raflora.worker.profiling.proposal import SearchSpace
-from raflora.worker.run import work
-from raflora.worker.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.profiling.proposal import SearchSpace
+from raflora.worker.agent.run import work
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.transport.retry import Clock
+from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.trainer.model.base_model import digest_of_weights
-from raflora.worker.transport.retry import Clock
 
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 MIB = 1 << 20
-WELCOME = HandshakeResult(
+HANDSHAKE = HandshakeResult(
     1, "scripted", ModelRequest("tiny", "", "sequence-classification", ("no", "yes"), (), (), 4, 1)
 )
 
@@ -186,7 +186,7 @@ def bench_of(folder: Path) -> ProbeContext:
     config = WorkerConfig(
         state_dir=folder / "state", model=ModelConfig(path=str(folder)), data=DataConfig(train="none")
     )
-    return ProbeContext(config, WELCOME, 5, TrainerProcess(60, TRAINER))
+    return ProbeContext(config, HANDSHAKE, 5, TrainerProcess(60, TRAINER))
 
 
 QUESTION = SearchSpace(

@@ -20,7 +20,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.messages import JoinDetails, JoinResult, MemoryMeasurement, Outcome, RankProfile
+from raflora.worker.agent.messages import JoinDetails, JoinResult, MemoryMeasurement, Outcome, RankProfile
 
 pytestmark = pytest.mark.search
 

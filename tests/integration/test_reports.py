@@ -19,7 +19,7 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.event_codec import event_of, snapshot_of, state_of
 from raflora.v1 import admin_pb2
 from raflora.v1 import status_pb2 as pb
-from raflora.worker.messages import Evaluation, JoinDetails, RankProfile
+from raflora.worker.agent.messages import Evaluation, JoinDetails, RankProfile
 
 LABELS = [0] * 90 + [1] * 10
 FINDS_NONE = [0] * 100  # accuracy 0.9, balanced accuracy 0.5

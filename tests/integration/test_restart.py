@@ -29,7 +29,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Blob, Outcome, Progress
+from raflora.worker.agent.messages import Blob, Outcome, Progress
 
 pytestmark = pytest.mark.search
 

@@ -26,10 +26,10 @@ from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import status_pb2, status_pb2_grpc
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.privacy.report import report_on
+from raflora.worker.agent.run import work
 from raflora.worker.config import PrivacyPolicy, SitePolicy
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.privacy.report import report_on
-from raflora.worker.run import work
 
 pytestmark = pytest.mark.search
 
@@ -204,8 +204,8 @@ async def test_three_workers_of_two_organizations_abandon_the_round_before_anyth
     tokens = {"ada": identities.invite("one", workers=2).text, "bob": identities.invite("two").text}
     tokens["cem"] = tokens["ada"]
     async with serving(config) as address, at_work(tmp_path, address, tokens=tokens, names=tuple(tokens)):
-        papers = identities.person("eve", Role.OBSERVER)
-        async with client_channel(address, papers) as channel:
+        tls_credentials = identities.person("eve", Role.OBSERVER)
+        async with client_channel(address, tls_credentials) as channel:
             watching = status_pb2_grpc.StatusServiceStub(channel).WatchStatus
             async for answer in watching(status_pb2.WatchStatusRequest(), timeout=60):
                 if answer.status.paused:

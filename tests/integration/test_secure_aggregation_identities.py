@@ -16,7 +16,7 @@ from raflora.common.secure_aggregation.crypto import new_key, public_of
 from raflora.common.secure_aggregation.messages import Offer, read_offer
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
-from raflora.worker.auth.certificates import identity_in
+from raflora.worker.agent.auth.certificates import identity_in
 from raflora.worker.config import SitePolicy
 
 pytestmark = pytest.mark.search
@@ -30,11 +30,13 @@ def identities(tmp_path: Path) -> Identities:
 
 
 def offer_of(identities: Identities, name: str) -> Offer:
-    papers = identities.worker(name)
-    assert papers.certificate
-    assert papers.key
+    tls_credentials = identities.worker(name)
+    assert tls_credentials.certificate
+    assert tls_credentials.key
     plain = Offer(public_of(new_key()), public_of(new_key()), 40, 1.0, "plan")
-    return read_offer(sign_offer(plain, ATTEMPT, name, papers.certificate, papers.key).to_bytes(), name)
+    return read_offer(
+        sign_offer(plain, ATTEMPT, name, tls_credentials.certificate, tls_credentials.key).to_bytes(), name
+    )
 
 
 def test_keys_belong_to_the_organization_of_the_certificate_that_signed_them(identities: Identities) -> None:

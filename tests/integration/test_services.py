@@ -36,9 +36,9 @@ from raflora.coordinator.service import CoordinatorService
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import MemoryJournal
 from raflora.v1 import admin_pb2, status_pb2
+from raflora.worker.agent.messages import Outcome, Progress, TaskKind
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Outcome, Progress, TaskKind
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 pytestmark = pytest.mark.search
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from adjusted_federation import LAST, adjusted_settings, play
 from coordinators import NumpyClient, clients_of, config_of, entries_of, global_adapter, observing, serving
-from faults.house import free_port
+from faults.enrollment import free_port
 from masking_sites import at_work, masking, stored
 
 from raflora.cli.main import main

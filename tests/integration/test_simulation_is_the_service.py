@@ -26,8 +26,8 @@ from raflora.simulation.data.population import SimulatedClient, make_population
 from raflora.simulation.engine.run import RunProgress, RunResources, coordinator_config, execute_run
 from raflora.simulation.schedule import RunPlan
 from raflora.v1 import admin_pb2, status_pb2
+from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.run import work
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.data import load_data
 

@@ -28,7 +28,7 @@ from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.executors.trainer import Hello, PutBase
 from raflora.simulation.schedule import RunPlan
-from raflora.worker.profiling.measurement import has_gpu_device
+from raflora.worker.hardware import has_gpu_device
 
 pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(600)]
 
@@ -96,15 +96,15 @@ def test_a_cluster_gives_the_same_bytes_as_one_machine_even_if_a_node_dies(
 @pytest.mark.skipif(has_gpu_device(), reason="torch must find no GPU")
 def test_a_gpu_that_torch_cannot_use_leaves_no_core_idle(cluster: tuple[Any, Any], tmp_path: Path) -> None:
     node = cluster[0].add_node(num_cpus=1, num_gpus=1, node_ip_address="127.0.0.1", object_store_memory=100_000_000)
-    fleet = ray_backend.RayBackend(cluster[0].address, ExperimentPaths(tmp_path, tmp_path, tmp_path))
-    trainer = fleet.start(Device(node.node_id, 0, "GPU", "counted"))
+    backend = ray_backend.RayBackend(cluster[0].address, ExperimentPaths(tmp_path, tmp_path, tmp_path))
+    trainer = backend.start(Device(node.node_id, 0, "GPU", "counted"))
     try:
-        assert {device.kind for device in fleet.devices()} == {"core"}
+        assert {device.kind for device in backend.devices()} == {"core"}
         with pytest.raises(TrainerLost, match="torch cannot use"):
             trainer.ask(Hello())
     finally:
         trainer.end()
-        fleet.close()
+        backend.close()
         cluster[0].remove_node(node)
 
 
@@ -119,16 +119,16 @@ def test_a_trainer_that_hangs_is_reported_as_lost(
     cluster: tuple[Any, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ray_backend, "SILENCE_SECONDS", 0.0)
-    fleet = ray_backend.RayBackend(cluster[0].address, ExperimentPaths(tmp_path, tmp_path, tmp_path))
+    backend = ray_backend.RayBackend(cluster[0].address, ExperimentPaths(tmp_path, tmp_path, tmp_path))
     # Use the head: Ray may still list the node that another test has just killed.
-    trainer = fleet.start(next(each for each in fleet.devices() if each.address == cluster[0].head_node.node_id))
+    trainer = backend.start(next(each for each in backend.devices() if each.address == cluster[0].head_node.node_id))
     try:
         assert trainer.ask(Hello()) == software_version()
         with pytest.raises(TrainerLost, match="did not respond for 0 s"):
             trainer.ask(Endless({}))
     finally:
         trainer.end()
-        fleet.close()
+        backend.close()
 
 
 @pytest.mark.parametrize("ray_tells", [True, False])

@@ -19,9 +19,9 @@ from raflora.common.errors import Evicted, Revoked
 from raflora.common.transport.channel import Pem
 from raflora.coordinator.stores.backup import JOURNAL_FILE, BackupSource, back_up, restore
 from raflora.v1 import status_pb2
+from raflora.worker.agent.messages import Outcome
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Outcome
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 pytestmark = pytest.mark.search
 
@@ -148,14 +148,19 @@ async def test_a_backup_from_before_a_site_s_first_round_gives_an_adapter_withou
     config = config_of(tmp_path / "fed", server__identity=identities.settings(), rounds=rounds)
     async with serving(config) as address:
         house = House(address, identities, config)
-        papers = {site: await house.enrol(identities.joining(site), new_key()) for site in ("ada", "bob", "dan")}
-        async with member_of(house, "ada", papers["ada"]) as ada, member_of(house, "bob", papers["bob"]) as bob:
+        tls_credentials = {
+            site: await house.enrol(identities.joining(site), new_key()) for site in ("ada", "bob", "dan")
+        }
+        async with (
+            member_of(house, "ada", tls_credentials["ada"]) as ada,
+            member_of(house, "bob", tls_credentials["bob"]) as bob,
+        ):
             for client in (ada, bob):
                 await client.do(await client.fetch_task())
             await ada.fetch_task()  # round 1 is published
             source = BackupSource(config.name, config.state_dir, config.state_dir / JOURNAL_FILE)
             await asyncio.to_thread(back_up, source, tmp_path / "backup")
-            async with member_of(house, "dan", papers["dan"]) as dan:
+            async with member_of(house, "dan", tls_credentials["dan"]) as dan:
                 await asyncio.gather(ada.work(), bob.work(), dan.work())
     assert 3 in dan.sent
     identities.registry.remove_site("dan")
@@ -165,9 +170,12 @@ async def test_a_backup_from_before_a_site_s_first_round_gives_an_adapter_withou
     async with serving(restored) as address:
         house = House(address, identities, restored)
         with pytest.raises(Revoked):
-            async with member_of(house, "dan", papers["dan"]):
+            async with member_of(house, "dan", tls_credentials["dan"]):
                 pass
-        async with member_of(house, "ada", papers["ada"]) as ada, member_of(house, "bob", papers["bob"]) as bob:
+        async with (
+            member_of(house, "ada", tls_credentials["ada"]) as ada,
+            member_of(house, "bob", tls_credentials["bob"]) as bob,
+        ):
             await asyncio.gather(ada.work(), bob.work())
         async with channel_as(address, identities.person("olga", Role.OPERATOR)) as channel:
             rounds_of = (await Observer(channel).status.ListRounds(status_pb2.ListRoundsRequest())).rounds

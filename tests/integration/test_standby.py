@@ -41,8 +41,8 @@ from raflora.common.system.failpoints import arm
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.leader_lock import LeaderLock
 from raflora.v1 import status_pb2
-from raflora.worker.messages import Outcome
-from raflora.worker.transport.retry import Clock, Retrier
+from raflora.worker.agent.messages import Outcome
+from raflora.worker.agent.transport.retry import Clock, Retrier
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 Start = Callable[..., CoordinatorProcess]
@@ -107,13 +107,13 @@ async def test_a_client_that_knows_both_addresses_fails_over(
     waiting = (await asyncio.to_thread(start("b").wait_until, "on standby"))["address"]
     both = f"{address},{waiting}"
     async with clients_of(both, RANKS) as clients:
-        ada, others, contact = clients[0], clients[1:], Retrier(tmp_path, Clock())
+        ada, others, retrier = clients[0], clients[1:], Retrier(tmp_path, Clock())
         tasks = [await client.fetch_task() for client in clients]
         assert await ada.do(tasks[0]) is Outcome.ACCEPTED
         first.kill()
-        assert await contact.insist(partial(ada.submit, tasks[0], ada.sent[1])) is Outcome.DUPLICATE
+        assert await retrier.run(partial(ada.submit, tasks[0], ada.sent[1])) is Outcome.DUPLICATE
         for client, task in zip(others, tasks[1:], strict=True):
-            assert await contact.insist(partial(client.do, task)) is Outcome.ACCEPTED
+            assert await retrier.run(partial(client.do, task)) is Outcome.ACCEPTED
     await health(connection=Connection(coordinator=both))
     assert capsys.readouterr().out.endswith("serving\n"), "commands fail over, too"
 

@@ -88,7 +88,7 @@ async def candidate(folder: Path, relay: Relay) -> AsyncIterator[asyncio.Task[in
             waiting = LeaderCandidate(config, journal, lambda server: str(server.add_insecure_port("127.0.0.1:0")))
             async with waiting.first_place(asyncio.Event()) as resources:
                 assert resources is not None
-                return resources.place.term
+                return resources.leadership.term
 
     leading = asyncio.create_task(lead())
     try:

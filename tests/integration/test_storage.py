@@ -21,7 +21,7 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.object_store.owner import OWNER_FILE
 from raflora.v1 import admin_pb2
-from raflora.worker.messages import Blob, Outcome
+from raflora.worker.agent.messages import Blob, Outcome
 
 pytestmark = pytest.mark.search
 

@@ -23,11 +23,11 @@ from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
 from raflora.cli.run.coordinator import _export
 from raflora.cli.support.roles import settings_of
-from raflora.common.reports.protection import Protection
+from raflora.common.reports.protection import ProtectionSummary
 from raflora.common.tasks import TASKS, Input, Target
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.run import work
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 # Other tests run whole federations of the first five tasks.
@@ -79,7 +79,7 @@ async def test_a_task_needs_no_written_settings(
     assert len(last["contributions"]) == len(sites)
     for name in ("adapter_model.safetensors", "adapter_config.json"):
         assert (tmp_path / "fed/adapter" / name).read_bytes() == (tmp_path / "adapter" / name).read_bytes()
-    protection = Protection(True, 3, 3, 0) if is_secure else Protection(False, 0, 2, 1, 8.0, ANY)
+    protection = ProtectionSummary(True, 3, 3, 0) if is_secure else ProtectionSummary(False, 0, 2, 1, 8.0, ANY)
     assert read_origin(Path("adapter")).protection == read_origin(Path("fed/adapter")).protection == protection
     assert f"| Secure aggregation | {'yes' if is_secure else 'no'}" in (tmp_path / "adapter/README.md").read_text()
     assert (tmp_path / "a/home/adapter_config.json").is_file() != is_secure

@@ -78,7 +78,7 @@ class Papers:
 
 
 @pytest.fixture(scope="module")
-def papers(tmp_path_factory: pytest.TempPathFactory) -> Papers:
+def tls_credentials(tmp_path_factory: pytest.TempPathFactory) -> Papers:
     return Papers(tmp_path_factory.mktemp("papers"))
 
 
@@ -119,49 +119,49 @@ def without_ca(tls: Tls) -> Tls:
 
 
 @needs_openssl
-async def test_a_client_that_trusts_the_ca_gets_an_answer(papers: Papers) -> None:
-    async with serving(without_ca(papers.coordinator)) as address:
-        assert await ask(address, Tls(ca_file=papers.ca_file)) == "nobody"
+async def test_a_client_that_trusts_the_ca_gets_an_answer(tls_credentials: Papers) -> None:
+    async with serving(without_ca(tls_credentials.coordinator)) as address:
+        assert await ask(address, Tls(ca_file=tls_credentials.ca_file)) == "nobody"
 
 
 @needs_openssl
-async def test_without_ca_file_no_client_certificate_is_requested(papers: Papers) -> None:
-    async with serving(without_ca(papers.coordinator)) as address:
-        assert await ask(address, papers.ada) == "nobody"
+async def test_without_ca_file_no_client_certificate_is_requested(tls_credentials: Papers) -> None:
+    async with serving(without_ca(tls_credentials.coordinator)) as address:
+        assert await ask(address, tls_credentials.ada) == "nobody"
 
 
 @needs_openssl
-async def test_a_client_that_trusts_another_ca_sends_nothing(papers: Papers) -> None:
-    async with serving(without_ca(papers.coordinator)) as address:
-        assert await is_refused(address, papers.trusts_strangers)
+async def test_a_client_that_trusts_another_ca_sends_nothing(tls_credentials: Papers) -> None:
+    async with serving(without_ca(tls_credentials.coordinator)) as address:
+        assert await is_refused(address, tls_credentials.trusts_strangers)
         assert await is_refused(address, Tls())  # the system's CAs
 
 
 @needs_openssl
-async def test_a_certificate_for_another_host_is_not_accepted(papers: Papers) -> None:
-    async with serving(without_ca(papers.elsewhere)) as address:
-        assert await is_refused(address, Tls(ca_file=papers.ca_file))
+async def test_a_certificate_for_another_host_is_not_accepted(tls_credentials: Papers) -> None:
+    async with serving(without_ca(tls_credentials.elsewhere)) as address:
+        assert await is_refused(address, Tls(ca_file=tls_credentials.ca_file))
 
 
 @needs_openssl
-async def test_tls_on_only_one_side_does_not_work(papers: Papers) -> None:
-    async with serving(without_ca(papers.coordinator)) as address:
+async def test_tls_on_only_one_side_does_not_work(tls_credentials: Papers) -> None:
+    async with serving(without_ca(tls_credentials.coordinator)) as address:
         assert await is_refused(address, None)
     async with serving(None) as address:
-        assert await is_refused(address, Tls(ca_file=papers.ca_file))
+        assert await is_refused(address, Tls(ca_file=tls_credentials.ca_file))
 
 
 @needs_openssl
-async def test_with_ca_file_a_client_must_show_a_certificate_and_is_known_by_it(papers: Papers) -> None:
-    async with serving(papers.coordinator) as address:
-        assert await ask(address, papers.ada) == "ada"
+async def test_with_ca_file_a_client_must_show_a_certificate_and_is_known_by_it(tls_credentials: Papers) -> None:
+    async with serving(tls_credentials.coordinator) as address:
+        assert await ask(address, tls_credentials.ada) == "ada"
 
 
 @needs_openssl
-async def test_with_ca_file_a_missing_or_untrusted_certificate_is_refused(papers: Papers) -> None:
-    async with serving(papers.coordinator) as address:
-        assert await is_refused(address, Tls(ca_file=papers.ca_file))
-        assert await is_refused(address, papers.stranger)
+async def test_with_ca_file_a_missing_or_untrusted_certificate_is_refused(tls_credentials: Papers) -> None:
+    async with serving(tls_credentials.coordinator) as address:
+        assert await is_refused(address, Tls(ca_file=tls_credentials.ca_file))
+        assert await is_refused(address, tls_credentials.stranger)
 
 
 def test_a_coordinator_without_its_certificate_does_not_start(tmp_path: Path) -> None:

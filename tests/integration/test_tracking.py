@@ -12,9 +12,9 @@ from worker_site import TRAINER, evaluate, scripted_site, train
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.v1 import status_pb2
+from raflora.worker.agent.messages import Evaluation, TaskKind
+from raflora.worker.agent.run import work as run_worker
 from raflora.worker.config import SitePolicy
-from raflora.worker.messages import Evaluation, TaskKind
-from raflora.worker.run import work as run_worker
 
 pytestmark = pytest.mark.search
 

@@ -15,15 +15,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hostile_coordinator import CANARY, Says, WatchedSite, watched_site, welcome
+from hostile_coordinator import CANARY, Says, WatchedSite, handshake, watched_site
 from tiny_models import MOODS, save_bert
 from worker_site import RANK, evaluate, train
 
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, initial_adapter
 from raflora.common.lora.codec import encode
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker.run import work
-from raflora.worker.supervision.process import TaskFailed
+from raflora.worker.agent.run import work
+from raflora.worker.agent.supervision.process import TaskFailed
 
 pytestmark = [
     pytest.mark.torch,
@@ -53,7 +53,7 @@ async def real_site(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 def asked(**changes: Any) -> Says:
-    return welcome(
+    return handshake(
         **{"target_modules": ["query", "value"], "modules_to_save": ["classifier"], "labels": MOODS} | changes
     )
 

@@ -17,9 +17,9 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, Tenso
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.settings import trainer_fork_server
 from raflora.common.system.fork_server import via_fork_server
+from raflora.worker import egress
+from raflora.worker.agent.supervision.process import DEFAULT_COMMAND
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.guard import egress
-from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer_protocol import (
     Answer,
     Evaluate,
@@ -332,7 +332,8 @@ def test_a_killed_trainer_ends_its_pipe_and_ctrl_c_does_not_kill_it(tmp_path: Pa
 
 _EVERYTHING_A_TRAINER_LOADS = """
 import sys
-from raflora.worker.trainer.tasks import data, kinds as tasks
+from raflora.worker.trainer.tasks import data
+from raflora.worker.trainer.tasks import classification as tasks
 from raflora.worker.trainer.model import adapter as model
 from raflora.worker.trainer import process, training
 assert "torch" in sys.modules

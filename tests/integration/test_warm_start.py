@@ -25,9 +25,9 @@ from raflora.common.settings import load_settings
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.global_adapter.warm_start import GivenAdapter, warm_adapter
 from raflora.coordinator.manifest import Manifest
+from raflora.worker.agent.guard import policy
+from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.config import PrivacyPolicy, SitePolicy
-from raflora.worker.guard import policy
-from raflora.worker.guard.policy import PolicyRefused
 from raflora.worker.peft_format import WEIGHTS_FILE, write_peft_folder
 
 TOKENS = torch.tensor([[3, 4, 5, 6, 7], [8, 9, 2, 3, 3]])
@@ -166,10 +166,10 @@ async def test_the_digest_is_published_and_pinned_and_the_folder_is_needed_only_
             pass
     config = config_of(tmp_path, adapter__initial=folder, adapter__initial_digest=digest)
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 4, "cem": 8}) as (ada, *_):
-        welcome, first = await ada.rpc.handshake(), await ada.fetch_task()
-    policy.check_handshake(SitePolicy(allowed_initial_adapters=(digest,)), welcome)
+        handshake, first = await ada.rpc.handshake(), await ada.fetch_task()
+    policy.check_handshake(SitePolicy(allowed_initial_adapters=(digest,)), handshake)
     with pytest.raises(PolicyRefused, match=f"a warm start from adapter '{digest}'"):
-        policy.check_handshake(SitePolicy(allowed_initial_adapters=()), welcome)
+        policy.check_handshake(SitePolicy(allowed_initial_adapters=()), handshake)
     pinned = SitePolicy(privacy=PrivacyPolicy(epsilon=3.0), allowed_manifests=(first.manifest_digest,))
     sizes = {"max_rank": 2, "num_examples": 20, "num_test_examples": 20}
     policy.check_task(pinned, first, **sizes)

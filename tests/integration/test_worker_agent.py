@@ -17,10 +17,10 @@ from worker_site import RANK, SLICE, SLICE_DIGEST, TRAINED, TRAINED_DIGEST, Site
 
 from raflora.common.errors import Evicted, IdentityConflict, LeaseSuperseded, ProtocolTooOld, Unavailable, UnknownClient
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker.auth.identity import is_alive
+from raflora.worker.agent.auth.identity import is_alive
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress, SitePolicy, TlsConfig
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 
 @pytest.fixture
@@ -267,7 +267,7 @@ async def test_a_server_that_is_no_coordinator_ends_the_worker(site: Site) -> No
 
 def test_the_agent_never_imports_torch() -> None:
     heavy = "torch transformers peft datasets accelerate"
-    code = f"import sys, raflora.worker.run; print([m for m in '{heavy}'.split() if m in sys.modules])"
+    code = f"import sys, raflora.worker.agent.run; print([m for m in '{heavy}'.split() if m in sys.modules])"
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert found.stdout.strip() == "[]"
 

@@ -17,10 +17,10 @@ from worker_site import TRAINER
 
 from raflora.common.errors import BadJoinToken, ConfigError, IdentityConflict, Unavailable
 from raflora.common.system import failpoints
-from raflora.worker.auth.certificates import identity_in
+from raflora.worker.agent.auth.certificates import identity_in
+from raflora.worker.agent.run import work
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.config import CoordinatorAddress, TlsConfig
-from raflora.worker.run import work
-from raflora.worker.transport.client import CoordinatorClient, Credentials
 
 pytestmark = pytest.mark.search
 

@@ -22,13 +22,13 @@ from raflora.common.auth.identity import Role, Subject
 from raflora.common.errors import BadJoinToken, NotAuthenticated, Revoked, Unavailable
 from raflora.common.transport.channel import Pem, Tls
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.auth.certificates import certificate_in, identity_in
-from raflora.worker.auth.enrollment import Admission, CertificateWatcher, Renewal, maintainer_of
+from raflora.worker.agent.auth.certificates import certificate_in, identity_in
+from raflora.worker.agent.enrollment import Admission, CertificateWatcher, Renewal, maintainer_of
+from raflora.worker.agent.messages import Blob
+from raflora.worker.agent.run import work
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import CoordinatorAddress, TlsConfig, WorkerConfig
-from raflora.worker.messages import Blob
-from raflora.worker.run import work
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.retry import Clock, Retrier
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ import pytest
 from worker_site import Site, scripted_site, train
 
 from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.supervision import supervisor
+from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.config import SitePolicy
-from raflora.worker.supervision import supervisor
-from raflora.worker.supervision.process import TaskFailed
 
 pytestmark = pytest.mark.search
 

@@ -17,13 +17,13 @@ from scripted_coordinator import Script, ScriptedCoordinator
 from raflora.common.errors import CorruptTransfer, Unavailable, UnknownBlob
 from raflora.common.system import failpoints
 from raflora.common.transport.transfer import CHUNK_BYTES, PartFile
+from raflora.worker.agent.messages import Blob
+from raflora.worker.agent.transport import client as client_module
+from raflora.worker.agent.transport import downloads, uploads
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.downloads import KEPT_SLICES, SliceCache
+from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import CoordinatorAddress
-from raflora.worker.messages import Blob
-from raflora.worker.transport import client as client_module
-from raflora.worker.transport import downloads, uploads
-from raflora.worker.transport.client import CoordinatorClient, Credentials
-from raflora.worker.transport.downloads import KEPT_SLICES, SliceCache
-from raflora.worker.transport.retry import Clock, Retrier
 
 CONTENT = hashlib.shake_256(b"update").digest(3 * CHUNK_BYTES + CHUNK_BYTES // 2)
 BLOB = Blob(hashlib.sha256(CONTENT).hexdigest(), len(CONTENT))
@@ -35,17 +35,17 @@ class Line:
 
     coordinator: ScriptedCoordinator
     client: CoordinatorClient
-    contact: Retrier
+    retrier: Retrier
     folder: Path
 
     @property
     def slices(self) -> SliceCache:
-        return SliceCache(self.folder / "slices", self.client, self.contact)
+        return SliceCache(self.folder / "slices", self.client, self.retrier)
 
     async def send(self) -> None:
         path = self.folder / "update.safetensors"
         path.write_bytes(CONTENT)
-        await uploads.send(uploads.Upload(path, BLOB, lease_token=1), self.client, self.contact)
+        await uploads.send(uploads.Upload(path, BLOB, lease_token=1), self.client, self.retrier)
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from coordinators import clients_of, observing, settings_of
 from releases import OLDER, TODAY, Release, release_of, running
 
-from raflora.worker.messages import Outcome
+from raflora.worker.agent.messages import Outcome
 
 pytestmark = [pytest.mark.search, pytest.mark.timeout(300)]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from adjusted_federation import adjusted_settings, play
 from coordinators import CoordinatorProcess, serving
-from faults.house import free_port
+from faults.enrollment import free_port
 from object_store import BUCKET, object_store
 from postgres import needs_postgres
 

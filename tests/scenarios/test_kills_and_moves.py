@@ -14,7 +14,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.lora.codec import digest_of
 from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.coordinator.stores.journal import SqlJournal
-from raflora.worker.messages import Outcome
+from raflora.worker.agent.messages import Outcome
 
 pytestmark = [pytest.mark.search, pytest.mark.slow, pytest.mark.timeout(600)]
 RANKS = {"ada": 2, "bob": 4}

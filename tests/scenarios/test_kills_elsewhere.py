@@ -13,9 +13,9 @@ import pytest
 import pytest_asyncio
 from coordinators import clients_of, config_of, serving, settings_of, to_toml
 from faults.account import killed_elsewhere, owed_by
-from faults.house import House, no_parts_in
+from faults.enrollment import House, no_parts_in
 from faults.kills import Nursery, nursery
-from faults.lives import Life, Lives, living
+from faults.processes import Life, Lives, living
 
 from raflora.cli.support.errors import ExitCode
 from raflora.common.auth.certificates import check_pair, read_certificate
@@ -32,7 +32,7 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.coordinator.stores.replay import replay
-from raflora.worker.auth.certificates import identity_in
+from raflora.worker.agent.auth.certificates import identity_in
 
 pytestmark = [pytest.mark.search, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.asyncio(loop_scope="module")]
 AT_ONCE = 4  # scenes that run concurrently

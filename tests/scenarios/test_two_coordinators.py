@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 from faults.account import owed_by
+from faults.failover import Two, campaign
 from faults.kills import Setting, nursery, undisturbed
-from faults.two import Two, campaign
 from postgres import empty_database, needs_postgres
 
 SEED = 20261222

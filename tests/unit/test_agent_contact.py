@@ -9,11 +9,11 @@ import pytest
 import structlog
 from structlog.testing import capture_logs
 
-import raflora.worker.transport.retry
+import raflora.worker.agent.transport.retry
 from raflora.common.errors import InvalidRequest, RafloraError, TooBusy, Unavailable
-from raflora.worker.auth.identity import is_alive
-from raflora.worker.lease import heartbeat_pause_seconds
-from raflora.worker.transport.retry import REMIND_SECONDS, Clock, Retrier, pause_seconds
+from raflora.worker.agent.auth.identity import is_alive
+from raflora.worker.agent.lease import heartbeat_pause_seconds
+from raflora.worker.agent.transport.retry import REMIND_SECONDS, Clock, Retrier, pause_seconds
 
 DOWN = Unavailable("coordinator 10.0.0.5:7070 cannot be reached: connection refused")
 
@@ -55,9 +55,9 @@ def test_heartbeat_pauses_have_twenty_percent_jitter_and_are_bounded() -> None:
 
 
 async def test_an_outage_is_logged_at_once_every_thirty_seconds_and_when_it_ends(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, FakeClock().clock)
+    retrier = Retrier(tmp_path, FakeClock().clock)
     with capture_logs() as logs:
-        assert await contact.insist(failing(*[DOWN] * 8)) == "answer"
+        assert await retrier.run(failing(*[DOWN] * 8)) == "answer"
     # The attempts are at 0, 1, 3, 7, 15, 31, 61 and 91 seconds; the answer comes at 121.
     first, *reminders, end = [line["event"] for line in logs]
     assert first.startswith(f"{DOWN}; trying again; `raflora doctor")
@@ -68,7 +68,7 @@ async def test_an_outage_is_logged_at_once_every_thirty_seconds_and_when_it_ends
 
 async def test_a_coordinator_that_was_only_busy_is_not_logged_as_back(tmp_path: Path) -> None:
     with capture_logs() as logs:
-        await Retrier(tmp_path, FakeClock().clock).insist(failing(TooBusy("no room")))
+        await Retrier(tmp_path, FakeClock().clock).run(failing(TooBusy("no room")))
     assert [line["event"] for line in logs] == ["no room; trying again", "the coordinator goes on"]
 
 
@@ -81,7 +81,7 @@ async def test_reminders_are_also_logged_during_a_long_backoff(tmp_path: Path) -
 
     structlog.configure(processors=[note, structlog.testing.LogCapture()])
     try:
-        await Retrier(tmp_path, fake.clock).insist(failing(*[DOWN] * 12))
+        await Retrier(tmp_path, fake.clock).run(failing(*[DOWN] * 12))
     finally:
         structlog.reset_defaults()
     assert said_at[-1] == 241
@@ -91,7 +91,7 @@ async def test_reminders_are_also_logged_during_a_long_backoff(tmp_path: Path) -
 async def test_reminders_are_logged_while_an_attempt_is_unanswered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raflora.worker.transport.retry, "REMIND_SECONDS", 0.01)
+    monkeypatch.setattr(raflora.worker.agent.transport.retry, "REMIND_SECONDS", 0.01)
     reminders = 0
 
     def count(_logger: object, _method: str, line: MutableMapping[str, object]) -> MutableMapping[str, object]:
@@ -112,27 +112,27 @@ async def test_reminders_are_logged_while_an_attempt_is_unanswered(
 
     structlog.configure(processors=[count, structlog.testing.LogCapture()])
     try:
-        assert await asyncio.wait_for(Retrier(tmp_path, FakeClock().clock).insist(operation), 30) == "answer"
+        assert await asyncio.wait_for(Retrier(tmp_path, FakeClock().clock).run(operation), 30) == "answer"
     finally:
         structlog.reset_defaults()
 
 
 async def test_transient_errors_are_retried(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, FakeClock().clock)
-    assert await contact.insist(failing(TooBusy("8 uploads"), RafloraError("a bug over there"))) == "answer"
+    retrier = Retrier(tmp_path, FakeClock().clock)
+    assert await retrier.run(failing(TooBusy("8 uploads"), RafloraError("a bug over there"))) == "answer"
 
 
 async def test_a_rejection_counts_as_contact_and_is_not_retried(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, FakeClock().clock)
+    retrier = Retrier(tmp_path, FakeClock().clock)
     with pytest.raises(InvalidRequest):
-        await contact.insist(failing(InvalidRequest("no")))
+        await retrier.run(failing(InvalidRequest("no")))
     assert is_alive(tmp_path, max_age_seconds=10, now=505)
 
 
 async def test_a_worker_without_contact_is_not_alive(tmp_path: Path) -> None:
-    contact = Retrier(tmp_path, FakeClock().clock)
-    contact.lost(DOWN)
+    retrier = Retrier(tmp_path, FakeClock().clock)
+    retrier.lost(DOWN)
     assert not is_alive(tmp_path, max_age_seconds=10, now=500)
-    contact.made()
+    retrier.made()
     assert is_alive(tmp_path, max_age_seconds=10, now=510)
     assert not is_alive(tmp_path, max_age_seconds=10, now=511)

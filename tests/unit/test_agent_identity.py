@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from raflora.common.errors import ConfigError
-from raflora.worker.auth.identity import client_id_of, enrol_key_of, lock_state_dir
+from raflora.worker.agent.auth.identity import enrol_key_of, lock_state_dir
+from raflora.worker.config import client_id_of
 
 
 def test_a_worker_without_a_name_uses_its_hostname() -> None:

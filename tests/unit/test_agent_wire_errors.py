@@ -15,8 +15,8 @@ from raflora.common.errors import (
 )
 from raflora.common.transport.channel import Tls
 from raflora.common.transport.wire_errors import error_from_status
+from raflora.worker.agent.transport.address import tls_of
 from raflora.worker.config import CoordinatorAddress, TlsConfig
-from raflora.worker.transport.address import tls_of
 
 ADDRESS = "10.0.0.5:7070"
 

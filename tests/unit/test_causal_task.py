@@ -17,8 +17,8 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.data import load_data
-from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 

@@ -13,7 +13,7 @@ from raflora.common.transport.chunk_message import Chunk, chunk_in, message_of, 
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.coordinator.servicers.streams import DownloadRequest, chunks_of_download, upload_chunk_of
 from raflora.v1 import federation_pb2 as pb
-from raflora.worker.transport.wire_messages import download_chunk_of
+from raflora.worker.agent.transport.wire_messages import download_chunk_of
 
 _UNKNOWN_FIELD = b"\x3a\x01x"  # field 7
 

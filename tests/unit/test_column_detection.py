@@ -27,16 +27,16 @@ def test_the_label_column_holds_classes_and_the_text_column_the_longest_texts() 
 
 def test_class_indices_count_only_if_no_column_has_class_names() -> None:
     table = rows({"text": "Chest pain", "class": 1}, {"text": "A letter", "class": 0})
-    assert detect_columns("sequence-classification", URGENT, table).learnt == "class"
+    assert detect_columns("sequence-classification", URGENT, table).target == "class"
 
 
 def test_two_class_columns_are_ambiguous_unless_one_is_named_label_or_chosen() -> None:
     table = rows({"text": "Chest pain", "urgent": "yes", "seen": "no"})
     with pytest.raises(ConfigError, match="urgent and seen each contain classes; choose one: --set"):
         detect_columns("sequence-classification", URGENT, table)
-    assert detect_columns("sequence-classification", URGENT, table, {"label_column": "seen"}).learnt == "seen"
+    assert detect_columns("sequence-classification", URGENT, table, {"label_column": "seen"}).target == "seen"
     table = rows({"text": "Chest pain", "Label": "yes", "seen": "no"})
-    assert detect_columns("sequence-classification", URGENT, table).learnt == "Label"
+    assert detect_columns("sequence-classification", URGENT, table).target == "Label"
 
 
 def test_a_missing_chosen_column_is_reported_with_the_existing_columns() -> None:

@@ -281,7 +281,7 @@ def forgetful(messages: Sequence[Message], *, add_generation_prompt: bool) -> st
 
 def said(conversation: Conversation, template: Any) -> list[str]:
     rendered = render(conversation, template, "line 7")
-    return [rendered.text[start:end] for start, end in rendered.learnt]
+    return [rendered.text[start:end] for start, end in rendered.target_spans]
 
 
 def test_only_assistant_turns_and_their_end_tokens_are_trained_on() -> None:
@@ -294,7 +294,7 @@ def test_only_assistant_turns_and_their_end_tokens_are_trained_on() -> None:
 def test_assistant_turns_are_located_by_position_and_not_by_text() -> None:
     again = Message("user", "5"), Message("assistant", "5")
     rendered = render(Conversation((ASKED, TOLD, *again)), chatml, "line 7")
-    assert [start for start, _ in rendered.learnt] == [
+    assert [start for start, _ in rendered.target_spans] == [
         len("[user]\n2 + 3?<end>\n[assistant]\n"),
         len("[user]\n2 + 3?<end>\n[assistant]\n5<end>\n[user]\n5<end>\n[assistant]\n"),
     ]

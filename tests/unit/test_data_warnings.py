@@ -15,9 +15,9 @@ from transformers import (
 )
 
 from raflora.worker.config import DataConfig
+from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.data import load_data, read_source
 from raflora.worker.trainer.tasks.entities.recognition import TokenClassification
-from raflora.worker.trainer.tasks.kinds import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 
 Logs = Sequence[Mapping[str, Any]]

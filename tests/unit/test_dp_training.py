@@ -30,8 +30,8 @@ from torch import nn
 
 from benchmarks.common.tensor_meter import TensorMeter
 from raflora.common.lora.adapter import Adapter, slice_adapter
+from raflora.worker.agent.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.trainer.dp.dp_sgd import normal
 from raflora.worker.trainer.dp.per_sample_gradients import DenseGradient, ExampleGradient, NotPrivate, example_gradients
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd, training_for

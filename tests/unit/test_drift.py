@@ -21,11 +21,11 @@ from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.merging import change_rule
 from raflora.coordinator.manifest import Manifest
-from raflora.worker.context import JoinTerms
-from raflora.worker.drift_store import DriftStore
+from raflora.worker.agent.context import JoinTerms
+from raflora.worker.agent.drift_store import DriftStore
+from raflora.worker.agent.transport.wire_messages import task_of
 from raflora.worker.trainer.model.task_files import read_drift
 from raflora.worker.trainer_protocol import RemainderFile, Train
-from raflora.worker.transport.wire_messages import task_of
 
 RANK = 4
 SPEC = AdapterSpec((ModuleShape("q", 9, 7),), ())

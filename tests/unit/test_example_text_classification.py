@@ -11,8 +11,8 @@ from tiny_models import save_bert
 from raflora.common.settings import load_settings, trainer_fork_server
 from raflora.common.system.fork_server import via_fork_server
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker.agent.supervision.process import DEFAULT_COMMAND
 from raflora.worker.config import WorkerConfig
-from raflora.worker.supervision.process import DEFAULT_COMMAND
 from raflora.worker.trainer_protocol import Load, Loaded, ModelOrder, answer_from_line, to_line
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]

@@ -21,7 +21,7 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.features import collate_features
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.training import train
 

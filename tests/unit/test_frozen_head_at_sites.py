@@ -15,12 +15,12 @@ from worker_site import train
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.aggregation.secure_aggregation import mean_change
+from raflora.worker.agent.guard import validation
+from raflora.worker.agent.guard.policy import PolicyRefused, check_masked_task, stricter
+from raflora.worker.agent.messages import MaskedTask, Task, TaskKind
+from raflora.worker.agent.secure_aggregation.participant import Participant
+from raflora.worker.agent.transport.wire_messages import task_of
 from raflora.worker.config import SitePolicy
-from raflora.worker.guard import validation
-from raflora.worker.guard.policy import PolicyRefused, check_masked_task, stricter
-from raflora.worker.messages import MaskedTask, Task, TaskKind
-from raflora.worker.secure_aggregation.participant import Participant
-from raflora.worker.transport.wire_messages import task_of
 
 TRAINING = task_of(train())
 STATISTICS = replace(TRAINING, kind=TaskKind.STATISTICS)

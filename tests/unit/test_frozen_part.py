@@ -42,9 +42,9 @@ from raflora.worker.trainer.model.frozen_part import (
     run_frozen,
     top_layers,
 )
+from raflora.worker.trainer.tasks.classification import image_processor_in
 from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.images.scaling import scale_to
-from raflora.worker.trainer.tasks.kinds import image_processor_in
 from raflora.worker.trainer.tasks.task import Collator, ModelError
 from raflora.worker.trainer.training import evaluate, train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy

@@ -5,9 +5,16 @@ import json
 from dataclasses import asdict
 from pathlib import Path
 
+from raflora.worker.agent.gpu_sharing.queue import (
+    LONGEST_OVERTAKEN_SECONDS,
+    SILENT_SECONDS,
+    Claim,
+    Queue,
+    Ticket,
+    next_claim,
+)
+from raflora.worker.agent.gpu_sharing.scheduler import DeviceRequest, DeviceScheduler
 from raflora.worker.config import DataConfig, ModelConfig, TurnsConfig, WorkerConfig
-from raflora.worker.gpu_sharing.queue import LONGEST_OVERTAKEN_SECONDS, SILENT_SECONDS, Claim, Queue, Ticket, next_claim
-from raflora.worker.gpu_sharing.scheduler import DeviceRequest, DeviceScheduler
 
 
 def claim(worker: str, since: float, deadline_at: float = 0.0, needs_seconds: float = 10.0) -> Claim:

@@ -8,8 +8,7 @@ import pytest
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.coordinator.config import BaseModelConfig, EvaluationConfig, TrainingConfig
-from raflora.worker.config import KNOWN_TASKS
-from raflora.worker.guard.validation import (
+from raflora.worker.agent.guard.validation import (
     MAX_BATCH_SIZE,
     MAX_EVALUATED_EXAMPLES,
     MAX_HEARTBEAT_SECONDS,
@@ -24,7 +23,7 @@ from raflora.worker.guard.validation import (
     check_join_result,
     check_task,
 )
-from raflora.worker.messages import (
+from raflora.worker.agent.messages import (
     MAX_TEXT_CHARACTERS,
     Blob,
     HandshakeResult,
@@ -35,6 +34,7 @@ from raflora.worker.messages import (
     TaskKind,
     printable,
 )
+from raflora.worker.config import KNOWN_TASKS
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LAST_NUMBER, LOSS, MATCHES, METHODS, EvaluationPlan
 
 MODEL = ModelRequest(
@@ -47,7 +47,7 @@ MODEL = ModelRequest(
     global_rank=8,
     seed=(1 << 64) - 1,
 )
-WELCOME = HandshakeResult(protocol=1, federation="hospitals-2026.a", model=MODEL)
+HANDSHAKE = HandshakeResult(protocol=1, federation="hospitals-2026.a", model=MODEL)
 PLACE = JoinResult(
     lora_rank=4, manifest_digest="a" * 64, heartbeat_seconds=0.3, wire_dtype="bfloat16", status_sentence=""
 )
@@ -71,9 +71,9 @@ def evaluation(plan: EvaluationPlan, kind: TaskKind = TaskKind.EVALUATE) -> Task
 
 
 def test_realistic_messages_are_accepted() -> None:
-    check_handshake(WELCOME)
-    check_handshake(replace(WELCOME, model=replace(MODEL, labels=tuple(map(str, range(21_841))))))
-    check_handshake(replace(WELCOME, model=replace(MODEL, labels=())))
+    check_handshake(HANDSHAKE)
+    check_handshake(replace(HANDSHAKE, model=replace(MODEL, labels=tuple(map(str, range(21_841))))))
+    check_handshake(replace(HANDSHAKE, model=replace(MODEL, labels=())))
     check_join_result(PLACE)
     check_join_result(replace(PLACE, heartbeat_seconds=MAX_HEARTBEAT_SECONDS))
 
@@ -93,34 +93,34 @@ def test_worker_and_coordinator_know_the_same_tasks() -> None:
 )
 def test_one_more_than_a_bound_is_too_many(model: ModelRequest) -> None:
     with pytest.raises(InvalidRequest):
-        check_handshake(replace(WELCOME, model=model))
+        check_handshake(replace(HANDSHAKE, model=model))
 
 
 def test_batch_size_and_dropout_in_the_handshake_are_bounded() -> None:
-    check_handshake(replace(WELCOME, batch_size=MAX_BATCH_SIZE, lora_dropout=0.99))
+    check_handshake(replace(HANDSHAKE, batch_size=MAX_BATCH_SIZE, lora_dropout=0.99))
     with pytest.raises(InvalidRequest, match="handshake: batch_size 65537; expected: up to 65536"):
-        check_handshake(replace(WELCOME, batch_size=MAX_BATCH_SIZE + 1))
+        check_handshake(replace(HANDSHAKE, batch_size=MAX_BATCH_SIZE + 1))
     for dropout in (-0.1, 1.0, float("nan")):
         with pytest.raises(InvalidRequest, match="handshake: lora_dropout"):
-            check_handshake(replace(WELCOME, lora_dropout=dropout))
+            check_handshake(replace(HANDSHAKE, lora_dropout=dropout))
 
 
 def test_the_operator_s_levels_and_share_are_within_bounds() -> None:
     most = tuple(range(1, MAX_RANK_LEVELS + 1))
-    check_handshake(replace(WELCOME, rank_levels=most, memory_share=1.0))
-    check_handshake(replace(WELCOME, rank_levels=(1, MAX_RANK), memory_share=0.0))
+    check_handshake(replace(HANDSHAKE, rank_levels=most, memory_share=1.0))
+    check_handshake(replace(HANDSHAKE, rank_levels=(1, MAX_RANK), memory_share=0.0))
     with pytest.raises(InvalidRequest, match="handshake: 65 rank levels; the limit is 64"):
-        check_handshake(replace(WELCOME, rank_levels=(*most, 65)))
+        check_handshake(replace(HANDSHAKE, rank_levels=(*most, 65)))
     for level in (0, MAX_RANK + 1):
         with pytest.raises(InvalidRequest, match=f"handshake: rank level {level}; expected: 1 to 4096"):
-            check_handshake(replace(WELCOME, rank_levels=(level,)))
+            check_handshake(replace(HANDSHAKE, rank_levels=(level,)))
     for share in (-0.1, 1.1, float("nan"), float("inf")):
         with pytest.raises(InvalidRequest, match="handshake: memory_share"):
-            check_handshake(replace(WELCOME, memory_share=share))
+            check_handshake(replace(HANDSHAKE, memory_share=share))
 
 
 def test_the_rank_of_a_core_matrix_is_bounded_before_anything_is_loaded() -> None:
-    large = replace(WELCOME, model=replace(WELCOME.model, global_rank=MAX_RANK + 1))
+    large = replace(HANDSHAKE, model=replace(HANDSHAKE.model, global_rank=MAX_RANK + 1))
     check_handshake(large)  # with LoRA factors, a site trains at most the rank that it offers
     with pytest.raises(InvalidRequest, match=f"a core of rank {MAX_RANK + 1}"):
         check_handshake(replace(large, trains_core=True))
@@ -144,9 +144,9 @@ def test_text_is_sanitized_and_truncated(text: str, clean: str) -> None:
 
 def test_patterns_have_a_lower_limit_than_layer_names() -> None:
     most = tuple(f"layers.{number}.*_proj" for number in range(MAX_LAYER_PATTERNS))
-    check_handshake(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "query", "value"))))
+    check_handshake(replace(HANDSHAKE, model=replace(MODEL, target_modules=(*most, "query", "value"))))
     with pytest.raises(InvalidRequest, match="handshake: 65 patterns; the limit is 64"):
-        check_handshake(replace(WELCOME, model=replace(MODEL, target_modules=(*most, "*.q_proj"))))
+        check_handshake(replace(HANDSHAKE, model=replace(MODEL, target_modules=(*most, "*.q_proj"))))
 
 
 # --- training

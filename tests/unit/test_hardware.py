@@ -22,7 +22,6 @@ from raflora.worker.hardware import (
     install_advice,
     shared_memory_limit,
 )
-from raflora.worker.profiling import measurement
 from raflora.worker.trainer.accelerator import num_devices, warn_about_device
 from raflora.worker.trainer.dp.dp_sgd import BLOCK_SAMPLES, NormalStream
 from raflora.worker.trainer.model.adapter import load_model
@@ -92,7 +91,7 @@ def test_an_apple_or_intel_gpu_can_be_chosen_and_must_exist(device: str) -> None
 
 
 def test_a_gpu_that_is_unusable_or_untested_gets_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(measurement, "_GPU_DEVICES", (str(tmp_path),))
+    monkeypatch.setattr("raflora.worker.hardware._GPU_DEVICES", (str(tmp_path),))
     with capture_logs() as log:
         for wanted, device in (("cpu", "cpu"), ("auto", "cuda"), ("auto", "cpu"), ("auto", "mps")):
             warn_about_device(wanted, torch.device(device))

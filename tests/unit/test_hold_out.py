@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoModelForImageClassification, 
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.data import LocalData, load_data
-from raflora.worker.trainer.tasks.kinds import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
 from raflora.worker.trainer.tasks.task import Preparation
 

@@ -43,7 +43,7 @@ def written(folder: Path, identities: Identities) -> dict[str, str]:
 def test_the_status_reports_no_tls_on_loopback() -> None:
     security = security_of(server())
     assert security.sentence == "no TLS: anyone on this machine has full access"
-    assert (security.gate, security.papers, security.issuer) == (None, None, None)
+    assert (security.gate, security.tls_credentials, security.issuer) == (None, None, None)
     assert security.organisation_of("ada.gpu1") == "ada.gpu1"
 
 
@@ -149,11 +149,11 @@ async def test_the_certificate_determines_the_client_id(tmp_path: Path) -> None:
 
 def test_the_coordinator_certificate_is_renewed_when_a_third_of_its_lifetime_is_left(tmp_path: Path) -> None:
     clock = WallClock()
-    papers = IssuedCertificates(Identities(tmp_path / "authority", clock).authority, ("localhost",), 3000.0)
-    first = papers()
-    assert papers() is first
+    tls_credentials = IssuedCertificates(Identities(tmp_path / "authority", clock).authority, ("localhost",), 3000.0)
+    first = tls_credentials()
+    assert tls_credentials() is first
     clock.at += 3001.0 - 3600.0 / 3  # certificates are backdated by 600 seconds
-    second = papers()
+    second = tls_credentials()
     assert second.certificate != first.certificate
     assert second.key != first.key
     assert second.authority == first.authority
@@ -163,22 +163,22 @@ def test_files_are_read_again_when_they_change_and_kept_when_they_break(tmp_path
     identities = Identities(tmp_path / "authority")
     files = written(tmp_path, identities)
     tls = Tls(identities.folder / "ca.pem", Path(files["certificate_file"]), Path(files["key_file"]))
-    papers = WatchedCertificates(tls)
-    first = papers()
+    tls_credentials = WatchedCertificates(tls)
+    first = tls_credentials()
     written(tmp_path, identities)
-    second = papers()
+    second = tls_credentials()
     assert second.certificate != first.certificate
     with capture_logs() as logs:
         (tmp_path / "key.pem").write_bytes(new_key())
-        assert papers() == second
-        assert papers() == second
+        assert tls_credentials() == second
+        assert tls_credentials() == second
         (tmp_path / "cert.pem").unlink()
-        assert papers() == second
+        assert tls_credentials() == second
     assert [(line["log_level"], line["event"]) for line in logs] == [
         ("error", "new certificate files are not used")
     ] * 2
     written(tmp_path, identities)
-    assert papers() not in (first, second)
+    assert tls_credentials() not in (first, second)
 
 
 def test_a_coordinator_does_not_start_with_a_mismatched_certificate_and_key(tmp_path: Path) -> None:

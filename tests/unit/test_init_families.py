@@ -22,7 +22,7 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.config import AdapterConfig
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.model.shapes import shapes_of
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 

@@ -8,7 +8,7 @@ import pytest
 from raflora.common.reports.counting import count_label_sets, count_predictions
 from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.common.reports.report import report_of
-from raflora.worker.personalization.selection import difference, difference_of_counts
+from raflora.worker.agent.personalization.selection import difference, difference_of_counts
 from raflora.worker.trainer.measuring.record_scores import class_scores
 
 pytestmark = pytest.mark.search

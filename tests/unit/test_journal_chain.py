@@ -14,8 +14,8 @@ from structlog.testing import capture_logs
 from raflora.common.errors import CorruptStore
 from raflora.common.system import failpoints
 from raflora.coordinator.stores.entry import Entry
-from raflora.coordinator.stores.head import Head, HeadFile
 from raflora.coordinator.stores.journal import SqlJournal, head_file
+from raflora.coordinator.stores.journal_head import Head, HeadFile
 
 
 def entries(first: int, last: int) -> list[Entry]:

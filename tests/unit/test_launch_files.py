@@ -9,11 +9,11 @@ import pytest
 import yaml
 
 from raflora.common.errors import ConfigError
+from raflora.worker.agent.run import work
 from raflora.worker.config import LaunchConfig, WorkerConfig
 from raflora.worker.distributed.accelerate_file import apply_launch_options, read_launch_options
 from raflora.worker.distributed.launch import check_launch, group_command
 from raflora.worker.distributed.options import FullyShard, LaunchOptions, WrapPolicy, Zero3
-from raflora.worker.run import work
 
 SHARDED = {"distributed_type": "FSDP"}
 DEEPSPEED = {"distributed_type": "DEEPSPEED"}

@@ -10,8 +10,8 @@ from task_cases import CASES
 from raflora.common.reports import leakage
 from raflora.common.reports.leakage import Verbatim, Verdict, attack_of, counts_by_score, findings_of
 from raflora.common.tasks import TASKS, Target
-from raflora.worker.audit.scores import Measured, Measurements
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.measuring.leakage import measure_leakage

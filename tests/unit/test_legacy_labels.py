@@ -9,7 +9,7 @@ import pytest
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.classes import check_classes
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.guard.egress import REPORT, EgressEntry, record
+from raflora.worker.egress import REPORT, EgressEntry, record
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.labels import LabelColumn
 from raflora.worker.trainer.tasks.legacy_labels import read_with_legacy_labels

@@ -19,10 +19,10 @@ from transformers import AutoModelForImageClassification
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.tasks.classification import ImageClassification
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.images.levels import Range, range_of
 from raflora.worker.trainer.tasks.images.reading import levels_in, read_image
-from raflora.worker.trainer.tasks.kinds import ImageClassification
 
 Levels = NDArray[Any]
 SCAN = np.arange(64).reshape(8, 8)  # multiplied by a factor to get the gray levels

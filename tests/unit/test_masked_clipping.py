@@ -10,7 +10,7 @@ from masked_sums import LIMIT, change_of, roster_of, sites_of, summed, trained_a
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
 from raflora.common.lora.codec import decode, encode
 from raflora.coordinator.aggregation.secure_aggregation import mean_change
-from raflora.worker.secure_aggregation.vector import KeptTraining
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 
 SPEC = AdapterSpec((ModuleShape("a", 12, 9), ModuleShape("b", 10, 14)), (TensorShape("head", (3, 5)),))
 GLOBAL_RANK = 8

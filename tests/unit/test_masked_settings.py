@@ -12,10 +12,10 @@ from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.manifest import Manifest
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.secure_aggregation import record
-from raflora.worker.secure_aggregation.record import RecordDamaged
-from raflora.worker.secure_aggregation.secrets import Secrets, fix_vector
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.secure_aggregation import record
+from raflora.worker.agent.secure_aggregation.record import RecordDamaged
+from raflora.worker.agent.secure_aggregation.secrets import Secrets, fix_vector
 
 
 @pytest.mark.parametrize(

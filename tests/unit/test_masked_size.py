@@ -22,11 +22,11 @@ from raflora.v1 import federation_pb2 as pb
 @pytest.mark.parametrize("num_ranks", [1, 6, 64])
 def test_the_messages_of_the_largest_cohort_fit_into_one_grpc_message(tmp_path: Path, num_ranks: int) -> None:
     name, members = "c" * 50, largest_roster(num_ranks)
-    papers = Identities(tmp_path / "authority").worker(name)
-    assert papers.certificate is not None
-    assert papers.key is not None
+    tls_credentials = Identities(tmp_path / "authority").worker(name)
+    assert tls_credentials.certificate is not None
+    assert tls_credentials.key is not None
     offer = Offer(bytes(32), bytes(32), 10**9, 1 / 3, "f" * 64)
-    keys = sign_offer(offer, Attempt("f" * 64, 1, 1), name, papers.certificate, papers.key).to_bytes()
+    keys = sign_offer(offer, Attempt("f" * 64, 1, 1), name, tls_credentials.certificate, tls_credentials.key).to_bytes()
     assert len(keys) < room_for_keys(members, num_ranks)
 
     sealed = bytes((1 + num_ranks) * SHARE_BYTES + SEAL_BYTES)

@@ -9,9 +9,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from raflora.common.errors import ConfigError
-from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
-from raflora.worker.messages import HandshakeResult, MemoryMeasurement, ModelRequest
-from raflora.worker.profiling.measurement import (
+from raflora.worker.agent.messages import HandshakeResult, MemoryMeasurement, ModelRequest
+from raflora.worker.agent.profiling.measurement import (
     FILE_NAME,
     Measurement,
     MemoryFit,
@@ -24,6 +23,7 @@ from raflora.worker.profiling.measurement import (
     read_probe,
     write_probe,
 )
+from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.trainer_protocol import Loaded
 
 MIB = 1 << 20
@@ -53,7 +53,7 @@ PROBE = Probe(
     proposal=PROPOSAL,
 )
 MODEL = ModelRequest("tiny", DIGEST, "causal-lm", (), ("q_proj",), (), global_rank=64, seed=1)
-WELCOME = HandshakeResult(1, "federation", MODEL, batch_size=16)
+HANDSHAKE = HandshakeResult(1, "federation", MODEL, batch_size=16)
 
 
 def worker(folder: Path, **changes: Any) -> WorkerConfig:
@@ -128,44 +128,44 @@ def test_measurements_with_other_settings_do_not_affect_the_speed() -> None:
 
 
 def test_rank_0_and_an_unset_micro_batch_use_the_proposal(tmp_path: Path) -> None:
-    settled = apply_probe(worker(probed(tmp_path)), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path)), HANDSHAKE)
     assert (settled.config.rank, settled.config.batch_size) == (32, 4)
     assert settled.measured == MemoryMeasurement(100 * MIB, MIB, 4, "none")
     assert settled.examples_per_second == 2.0
 
 
 def test_core_training_uses_the_global_rank_and_needs_a_probe_of_core_matrices(tmp_path: Path) -> None:
-    cores = replace(WELCOME, trains_core=True)
+    cores = replace(HANDSHAKE, trains_core=True)
     without = apply_probe(worker(tmp_path), cores)
     assert (without.config.rank, without.config.batch_size, without.measured) == (64, None, None)
     assert apply_probe(worker(probed(tmp_path)), cores).measured is None, "LoRA factors were measured"
     found = apply_probe(worker(probed(tmp_path, trains_core=True)), cores)
     assert (found.config.rank, found.config.batch_size) == (64, 4)
     with pytest.raises(ConfigError, match="trains_core = True, and the federation says False"):
-        apply_probe(worker(tmp_path), WELCOME)
+        apply_probe(worker(tmp_path), HANDSHAKE)
 
 
 def test_an_explicit_rank_is_kept_and_the_measurements_are_still_sent(tmp_path: Path) -> None:
-    settled = apply_probe(worker(probed(tmp_path), rank=8, batch_size=4), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path), rank=8, batch_size=4), HANDSHAKE)
     assert (settled.config.rank, settled.config.batch_size) == (8, 4)
     assert settled.measured is not None
     assert settled.examples_per_second == 8.0
 
 
 def test_the_micro_batch_never_exceeds_the_proposal(tmp_path: Path) -> None:
-    settled = apply_probe(worker(probed(tmp_path, memory_batch=6), batch_size=6), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path, memory_batch=6), batch_size=6), HANDSHAKE)
     assert settled.config.batch_size == 4
 
 
 def test_max_rank_overrides_the_proposal(tmp_path: Path) -> None:
-    assert apply_probe(worker(probed(tmp_path), policy=SitePolicy(max_rank=4)), WELCOME).config.rank == 4
+    assert apply_probe(worker(probed(tmp_path), policy=SitePolicy(max_rank=4)), HANDSHAKE).config.rank == 4
 
 
 def test_without_a_probe_a_rank_is_needed(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"no .*probe\.json; run `raflora probe --config \.\.\.` or set rank"):
         check_rank(worker(tmp_path))
     config = worker(tmp_path, rank=8)
-    assert apply_probe(config, WELCOME) == ResolvedConfig(config, None)
+    assert apply_probe(config, HANDSHAKE) == ResolvedConfig(config, None)
 
 
 @pytest.mark.parametrize(("is_private", "warnings"), [(True, 0), (False, 1)])
@@ -174,13 +174,13 @@ def test_a_site_with_a_privacy_budget_is_warned_if_the_probe_ran_without_dp_sgd(
 ) -> None:
     config = worker(probed(tmp_path, is_private=is_private), policy=SitePolicy(privacy=PrivacyPolicy(epsilon=8)))
     with capture_logs() as logs:
-        assert apply_probe(config, WELCOME).config.rank == PROPOSAL.lora_rank
+        assert apply_probe(config, HANDSHAKE).config.rank == PROPOSAL.lora_rank
     assert len(logs) == warnings
 
 
 def test_an_evaluator_needs_no_probe_and_sends_no_measurements(tmp_path: Path) -> None:
     config = worker(probed(tmp_path), evaluator=True, data=DataConfig(test="test.jsonl"))
-    assert apply_probe(config, WELCOME) == ResolvedConfig(config, None)
+    assert apply_probe(config, HANDSHAKE) == ResolvedConfig(config, None)
 
 
 _OTHER_SETTINGS: list[tuple[dict[str, Any], str]] = [
@@ -202,7 +202,7 @@ def test_a_probe_of_other_settings_gives_no_rank_and_is_not_sent(
         check_rank(worker(tmp_path, **changes))
     assert complaint in str(caught.value)
     with capture_logs() as logs:
-        settled = apply_probe(worker(tmp_path, rank=8, **changes), WELCOME)
+        settled = apply_probe(worker(tmp_path, rank=8, **changes), HANDSHAKE)
     assert (settled.measured, settled.examples_per_second) == (None, 0.0)
     assert [complaint in entry["why"] for entry in logs] == [True]
 
@@ -221,24 +221,24 @@ def test_a_batch_size_that_was_set_during_the_probe_still_matches(tmp_path: Path
     ],
 )
 def test_a_probe_for_another_federation_gives_no_rank(tmp_path: Path, asked: dict[str, Any], complaint: str) -> None:
-    welcome = HandshakeResult(1, "other", ModelRequest(**{**vars(MODEL), **asked}), batch_size=16)
+    handshake = HandshakeResult(1, "other", ModelRequest(**{**vars(MODEL), **asked}), batch_size=16)
     probed(tmp_path)
     with pytest.raises(ConfigError) as caught:
-        apply_probe(worker(tmp_path), welcome)
+        apply_probe(worker(tmp_path), handshake)
     assert complaint in str(caught.value)
-    assert apply_probe(worker(tmp_path, rank=8), welcome).measured is None
+    assert apply_probe(worker(tmp_path, rank=8), handshake).measured is None
 
 
 def test_a_probe_with_less_dropout_than_the_federation_is_rejected(tmp_path: Path) -> None:
-    welcome = HandshakeResult(1, "other", MODEL, batch_size=16, lora_dropout=0.1)
+    handshake = HandshakeResult(1, "other", MODEL, batch_size=16, lora_dropout=0.1)
     with pytest.raises(ConfigError, match=r"lora_dropout = 0\.0, and the federation says 0\.1"):
-        apply_probe(worker(probed(tmp_path)), welcome)
+        apply_probe(worker(probed(tmp_path)), handshake)
 
 
 def test_a_probe_that_found_nothing_gives_no_rank(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="the last probe found nothing that fits"):
         check_rank(worker(probed(tmp_path, proposal=None)))
-    assert apply_probe(worker(tmp_path, rank=8), WELCOME).measured is None
+    assert apply_probe(worker(tmp_path, rank=8), HANDSHAKE).measured is None
 
 
 _OTHER_MACHINES: list[tuple[dict[str, Any], str]] = [
@@ -254,14 +254,14 @@ def test_a_probe_of_another_base_model_or_device_is_not_sent(
 ) -> None:
     probed(tmp_path)
     with pytest.raises(ConfigError) as caught:
-        apply_probe(worker(tmp_path), WELCOME).on(loaded(**changes))
+        apply_probe(worker(tmp_path), HANDSHAKE).on(loaded(**changes))
     assert complaint in str(caught.value)
-    own_rank = apply_probe(worker(tmp_path, rank=8), WELCOME)
+    own_rank = apply_probe(worker(tmp_path, rank=8), HANDSHAKE)
     with capture_logs() as logs:
         assert own_rank.on(loaded(**changes)).measured is None
     assert [complaint in entry["why"] for entry in logs] == [True]
 
 
 def test_slightly_less_available_memory_counts_as_the_same_device(tmp_path: Path) -> None:
-    settled = apply_probe(worker(probed(tmp_path)), WELCOME)
+    settled = apply_probe(worker(probed(tmp_path)), HANDSHAKE)
     assert settled.on(loaded(device="cuda:1", memory_bytes=995 * MIB)) == settled

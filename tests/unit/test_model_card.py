@@ -10,7 +10,7 @@ from raflora.cli.results.card import ExportDetails, card_of, escaped, is_hub_id
 from raflora.cli.results.loading import ModelLocation
 from raflora.cli.results.origin import Contributor
 
-EDITION = ExportDetails(
+DETAILS = ExportDetails(
     rank=16,
     written_rank=16,
     scaling=0.5,
@@ -32,7 +32,7 @@ def front_matter(card: str) -> dict[str, object]:
 
 
 def test_the_hub_reads_the_front_matter() -> None:
-    assert front_matter(card_of(ORIGIN, EDITION)) == {
+    assert front_matter(card_of(ORIGIN, DETAILS)) == {
         "library_name": "peft",
         "base_model": "org/bert",
         "base_model_relation": "adapter",
@@ -42,7 +42,7 @@ def test_the_hub_reads_the_front_matter() -> None:
 
 
 def test_a_merged_model_is_a_transformers_model() -> None:
-    found = front_matter(card_of(ORIGIN, replace(EDITION, place=replace(EDITION.place, merged=True))))
+    found = front_matter(card_of(ORIGIN, replace(DETAILS, place=replace(DETAILS.place, merged=True))))
     assert (found["library_name"], found["base_model_relation"]) == ("transformers", "finetune")
     assert "license" not in found
 
@@ -62,7 +62,7 @@ def test_a_merged_model_is_a_transformers_model() -> None:
 )
 def test_base_model_is_set_only_for_a_valid_hub_id(name: str, is_one: bool) -> None:
     assert is_hub_id(name) is is_one
-    assert ("base_model" in front_matter(card_of(replace(ORIGIN, base_model=name), EDITION))) is is_one
+    assert ("base_model" in front_matter(card_of(replace(ORIGIN, base_model=name), DETAILS))) is is_one
 
 
 @pytest.mark.parametrize(
@@ -92,34 +92,34 @@ def test_base_model_is_set_only_for_a_valid_hub_id(name: str, is_one: bool) -> N
     ],
 )
 def test_the_card_contains_the_line(line: str) -> None:
-    assert line in card_of(ORIGIN, EDITION)
+    assert line in card_of(ORIGIN, DETAILS)
 
 
 def test_the_card_reports_zero_padding() -> None:
-    card = card_of(ORIGIN, replace(EDITION, written_rank=64))
+    card = card_of(ORIGIN, replace(DETAILS, written_rank=64))
     assert "and zero-padded to rank 64" in card
     assert "| Exported rank | 64 (zero-padded from 16) |" in card
 
 
 def test_an_older_evaluation_names_its_round() -> None:
     origin = replace(ORIGIN, round=8)
-    assert "Results for round 7, the last round evaluated before this adapter:" in card_of(origin, EDITION)
+    assert "Results for round 7, the last round evaluated before this adapter:" in card_of(origin, DETAILS)
 
 
 def test_sections_without_data_are_omitted() -> None:
-    card = card_of(replace(ORIGIN, measured=None, best=None, groups=()), EDITION)
+    card = card_of(replace(ORIGIN, measured=None, best=None, groups=()), DETAILS)
     assert "## Evaluation" not in card
     assert "## Training clients" not in card
 
 
 def test_clients_are_named_if_the_record_names_them() -> None:
     named = replace(ORIGIN, contributors=(Contributor("hospital|nord", 8, 100, 7),))
-    assert "| hospital\\|nord | 8 | 100 | 7 |" in card_of(named, EDITION)
+    assert "| hospital\\|nord | 8 | 100 | 7 |" in card_of(named, DETAILS)
 
 
 def test_of_a_thousand_clients_fifty_are_named() -> None:
     many = tuple(Contributor(f"c{number:04}", 8, 1, 1) for number in range(1000))
-    card = card_of(replace(ORIGIN, contributors=many), EDITION)
+    card = card_of(replace(ORIGIN, contributors=many), DETAILS)
     assert "c0049" in card
     assert "c0050" not in card
     assert "950 more are not shown" in card
@@ -150,7 +150,7 @@ def test_hostile_names_are_escaped(hostile: str) -> None:
         software_version=hostile,
         contributors=(Contributor(hostile, 8, 1, 1),),
     )
-    card = card_of(origin, replace(EDITION, place=ModelLocation(hostile, hostile, merged=False)))
+    card = card_of(origin, replace(DETAILS, place=ModelLocation(hostile, hostile, merged=False)))
     below = card.split("---\n", 2)[2]
     prose = "".join(below.split("```")[::2])  # exclude code blocks, where names are Python string literals
     assert hostile not in prose
@@ -164,9 +164,9 @@ def test_hostile_names_are_escaped(hostile: str) -> None:
 
 def test_the_card_lists_the_stop_tokens_and_how_to_set_them() -> None:
     ends = {"<|endoftext|>": 0, "<|im_end|>": 7}
-    card = card_of(replace(ORIGIN, answer_ends=ends), EDITION)
+    card = card_of(replace(ORIGIN, answer_ends=ends), DETAILS)
     named = r"\<\|im\_end\|\> (7)"
     assert f'{named}; use `generate(eos_token_id=[0, 7])`, or `"stop_token_ids": [0, 7]` with vLLM' in card
-    merged = card_of(replace(ORIGIN, answer_ends=ends), replace(EDITION, place=replace(EDITION.place, merged=True)))
+    merged = card_of(replace(ORIGIN, answer_ends=ends), replace(DETAILS, place=replace(DETAILS.place, merged=True)))
     assert rf"{named}; set in generation\_config.json" in merged
-    assert "Stop tokens" not in card_of(ORIGIN, EDITION)
+    assert "Stop tokens" not in card_of(ORIGIN, DETAILS)

@@ -21,7 +21,7 @@ from raflora.cli.main import main
 from raflora.cli.results.loading import _language_lines
 from raflora.cli.results.origin import Origin, write_origin
 from raflora.common.lora.adapter import slice_adapter
-from raflora.common.reports.protection import Protection
+from raflora.common.reports.protection import ProtectionSummary
 from raflora.common.tasks import whisper_suppression
 from raflora.coordinator.defaults import evaluation_section
 from raflora.coordinator.manifest import WarmStart
@@ -32,7 +32,7 @@ from raflora.worker.trainer.model.adapter import add_reference, load_model, writ
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.model.precision import _needs_float32_range, overflows
 from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]
 QUIET: Any = {"batch": 4, "report": lambda *_: None}
@@ -285,7 +285,7 @@ def test_added_tokens_are_refused_by_name(tmp_path: Path, capsys: Any, rows: int
     assert not (tmp_path / "fed").exists()
 
 
-SECURE = Protection(True, 4, 5, 2, 8.0, 1e-5)
+SECURE = ProtectionSummary(True, 4, 5, 2, 8.0, 1e-5)
 
 
 @pytest.mark.parametrize(
@@ -293,7 +293,7 @@ SECURE = Protection(True, 4, 5, 2, 8.0, 1e-5)
     [
         (SECURE, "raflora-factors", [], 4, "2 of 5 sites claimed a privacy budget, with epsilon up to 8"),
         (SECURE, "raflora-factors", ["--no-secure-aggregation"], 0, "Secure aggregation is turned off"),
-        (Protection(False, 0, 2, 0), "raflora-factors", [], 0, ""),
+        (ProtectionSummary(False, 0, 2, 0), "raflora-factors", [], 0, ""),
         (None, "raflora-factors", [], 3, "does not record"),
         (None, "core", [], 0, "does not record"),
     ],

@@ -29,7 +29,7 @@ from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.model.shapes import head_of
 from raflora.worker.trainer.model.targets import is_under, layers_of_the_base, resolve_heads
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer_protocol import ModelOrder
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow]

@@ -26,12 +26,12 @@ from raflora.coordinator.aggregation import private_head
 from raflora.coordinator.federation.requests import AbortRound, Resume
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.global_adapter.merging import MAX_SHARE
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.messages import Blob, Task, TaskKind
+from raflora.worker.agent.privacy.ledger import FILE, spend, trainings_in
+from raflora.worker.agent.privacy.report import report_on
+from raflora.worker.agent.privacy.spending import NoisedSumBudget
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.messages import Blob, Task, TaskKind
-from raflora.worker.privacy.ledger import FILE, spend, trainings_in
-from raflora.worker.privacy.report import report_on
-from raflora.worker.privacy.spending import Release
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently
 
@@ -45,7 +45,7 @@ def member(name, noise=1.0, shares=True, organisation=""):
 
 def release(folder, query, share, policy=BUDGET, **data):
     site = {"model": ModelConfig(path="m"), "data": DataConfig(train="t", **data), "policy": SitePolicy(privacy=policy)}
-    return Release(WorkerConfig(state_dir=folder, **site), TASK, SumRequest(query, share), 500)
+    return NoisedSumBudget(WorkerConfig(state_dir=folder, **site), TASK, SumRequest(query, share), 500)
 
 
 def pay(folder, query, share, key="", **settings):

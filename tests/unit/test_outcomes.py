@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from transformers import EvalPrediction
 
+from raflora.worker.trainer.tasks.classification import SequenceClassification
 from raflora.worker.trainer.tasks.entities.recognition import TokenClassification
-from raflora.worker.trainer.tasks.kinds import SequenceClassification
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
 
 pytestmark = pytest.mark.torch

@@ -23,11 +23,11 @@ from raflora.simulation.engine.federation import Setup, initialize_federation, p
 from raflora.simulation.engine.personalization import FinishedFederation, gains_of
 from raflora.simulation.engine.run import coordinator_config
 from raflora.simulation.results import GainRow, header_of, read_rows
-from raflora.worker.personalization.class_prior import MAX_SHIFT, with_class_prior
-from raflora.worker.personalization.history import WORK, Federation, read_history
-from raflora.worker.personalization.pipeline import last_gain
-from raflora.worker.personalization.recipe import Stage, local_only
-from raflora.worker.personalization.selection import Personalization
+from raflora.worker.agent.personalization.class_prior import MAX_SHIFT, with_class_prior
+from raflora.worker.agent.personalization.history import WORK, Federation, read_history
+from raflora.worker.agent.personalization.pipeline import last_gain
+from raflora.worker.agent.personalization.recipe import Stage, local_only
+from raflora.worker.agent.personalization.selection import Personalization
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 HEAD = AdapterSpec(SPEC.modules, (TensorShape("head.bias", (3,)), TensorShape("head.weight", (3, 6))))

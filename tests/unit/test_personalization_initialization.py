@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from raflora.common.lora.adapter import Adapter, Factors
-from raflora.worker.personalization.initialization import from_both
+from raflora.worker.agent.personalization.initialization import from_both
 
 
 def adapter_of(seed: int, rank: int, size: float = 1.0) -> Adapter:

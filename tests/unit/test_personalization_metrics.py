@@ -8,14 +8,14 @@ from sklearn.metrics import accuracy_score, balanced_accuracy_score, f1_score
 
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, initial_adapter
 from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
+from raflora.worker.agent.personalization.data_digest import digests_of, discard_stale_runs
+from raflora.worker.agent.personalization.history import held_out
+from raflora.worker.agent.personalization.local_only.baseline import with_own_head
+from raflora.worker.agent.personalization.messages import gain_sentence, rare_classes_note
+from raflora.worker.agent.personalization.pipeline import Gain, gain_for_data
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import Outcomes, difference
 from raflora.worker.config import DataConfig
-from raflora.worker.personalization.data_digest import digests_of, discard_stale_runs
-from raflora.worker.personalization.history import held_out
-from raflora.worker.personalization.local_only.baseline import with_own_head
-from raflora.worker.personalization.messages import gain_sentence, rare_classes_note
-from raflora.worker.personalization.pipeline import Gain, gain_for_data
-from raflora.worker.personalization.selection import Adapter as Kept
-from raflora.worker.personalization.selection import Outcomes, difference
 from raflora.worker.trainer.measuring.record_scores import class_scores, entities_in, entity_scores, token_scores
 from raflora.worker.trainer_protocol import Evaluated
 

@@ -14,27 +14,27 @@ from raflora.cli.support.output import print_screen
 from raflora.cli.watching.gains import gains_table
 from raflora.common.lora.adapter import Adapter as Adapter_
 from raflora.common.lora.adapter import Factors
+from raflora.worker.agent.messages import Blob, FinalAdapter
+from raflora.worker.agent.personalization.export import ExportContents, _card
+from raflora.worker.agent.personalization.history import WORK, Federation, TrainingHistory, begin, record_result
+from raflora.worker.agent.personalization.messages import gain_sentence
+from raflora.worker.agent.personalization.pipeline import Gain, last_gain
+from raflora.worker.agent.personalization.progress import PersonalizationProgress, ProgressReporter, read_progress
+from raflora.worker.agent.personalization.selection import Adapter, Outcomes
 from raflora.worker.config import WorkerConfig
-from raflora.worker.messages import Blob, FinalAdapter
-from raflora.worker.personalization.export import ExportContents, _card
-from raflora.worker.personalization.history import WORK, Federation, TrainingHistory, begin, record_result
-from raflora.worker.personalization.messages import gain_sentence
-from raflora.worker.personalization.pipeline import Gain, last_gain
-from raflora.worker.personalization.progress import PersonalizationProgress, ProgressReporter, read_progress
-from raflora.worker.personalization.selection import Adapter, Outcomes
 from raflora.worker.trainer_protocol import Load, ModelOrder
 
 
 def test_the_steps_of_a_phase_are_counted_across_its_stages(tmp_path: Path) -> None:
     (tmp_path / WORK).mkdir()
-    course = ProgressReporter(tmp_path, seconds_per_step=2.0)
+    reporter = ProgressReporter(tmp_path, seconds_per_step=2.0)
     assert read_progress(tmp_path) == PersonalizationProgress()
-    course.begin("training alone", [10, 10, 5], leg=1)
+    reporter.begin("training alone", [10, 10, 5], leg=1)
     assert read_progress(tmp_path) == PersonalizationProgress("training alone", 10, 25, seconds_left=30.0)
-    course.answer("Provisional")
-    course.at(3, 0)
+    reporter.answer("Provisional")
+    reporter.at(3, 0)
     assert read_progress(tmp_path) == PersonalizationProgress("training alone", 25, 25, 0.0, ("Provisional",))
-    course.end()
+    reporter.end()
     assert read_progress(tmp_path) == PersonalizationProgress()
 
 

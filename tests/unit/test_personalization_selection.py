@@ -3,10 +3,10 @@
 import pytest
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.worker.personalization.local_only.baseline import searched_stages
-from raflora.worker.personalization.messages import gain_sentence, lacking_classes_note
-from raflora.worker.personalization.recipe import Stage
-from raflora.worker.personalization.selection import (
+from raflora.worker.agent.personalization.local_only.baseline import searched_stages
+from raflora.worker.agent.personalization.messages import gain_sentence, lacking_classes_note
+from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.selection import (
     FEW_RECORDS,
     Adapter,
     Outcomes,

@@ -14,8 +14,8 @@ from raflora.cli.manual import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
 from raflora.cli.planning.cost import PlanInputs
 from raflora.cli.planning.dp_forecast import LORA, PrivateForecast, forecast_private, noise_multipliers
+from raflora.worker.agent.privacy.accounting import noise_for
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.privacy.accounting import noise_for
 
 pytestmark = pytest.mark.search
 
@@ -83,8 +83,8 @@ def test_no_batch_size_is_proposed_that_secure_aggregation_would_reject() -> Non
 
 
 def test_a_privacy_budget_spread_over_more_rounds_keeps_less_gain() -> None:
-    question = PlanInputs(config_of(), SMALL, LLAMA, STEP, tuple(site(name, 8, 2000) for name in "abc"))
-    usual, longer = (forecast_private(question, PrivacyPolicy(epsilon=8.0, rounds=rounds), 3) for rounds in (None, 100))
+    inputs = PlanInputs(config_of(), SMALL, LLAMA, STEP, tuple(site(name, 8, 2000) for name in "abc"))
+    usual, longer = (forecast_private(inputs, PrivacyPolicy(epsilon=8.0, rounds=rounds), 3) for rounds in (None, 100))
     assert usual is not None
     assert longer is not None
     assert usual.batches[0].noise < longer.batches[0].noise
@@ -128,10 +128,10 @@ def test_measurements_of_core_matrices_are_used_if_the_table_has_them(tmp_path: 
         file.write("5,core,,0.02,90.2,0.1,3\n5,core,8,0.02,83.2,0.1,3\n5,core,3,0.02,79.0,0.1,3\n")
     clarity, notes = of_core()
     assert notes == ()
-    question = PlanInputs(config_of(training__batch_size=256, training__local_steps=10), SMALL, LLAMA, STEP, SITES)
+    inputs = PlanInputs(config_of(training__batch_size=256, training__local_steps=10), SMALL, LLAMA, STEP, SITES)
     kept = []
     for epsilon in (8.0, 3.0):
-        found = forecast_private(question, PrivacyPolicy(epsilon=epsilon, rounds=10), 5, clarity)
+        found = forecast_private(inputs, PrivacyPolicy(epsilon=epsilon, rounds=10), 5, clarity)
         assert found is not None
         kept.append(found.batches[0].gain_kept)
     assert kept == pytest.approx([0.75, 0.60], abs=0.05)

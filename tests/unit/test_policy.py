@@ -10,11 +10,18 @@ import pytest
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.agent.guard.policy import (
+    PolicyRefused,
+    check_base_model,
+    check_budget,
+    check_task,
+    steps_of,
+    stricter,
+)
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
-from raflora.worker.guard.egress import EgressCount, EgressEntry, SentSoFar, record
-from raflora.worker.guard.policy import PolicyRefused, check_base_model, check_budget, check_task, steps_of, stricter
-from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.messages import Blob, Task, TaskKind
+from raflora.worker.egress import EgressCount, EgressEntry, SentSoFar, record
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, EvaluationPlan
 
 PLAN = TrainingPlan(

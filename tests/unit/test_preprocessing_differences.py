@@ -15,8 +15,8 @@ from raflora.coordinator.federation.state import Profile, State
 from raflora.coordinator.federation.transitions.members import enrolled
 from raflora.coordinator.membership.preprocessing_check import differing_settings, trained_preprocessing
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
-from raflora.worker.agent import _join_entry
-from raflora.worker.messages import JoinDetails, RankProfile
+from raflora.worker.agent.loop import _join_entry
+from raflora.worker.agent.messages import JoinDetails, RankProfile
 from tests.rounds import ADA, after, claims, joins, started, uploads
 
 CHATS = Preprocessing(64, prompt_format=CHAT)

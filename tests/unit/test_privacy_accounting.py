@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from raflora.common.errors import InvalidRequest
-from raflora.worker.privacy.accounting import MIN_NOISE, Steps, compute_epsilon, noise_for
+from raflora.worker.agent.privacy.accounting import MIN_NOISE, Steps, compute_epsilon, noise_for
 
 ROUNDS = [Steps(3.0 + 0.1 * number, 32 / (400 + 7 * number), 12 + number) for number in range(5)]
 

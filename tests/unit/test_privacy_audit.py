@@ -18,9 +18,9 @@ from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.privacy import noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
 from raflora.common.secure_aggregation.roster import Member
+from raflora.worker.agent.privacy.accounting import Steps, compute_epsilon
+from raflora.worker.agent.privacy.budget import sum_noise
 from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.privacy.accounting import Steps, compute_epsilon
-from raflora.worker.privacy.budget import sum_noise
 from raflora.worker.trainer.dp.dp_sgd import Mechanism
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd

@@ -10,21 +10,21 @@ import pytest
 from tiny_models import PLAN
 
 from raflora.common.errors import ConfigError
-from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
-from raflora.worker.guard import egress
-from raflora.worker.guard.policy import PolicyRefused, stricter
-from raflora.worker.guard.policy_file import with_policy_file
-from raflora.worker.messages import Blob, Progress, Task, TaskKind
-from raflora.worker.privacy.accounting import compute_epsilon
-from raflora.worker.privacy.disclosure import (
+from raflora.worker import egress
+from raflora.worker.agent.guard.policy import PolicyRefused, stricter
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.messages import Blob, Progress, Task, TaskKind
+from raflora.worker.agent.privacy.accounting import compute_epsilon
+from raflora.worker.agent.privacy.disclosure import (
     claim_of,
     reported_examples,
     reported_metrics,
     reported_progress,
     reported_speed,
 )
-from raflora.worker.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
-from raflora.worker.privacy.report import report_on
+from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, spend, trainings_in
+from raflora.worker.agent.privacy.report import report_on
+from raflora.worker.config import DataConfig, LaunchConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
 
 POLICY = PrivacyPolicy(epsilon=8.0, delta=1e-4)
 FIRST = Task(
@@ -208,8 +208,8 @@ KILLED_AT_EVERY_STEP = """
 import os, sys
 from pathlib import Path
 from raflora.common.system.failpoints import arm_as_planned
-from raflora.worker.messages import Blob, Task, TaskKind
-from raflora.worker.privacy.ledger import spend
+from raflora.worker.agent.messages import Blob, Task, TaskKind
+from raflora.worker.agent.privacy.ledger import spend
 from raflora.worker.config import PrivacyPolicy
 from raflora.common.lora.training_plan import TrainingPlan
 

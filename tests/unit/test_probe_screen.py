@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from raflora.cli.planning.probe_screen import ProbeReport, as_json
+from raflora.worker.agent.profiling.measurement import Measurement, Probe, Proposal, fit_memory
+from raflora.worker.agent.profiling.proposal import SearchResult, SearchSpace
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.profiling.measurement import Measurement, Probe, Proposal, fit_memory
-from raflora.worker.profiling.proposal import SearchResult, SearchSpace
 
 MIB = 1 << 20
 
@@ -21,7 +21,7 @@ def proposed(folder: Path, peaks: dict[int, int]) -> str:
     line, rank = fit_memory(measured), max(peaks)
     proposal = Proposal(lora_rank=rank, micro_batch=2, examples_per_second=4.0, line=line)
     settings = WorkerConfig(state_dir=folder, model=ModelConfig(path="x"), data=DataConfig(train="x.csv"))
-    question = SearchSpace(tuple(peaks), 2, None, ("none",), (False,), 0.9)
+    space = SearchSpace(tuple(peaks), 2, None, ("none",), (False,), 0.9)
     probe = Probe(
         base_model_digest="ab" * 32,
         task="causal-lm",
@@ -38,7 +38,7 @@ def proposed(folder: Path, peaks: dict[int, int]) -> str:
         measurements=measured,
         proposal=proposal,
     )
-    advice = as_json(ProbeReport(settings, question, SearchResult(None, tuple(peaks), measured, (), proposal), probe))[
+    advice = as_json(ProbeReport(settings, space, SearchResult(None, tuple(peaks), measured, (), proposal), probe))[
         "advice"
     ]
     assert isinstance(advice, list)

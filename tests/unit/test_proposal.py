@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from raflora.common.errors import ConfigError
-from raflora.worker.profiling.measurement import Attempt, MemoryFit
-from raflora.worker.profiling.proposal import CannotMeasure, SearchSpace, default_levels, micro_batches, propose
+from raflora.worker.agent.profiling.measurement import Attempt, MemoryFit
+from raflora.worker.agent.profiling.proposal import CannotMeasure, SearchSpace, default_levels, micro_batches, propose
 from raflora.worker.trainer_protocol import DryRunDone
 
 WEIGHTS = {"none": 1000, "8bit": 500, "4bit": 250}
@@ -37,7 +37,7 @@ class Machine:
         return DryRunDone(peak, 0.5, "digest", self.largest_rank, "cuda:0", self.memory_bytes)
 
 
-def question(**changes: object) -> SearchSpace:
+def space(**changes: object) -> SearchSpace:
     settings: dict[str, object] = {
         "levels": (8, 16, 32, 64),
         "batch_size": 8,
@@ -52,7 +52,7 @@ def question(**changes: object) -> SearchSpace:
 
 async def test_where_there_is_room_the_largest_rank_and_the_whole_batch_are_proposed() -> None:
     machine = Machine(10_000)
-    answer = await propose(question(), machine.measure)
+    answer = await propose(space(), machine.measure)
     assert answer.proposal is not None
     assert (answer.proposal.lora_rank, answer.proposal.micro_batch) == (64, 8)
     assert (answer.proposal.quantization, answer.proposal.gradient_checkpointing) == ("none", False)
@@ -67,7 +67,7 @@ async def test_where_there_is_room_the_largest_rank_and_the_whole_batch_are_prop
 
 
 async def test_an_intermediate_rank_gives_the_deviation_of_the_fit() -> None:
-    answer = await propose(question(), Machine(10_000, bends_at=16).measure)
+    answer = await propose(space(), Machine(10_000, bends_at=16).measure)
     assert answer.proposal is not None
     assert answer.proposal.line.deviation == pytest.approx(5 / (1800 + 160 + 5))
 
@@ -75,11 +75,11 @@ async def test_an_intermediate_rank_gives_the_deviation_of_the_fit() -> None:
 async def test_the_share_of_the_memory_is_kept_to_the_byte() -> None:
     # At one example: 1100 + 10 r; rank 64 takes 1740.
     for memory_bytes, rank in ((1740, 64), (1739, 32)):
-        answer = await propose(question(checkpointings=(False,)), Machine(memory_bytes).measure)
+        answer = await propose(space(checkpointings=(False,)), Machine(memory_bytes).measure)
         assert answer.proposal is not None
         assert answer.proposal.lora_rank == rank
     for memory_bytes, rank in ((2 * 1740, 64), (2 * 1739, 32)):
-        asked = question(checkpointings=(False,), memory_share=0.5)
+        asked = space(checkpointings=(False,), memory_share=0.5)
         answer = await propose(asked, Machine(memory_bytes).measure)
         assert answer.proposal is not None
         assert answer.proposal.lora_rank == rank
@@ -88,7 +88,7 @@ async def test_the_share_of_the_memory_is_kept_to_the_byte() -> None:
 async def test_a_micro_batch_predicted_to_be_too_large_is_not_tried() -> None:
     # At rank 64: 1640 + 100 m, so 2040 for four.
     machine = Machine(1900)
-    answer = await propose(question(checkpointings=(False,)), machine.measure)
+    answer = await propose(space(checkpointings=(False,)), machine.measure)
     assert answer.proposal is not None
     assert answer.proposal.micro_batch == 2
     assert [size for _, size, *_ in machine.asked] == [1, 1, 2, 2, 2, 2]
@@ -96,7 +96,7 @@ async def test_a_micro_batch_predicted_to_be_too_large_is_not_tried() -> None:
 
 async def test_levels_predicted_to_be_too_large_are_not_tried() -> None:
     machine = Machine(1300)
-    answer = await propose(question(checkpointings=(False,)), machine.measure)
+    answer = await propose(space(checkpointings=(False,)), machine.measure)
     assert answer.proposal is not None
     assert answer.proposal.lora_rank == 16
     assert [rank for rank, *_ in machine.asked] == [8, 64, 16, 16]  # not 32; the last at two examples
@@ -104,7 +104,7 @@ async def test_levels_predicted_to_be_too_large_are_not_tried() -> None:
 
 
 async def test_a_crashed_trainer_fails_only_that_measurement() -> None:
-    answer = await propose(question(checkpointings=(False,)), Machine(10_000, dies_above=1500).measure)
+    answer = await propose(space(checkpointings=(False,)), Machine(10_000, dies_above=1500).measure)
     assert answer.proposal is not None
     assert (answer.proposal.lora_rank, answer.proposal.micro_batch) == (32, 1)
     assert [(f.lora_rank, f.micro_batch, f.reason) for f in answer.failures] == [
@@ -114,32 +114,32 @@ async def test_a_crashed_trainer_fails_only_that_measurement() -> None:
 
 
 async def test_checkpointing_is_proposed_if_it_makes_room_for_a_larger_rank() -> None:
-    answer = await propose(question(), Machine(1700).measure)
+    answer = await propose(space(), Machine(1700).measure)
     assert answer.proposal is not None
     assert (answer.proposal.lora_rank, answer.proposal.gradient_checkpointing) == (64, True)
     assert answer.proposal.micro_batch == 2
 
 
 async def test_quantization_is_proposed_only_if_nothing_fits_without_it() -> None:
-    barely = await propose(question(), Machine(1200).measure)
+    barely = await propose(space(), Machine(1200).measure)
     assert barely.proposal is not None
     assert (barely.proposal.lora_rank, barely.proposal.quantization) == (16, "none")
     machine = Machine(1000)
-    smaller = await propose(question(), machine.measure)
+    smaller = await propose(space(), machine.measure)
     assert smaller.proposal is not None
     assert (smaller.proposal.lora_rank, smaller.proposal.quantization) == (32, "8bit")
     assert {quantization for _, _, quantization, _ in machine.asked} == {"none", "8bit"}
 
 
 async def test_a_quantization_without_its_library_is_reported_and_skipped() -> None:
-    answer = await propose(question(), Machine(1000, lacks="8bit").measure)
+    answer = await propose(space(), Machine(1000, lacks="8bit").measure)
     assert answer.proposal is not None
     assert answer.proposal.quantization == "4bit"
     assert {failure.message for failure in answer.failures} == {"8bit: no such library"}
 
 
 async def test_if_nothing_fits_all_measurements_are_returned_without_a_proposal() -> None:
-    answer = await propose(question(), Machine(200).measure)
+    answer = await propose(space(), Machine(200).measure)
     assert answer.proposal is None
     assert [(m.quantization, m.gradient_checkpointing) for m in answer.measurements] == [
         (quantization, checkpointed) for quantization in ("none", "8bit", "4bit") for checkpointed in (False, True)
@@ -147,36 +147,36 @@ async def test_if_nothing_fits_all_measurements_are_returned_without_a_proposal(
 
 
 async def test_the_machine_stays_unknown_if_every_measurement_fails() -> None:
-    answer = await propose(question(), Machine(10_000, dies_above=1).measure)
+    answer = await propose(space(), Machine(10_000, dies_above=1).measure)
     assert (answer.machine, answer.proposal, len(answer.failures)) == (None, None, 6)
 
 
 async def test_a_settings_error_stops_the_probe_immediately() -> None:
     machine = Machine(10_000, lacks="none")
     with pytest.raises(CannotMeasure, match="no such library"):
-        await propose(question(), machine.measure)
+        await propose(space(), machine.measure)
     assert len(machine.asked) == 1
 
 
 async def test_levels_wider_than_the_layers_are_left_out() -> None:
-    answer = await propose(question(), Machine(10_000, largest_rank=20).measure)
+    answer = await propose(space(), Machine(10_000, largest_rank=20).measure)
     assert answer.levels == (8, 16)
     assert answer.proposal is not None
     assert answer.proposal.lora_rank == 16
     with pytest.raises(ConfigError, match="at most rank 4"):
-        await propose(question(), Machine(10_000, largest_rank=4).measure)
+        await propose(space(), Machine(10_000, largest_rank=4).measure)
 
 
 async def test_a_single_level_gets_its_line_from_half_the_rank() -> None:
     machine = Machine(10_000)
-    answer = await propose(question(levels=(8,), batch_size=1), machine.measure)
+    answer = await propose(space(levels=(8,), batch_size=1), machine.measure)
     assert [rank for rank, *_ in machine.asked] == [8, 4]
     assert answer.proposal is not None
     assert answer.proposal.line == MemoryFit(base_bytes=1100, bytes_per_rank=10, deviation=0.0)
 
 
 async def test_a_single_level_of_rank_1_has_a_flat_fit() -> None:
-    answer = await propose(question(levels=(1,), batch_size=1), Machine(10_000, largest_rank=1).measure)
+    answer = await propose(space(levels=(1,), batch_size=1), Machine(10_000, largest_rank=1).measure)
     assert answer.proposal is not None
     assert answer.proposal.line == MemoryFit(base_bytes=1110, bytes_per_rank=0, deviation=0.0)
 

@@ -23,7 +23,7 @@ from raflora.coordinator.federation.scores import best_after
 from raflora.coordinator.federation.state import StoppingRules
 from raflora.coordinator.servicers.reports_view import report_message
 from raflora.coordinator.watching.model_quality import baseline_warning
-from raflora.worker.personalization.selection import Outcomes, is_better_baseline
+from raflora.worker.agent.personalization.selection import Outcomes, is_better_baseline
 from raflora.worker.trainer.measuring.record_scores import class_scores
 
 RECORD = RoundRecord(1, 1, "adapter", 0.0, 0.0, 0.0, ())

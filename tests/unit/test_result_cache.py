@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from raflora.worker.agent.result_cache import compute_data_stamp
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.result_cache import compute_data_stamp
 
 AS_BEFORE = "26ecfabbaccbc9ceecc247c714d54b331a195e41faffc96a2439b3fd77d564db"  # by an earlier release
 

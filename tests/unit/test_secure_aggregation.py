@@ -31,9 +31,9 @@ from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked, mean_change
-from raflora.worker.guard.policy import PolicyRefused
-from raflora.worker.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
-from raflora.worker.secure_aggregation.vector import KeptTraining
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.secure_aggregation.secrets import Secrets, agree_on_sharers, reveal_shares, share
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 
 SPEC = AdapterSpec((ModuleShape("a", 12, 9), ModuleShape("b", 10, 14)), (TensorShape("head", (3, 5)),))
 GLOBAL_RANK = 8

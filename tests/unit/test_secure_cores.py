@@ -22,7 +22,7 @@ from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.global_adapter.merging import MergedRound
 from raflora.coordinator.watching.warnings import training_warnings
-from raflora.worker.secure_aggregation.vector import KeptTraining, has_trained_cores
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining, has_trained_cores
 
 RANK, T5 = 8, "encoder.block.0.layer.0.SelfAttention.v"
 SPEC = AdapterSpec((ModuleShape(T5, 24, 20), ModuleShape("q", 30, 20)), ())

@@ -18,7 +18,7 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.kinds import ImageClassification
+from raflora.worker.trainer.tasks.classification import ImageClassification
 from raflora.worker.trainer_protocol import ModelOrder
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]

@@ -65,12 +65,12 @@ def test_a_node_without_the_files_is_sent_them_once(tmp_path: Path, monkeypatch:
     assert not (tmp_path / "home").exists(), "the local files were used"
 
     for sent in ({"data.train", "data.test", "data.labels_file", "model.path"}, set()):
-        fleet = Elsewhere(folder)
-        pool = Pool(fleet)
+        backend = Elsewhere(folder)
+        pool = Pool(backend)
         pool.look()
         there = pool.submit(Job(load, load)).result(timeout=60)
         pool.close()
-        assert set(fleet.was_sent) == sent
+        assert set(backend.was_sent) == sent
         assert there == here
 
     monkeypatch.setenv("HOME", str(tmp_path / "another"))

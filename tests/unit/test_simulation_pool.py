@@ -111,25 +111,29 @@ def test_results_are_identical_whichever_trainers_train_or_die(
     (plan,) = first_plans(experiment)
     execute_run(plan, material_on(NumpyWork()), tmp_path / "alone")
 
-    place, fleet = ExperimentPaths(tmp_path, tmp_path / "spread", tmp_path), Threads(3, deaths)
-    outcome = run_experiment(experiment, place, 1, Silent(), fleet)
+    place, backend = ExperimentPaths(tmp_path, tmp_path / "spread", tmp_path), Threads(3, deaths)
+    outcome = run_experiment(experiment, place, 1, Silent(), backend)
 
     assert outcome.failures == ()
     assert measured(place.of_run(plan)) == measured(tmp_path / "alone")
     assert published(place.of_run(plan)) == published(tmp_path / "alone")
-    assert len(fleet.started) == 3 + len(deaths), "each dead trainer was replaced"
-    at_work = [trainer for trainer in fleet.started if any(isinstance(each, LocalTask) for each in trainer.carried_out)]
+    assert len(backend.started) == 3 + len(deaths), "each dead trainer was replaced"
+    at_work = [
+        trainer for trainer in backend.started if any(isinstance(each, LocalTask) for each in trainer.carried_out)
+    ]
     assert len(at_work) > 1
 
 
 def test_trainers_also_aggregate_with_a_local_fallback(tmp_path: Path) -> None:
-    fleet = Threads(2)
-    pool = Pool(fleet)
+    backend = Threads(2)
+    pool = Pool(backend)
     pool.look()
     load = Load(run_plan().experiment)
     work = PooledWork(pool, load, pool.submit(Job(load, load)).result())
     assert list(work.run(math.sqrt, [1, 4, 9, 16, 25])) == [1.0, 2.0, 3.0, 4.0, 5.0]
-    parts = [order.each for trainer in fleet.started for order in trainer.carried_out if isinstance(order, MapFunction)]
+    parts = [
+        order.each for trainer in backend.started for order in trainer.carried_out if isinstance(order, MapFunction)
+    ]
     assert sorted(parts) == [[1, 9, 25], [4, 16]]
     with pytest.raises(ValueError, match="math domain"):
         list(work.run(math.sqrt, [1, -1]))
@@ -139,13 +143,13 @@ def test_trainers_also_aggregate_with_a_local_fallback(tmp_path: Path) -> None:
 
 def test_a_client_that_kills_every_trainer_fails_only_its_own_run(tmp_path: Path) -> None:
     plan = run_plan()
-    fleet = Threads(1, [4] * MAX_DEATHS)  # the first client, after hello, the model and its base
+    backend = Threads(1, [4] * MAX_DEATHS)  # the first client, after hello, the model and its base
     outcome = run_experiment(
         plan.experiment.model_copy(update={"seeds": (3, 4)}),
         ExperimentPaths(tmp_path, tmp_path, tmp_path),
         1,
         Silent(),
-        fleet,
+        backend,
     )
     ((failed, sentence),) = outcome.failures
     assert "3 trainers died during this job, the last on here: its process was ended" in sentence
@@ -154,9 +158,9 @@ def test_a_client_that_kills_every_trainer_fails_only_its_own_run(tmp_path: Path
 
 
 def test_devices_whose_trainers_never_start_are_named(tmp_path: Path) -> None:
-    fleet = Threads(2, [1] * 2 * MAX_FAILED_STARTS)
+    backend = Threads(2, [1] * 2 * MAX_FAILED_STARTS)
     outcome_of = lambda: run_experiment(  # noqa: E731
-        run_plan().experiment, ExperimentPaths(tmp_path, tmp_path, tmp_path), 1, Silent(), fleet
+        run_plan().experiment, ExperimentPaths(tmp_path, tmp_path, tmp_path), 1, Silent(), backend
     )
     with pytest.raises(RunsFailed, match="no trainer is available: here: its process was ended"):
         outcome_of()
@@ -168,11 +172,11 @@ def test_a_trainer_with_different_data_gets_no_clients(tmp_path: Path) -> None:
             self.started.append(PointsTrainer(-1, replace(CONTENTS, train_examples=str(len(self.started)))))
             return self.started[-1]
 
-    fleet, place = Mixed(3), ExperimentPaths(tmp_path, tmp_path, tmp_path)
-    outcome = run_experiment(run_plan().experiment, place, 1, Silent(), fleet)
+    backend, place = Mixed(3), ExperimentPaths(tmp_path, tmp_path, tmp_path)
+    outcome = run_experiment(run_plan().experiment, place, 1, Silent(), backend)
     assert outcome.failures == ()
-    assert sum(any(isinstance(each, LocalTask) for each in trainer.carried_out) for trainer in fleet.started) == 1
-    assert len(fleet.started) == 3, "an unusable device is not retried"
+    assert sum(any(isinstance(each, LocalTask) for each in trainer.carried_out) for trainer in backend.started) == 1
+    assert len(backend.started) == 3, "an unusable device is not retried"
 
 
 def test_interrupting_an_experiment_waits_for_no_run(tmp_path: Path) -> None:

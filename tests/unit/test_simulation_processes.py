@@ -51,15 +51,15 @@ def place(folder: Path) -> ExperimentPaths:
 
 
 def test_a_process_that_dies_fails_its_request_and_is_replaced(tmp_path: Path) -> None:
-    with ProcessExecutor(place(tmp_path), size=1) as crew:
-        member = crew.idle()
+    with ProcessExecutor(place(tmp_path), size=1) as executor:
+        member = executor.idle()
         assert member is not None
         member.process.kill()
         order = Prepare(EXPERIMENT)
         member.give(order)
         found = []
         while not found:  # each poll waits briefly, and the test has a timeout
-            found = list(crew.news())
+            found = list(executor.news())
         assert found == [
             (
                 order,
@@ -69,55 +69,55 @@ def test_a_process_that_dies_fails_its_request_and_is_replaced(tmp_path: Path) -
                 ),
             )
         ]
-        another = crew.idle()
+        another = executor.idle()
         assert another is not None
         assert another is not member
 
 
 def test_no_process_is_left_behind(tmp_path: Path) -> None:
-    with ProcessExecutor(place(tmp_path), size=1) as crew:
-        member = crew.idle()
+    with ProcessExecutor(place(tmp_path), size=1) as executor:
+        member = executor.idle()
         assert member is not None
     assert not member.process.is_alive()
 
 
 def test_a_busy_executor_has_no_idle_process(tmp_path: Path) -> None:
-    with ProcessExecutor(place(tmp_path), size=1) as crew:
-        member = crew.idle()
+    with ProcessExecutor(place(tmp_path), size=1) as executor:
+        member = executor.idle()
         assert member is not None
         member.process.kill()  # whatever happens to its request, no other process gets one
         member.give(Prepare(EXPERIMENT))
-        assert crew.idle() is None
+        assert executor.idle() is None
 
 
 def test_an_unresponsive_process_is_killed(tmp_path: Path) -> None:
-    with ProcessExecutor(place(tmp_path), size=1, silence_seconds=0.0) as crew:
-        member = crew.idle()
+    with ProcessExecutor(place(tmp_path), size=1, silence_seconds=0.0) as executor:
+        member = executor.idle()
         assert member is not None
         assert member.process.pid is not None
         os.kill(member.process.pid, signal.SIGSTOP)
         order = Prepare(EXPERIMENT)
         member.give(order)
-        ((about, news),) = crew.news()
+        ((about, news),) = executor.news()
         assert about == order
         assert isinstance(news, RequestFailed)
         assert "did not respond for" in news.sentence
         assert not member.process.is_alive()
-        assert crew.members == []
+        assert executor.members == []
 
 
 def test_every_process_including_a_replacement_has_its_own_log(tmp_path: Path) -> None:
-    with ProcessExecutor(place(tmp_path), size=2) as crew:
-        first, second = crew.idle(), None
+    with ProcessExecutor(place(tmp_path), size=2) as executor:
+        first, second = executor.idle(), None
         assert first is not None
         first.give(Prepare(EXPERIMENT))
-        second = crew.idle()
+        second = executor.idle()
         assert second is not None
         first.process.kill()
-        while first in crew.members:
-            list(crew.news())
+        while first in executor.members:
+            list(executor.news())
         second.order = Prepare(EXPERIMENT)
-        third = crew.idle()
+        third = executor.idle()
         assert third is not None
         assert len({first.log, second.log, third.log}) == 3
 

@@ -93,14 +93,14 @@ def test_one_process_trains_each_client_as_a_process_of_its_own_would(tmp_path: 
             "arms": [{"name": "ours"}],
         }
     )
-    fleet = ProcessBackend(ExperimentPaths(tmp_path, tmp_path / "results", tmp_path / "cache"), 1)
+    backend = ProcessBackend(ExperimentPaths(tmp_path, tmp_path / "results", tmp_path / "cache"), 1)
     training = TrainingConfig(
         learning_rate=1e-2, local_epochs=2.0, batch_size=5, weight_decay=0.1, warmup_steps=2, lora_dropout=0.2
     )
 
     def trained(*seeds: int) -> list[bytes]:
         """Train one client per seed, in a new process."""
-        trainer = fleet.start(*fleet.devices())
+        trainer = backend.start(*backend.devices())
         try:
             spec = trainer.ask(Load(experiment)).spec
             first = initial_adapter(spec, 8, seed=1)

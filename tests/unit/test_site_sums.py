@@ -14,10 +14,11 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.target_range import TargetRange
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.reports.calibration import fitted_temperature, tempered_losses
+from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counting import count_entities, softmax
 from raflora.common.reports.data_summary import WITHHELD, DataSummary
 from raflora.common.reports.quantities import QUANTITIES, checked_sums
-from raflora.common.reports.sums import add_sums, combined_metrics
+from raflora.common.reports.sums import add_sums
 from raflora.common.reports.vectors import (
     counts_from,
     counts_vector,
@@ -31,16 +32,16 @@ from raflora.common.secure_aggregation.report_roster import ReportRoster, report
 from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, Member
 from raflora.common.secure_aggregation.wide_sum import from_wide_words
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, wide_totals
+from raflora.worker import egress
+from raflora.worker.agent.guard.policy import PolicyRefused, stricter
+from raflora.worker.agent.guard.report_offer import offered_reports
+from raflora.worker.agent.messages import Blob, HandshakeResult, MaskedMember, MaskedTask, ModelRequest, Task, TaskKind
+from raflora.worker.agent.secure_aggregation.report_participant import ReportParticipant, check_is_in_no_group
 from raflora.worker.config import SitePolicy, WorkerConfig
-from raflora.worker.guard import egress
-from raflora.worker.guard.policy import PolicyRefused, stricter
-from raflora.worker.guard.report_offer import offered_reports
-from raflora.worker.messages import Blob, HandshakeResult, MaskedMember, MaskedTask, ModelRequest, Task, TaskKind
-from raflora.worker.secure_aggregation.report_participant import ReportParticipant, check_is_in_no_group
 from raflora.worker.trainer_protocol import EvaluationPlan
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)
-WELCOME = HandshakeResult(
+HANDSHAKE = HandshakeResult(
     1, "notes", MODEL, wants_statistics=True, wants_reports=True, wants_sums=("calibration", "leakage")
 )
 
@@ -53,21 +54,21 @@ def site(folder: Path, **policy: Any) -> WorkerConfig:
 @pytest.mark.parametrize("name", QUANTITIES)
 def test_a_declaration_yields_the_switch_the_consent_and_the_egress_mark(tmp_path: Path, name: str) -> None:
     key = f"may_send_{name}"
-    assert name in offered_reports(site(tmp_path), WELCOME).sent
-    assert f"policy.{key}=false" in " ".join(upload_lines(site(tmp_path), WELCOME))
-    assert f"policy.{key}=true" in consent_settings(site(tmp_path), WELCOME)
+    assert name in offered_reports(site(tmp_path), HANDSHAKE).sent
+    assert f"policy.{key}=false" in " ".join(upload_lines(site(tmp_path), HANDSHAKE))
+    assert f"policy.{key}=true" in consent_settings(site(tmp_path), HANDSHAKE)
     assert getattr(stricter(SitePolicy(**{key: True}), SitePolicy(**{key: False})), key) is False
-    assert name not in offered_reports(site(tmp_path, **{key: False}), WELCOME).sent
-    assert name not in offered_reports(site(tmp_path, **{key: True}, privacy={"epsilon": 8}), WELCOME).sent
+    assert name not in offered_reports(site(tmp_path, **{key: False}), HANDSHAKE).sent
+    assert name not in offered_reports(site(tmp_path, **{key: True}, privacy={"epsilon": 8}), HANDSHAKE).sent
     others = "".join(one.mark for one in QUANTITIES.values() if one.name != name)
     egress.record(tmp_path, egress.EgressEntry(kind="join", words=others), time="2026-01-01T00:00:00+00:00")
-    assert set(offered_reports(site(tmp_path), WELCOME).sent) == QUANTITIES.keys() - {name}
-    assert name in offered_reports(site(tmp_path, **{key: True}), WELCOME).sent
+    assert set(offered_reports(site(tmp_path), HANDSHAKE).sent) == QUANTITIES.keys() - {name}
+    assert name in offered_reports(site(tmp_path, **{key: True}), HANDSHAKE).sent
 
 
 def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_summing(tmp_path: Path) -> None:
     secure, config = (
-        replace(WELCOME, min_organisations=3, sums_reports=True),
+        replace(HANDSHAKE, min_organisations=3, sums_reports=True),
         site(tmp_path, may_send_own_results=False),
     )
     assert "policy.may_send_own_results=false" in consent_settings(site(tmp_path), secure)

@@ -8,9 +8,9 @@ from subprocess import PIPE
 
 import pytest
 
+from raflora.worker.agent.supervision.process import DEFAULT_COMMAND, TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import WorkerConfig
-from raflora.worker.supervision.process import DEFAULT_COMMAND, TaskFailed
-from raflora.worker.supervision.supervisor import TrainerProcess
 from raflora.worker.trainer_protocol import Failed, Load, ModelOrder, to_line
 
 _ORDER = ModelOrder(task="", labels=(), target_modules=(), modules_to_save=(), lora_rank=1, seed=0)

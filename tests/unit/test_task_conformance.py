@@ -15,7 +15,7 @@ from tiny_models import PLAN, random_adapter
 from raflora.cli.prediction.writing import OutputColumns
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.target_range import in_target_units
-from raflora.common.reports.sums import combined_metrics
+from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.tasks import CUSTOM, TASKS, Target
 from raflora.common.telemetry.metric_names import GAIN_METRICS
 from raflora.coordinator.tasks import default_loss_metric, labels_error

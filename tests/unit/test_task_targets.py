@@ -19,16 +19,16 @@ from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.ridge_head import with_ridge_head, without_small_groups
 from raflora.common.lora.statistics_file import check_statistics
 from raflora.common.lora.target_range import in_standard_units, in_target_units, target_range
+from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counting import count_label_sets
 from raflora.common.reports.counts import CountLimits, add_counts, decode_counts, encode_counts
 from raflora.common.reports.report import report_of
-from raflora.common.reports.sums import combined_metrics
 from raflora.coordinator.watching.model_quality import _shortfall
+from raflora.worker.agent.personalization.pipeline import Gain
+from raflora.worker.agent.personalization.scheduler import gain_fractions
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.privacy.disclosure import reported_evaluation
 from raflora.worker.config import DataConfig, PrivacyPolicy, SitePolicy
-from raflora.worker.personalization.pipeline import Gain
-from raflora.worker.personalization.scheduler import gain_fractions
-from raflora.worker.personalization.selection import Adapter as Kept
-from raflora.worker.privacy.disclosure import reported_evaluation
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText, Row
 from raflora.worker.trainer.prediction.records import recordings_in, warn_unread_files

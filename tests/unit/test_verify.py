@@ -16,7 +16,7 @@ from raflora.common.auth.certificates import sign_content
 from raflora.common.auth.chained_log import _signed_content, lines_of
 from raflora.common.auth.identity import Role
 from raflora.coordinator.identity.authority import CERTIFICATE_FILE, KEY_FILE, new_authority
-from raflora.worker.guard import egress
+from raflora.worker import egress
 
 OLD = {"attempt": 1, "digest": "0" * 64, "kind": "update", "metrics": {}, "round": 1, "size_bytes": 1, "words": ""}
 
@@ -31,12 +31,12 @@ def identity(folder):
     return tuple((folder / "identity" / name).read_bytes() for name in ("certificate.pem", "key.pem"))
 
 
-def write(folder, rounds, papers):
+def write(folder, rounds, tls_credentials):
     for number in rounds:
         entry = egress.EgressEntry(
             "update", number, 1, f"{number:064x}"[::-1], report={"sums": (0.1, 2.0), "é": {1: 2}}
         )
-        egress.record(folder, entry, time="2026-01-01T00:00:00+00:00", signer=papers)
+        egress.record(folder, entry, time="2026-01-01T00:00:00+00:00", signer=tls_credentials)
 
 
 @pytest.fixture
@@ -97,12 +97,12 @@ def test_a_log_signed_under_another_ca_fails(log, tmp_path, capsys):
 
 
 def test_old_and_torn_lines_stay_readable_and_are_sealed_by_the_next_entry(tmp_path, capsys):
-    log, papers = tmp_path / egress.REPORT, identity(tmp_path)
+    log, tls_credentials = tmp_path / egress.REPORT, identity(tmp_path)
     log.write_text(json.dumps(OLD) + "\n")
     assert verdict(capsys, log) == "unsigned"
-    write(tmp_path, [2], papers)
+    write(tmp_path, [2], tls_credentials)
     log.write_bytes(log.read_bytes() + b'{"attempt": 1, "dig')
-    write(tmp_path, [3], papers)
+    write(tmp_path, [3], tls_credentials)
     assert (verdict(capsys, log), len(egress.read_entries(tmp_path)[0])) == ("unsigned", 3)
     log.write_text(log.read_text().replace('"size_bytes": 1,', '"size_bytes": 2,'))
     assert verdict(capsys, log).startswith("line 2 does not follow")

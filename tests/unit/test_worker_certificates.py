@@ -15,7 +15,7 @@ from raflora.common.errors import BadJoinToken, ConfigError, NotAuthenticated
 from raflora.common.text.timestamps import format_timestamp
 from raflora.common.transport.channel import Tls
 from raflora.common.transport.reachability import host_and_port
-from raflora.worker.auth.certificates import (
+from raflora.worker.agent.auth.certificates import (
     IssuedCertificate,
     certificate_in,
     check_files,

@@ -19,8 +19,8 @@ from transformers import AutoModelForImageClassification, AutoModelForSequenceCl
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import ClassName, DataError, Row
+from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.data import Example, LocalData, PreparedExamples, load_data, read_first
-from raflora.worker.trainer.tasks.kinds import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.labels import LabelColumn
 from raflora.worker.trainer.tasks.task import Preparation
 

@@ -6,8 +6,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from raflora.common.telemetry.trackers import TrackingConfig
+from raflora.worker.agent.telemetry.tracking import run_parameters, trackers_of
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.telemetry.tracking import run_parameters, trackers_of
 
 
 def config_of(path: str, state_dir: Path = Path("state"), **tracking: object) -> WorkerConfig:

@@ -11,8 +11,8 @@ from structlog.testing import capture_logs
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
 from raflora.common.errors import ConfigError
+from raflora.worker.agent.personalization.data_digest import digests_of
 from raflora.worker.config import DataConfig
-from raflora.worker.personalization.data_digest import digests_of
 from raflora.worker.readers import xlsx_rows
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText

@@ -18,9 +18,9 @@ from raflora.worker.hardware import (
     UNTESTED_KINDS,
     available_bytes_in,
     has_flash_attention,
+    has_gpu_device,
     shared_memory_limit,
 )
-from raflora.worker.profiling.measurement import has_gpu_device
 
 MEMINFO = Path("/proc/meminfo")
 WSL_GPU = Path("/dev/dxg")

@@ -32,7 +32,7 @@ def main() -> None:
     import raflora.worker.trainer.custom.join  # noqa: PLC0415
     import raflora.worker.trainer.measuring.evaluation  # noqa: PLC0415
     import raflora.worker.trainer.process  # noqa: F401, PLC0415
-    from raflora.worker.trainer.tasks.kinds import task_named  # noqa: PLC0415
+    from raflora.worker.trainer.tasks.registry import task_named  # noqa: PLC0415
 
     for name in set(sys.argv[2:]) - {CUSTOM}:
         task_named(name)  # imports the dependencies specific to this task

@@ -33,9 +33,8 @@ from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.worker.audit.scores import MEASUREMENTS
-from raflora.worker.auth.identity import client_id_of
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import WorkerConfig, client_id_of
+from raflora.worker.leakage_scores import MEASUREMENTS
 from raflora.worker.peft_format import with_chat_template
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged

@@ -39,8 +39,8 @@ from raflora.worker.trainer.measuring.record_scores import (
     token_scores,
 )
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.data import Example, LocalData
-from raflora.worker.trainer.tasks.kinds import ScoredTask
 from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate

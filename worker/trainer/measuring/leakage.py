@@ -18,7 +18,7 @@ from torch.nn import functional
 
 from raflora.common.reports.leakage import PASSAGE_TOKENS
 from raflora.common.tasks import Target, task_spec
-from raflora.worker.audit.scores import Measured, Measurements
+from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode

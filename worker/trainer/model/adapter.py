@@ -43,7 +43,7 @@ from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
 from raflora.worker.trainer.modes import computing_dtype
 from raflora.worker.trainer.out_of_memory import free_memory
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError, TaskType
 from raflora.worker.trainer_protocol import ModelOrder
 

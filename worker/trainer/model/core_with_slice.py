@@ -69,7 +69,7 @@ class CoreBeside:
         self._hook: RemovableHandle = layer.get_base_layer().register_forward_hook(self)
 
     @property
-    def learnt(self) -> torch.Tensor:
+    def effective_core(self) -> torch.Tensor:
         """The core matrix K."""
         return Recipe.core_step * self._core
 
@@ -99,7 +99,7 @@ class CoreBeside:
         if self._into.device != inputs[0].device:  # a custom training script has moved the model
             device = inputs[0].device
             self._into, self._out, self._frozen = (each.to(device) for each in (self._into, self._out, self._frozen))
-        between = self._frozen + self.learnt.to(self._frozen.dtype)
+        between = self._frozen + self.effective_core.to(self._frozen.dtype)
         hidden = functional.linear(functional.linear(inputs[0].to(self._into.dtype), self._into), between)
         if output.dtype != hidden.dtype:
             return output + functional.linear(hidden, self._out).to(output.dtype)
@@ -167,7 +167,7 @@ def freeze_cores(layers: Mapping[str, Any]) -> None:
 
 def trained_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
     """Return the trained core matrices by wire name. The result is empty if only slices are trained."""
-    return {name_of_core(each.name): each.learnt for each in added if isinstance(each, CoreBeside)}
+    return {name_of_core(each.name): each.effective_core for each in added if isinstance(each, CoreBeside)}
 
 
 def _leave_out(_: nn.Module, state: dict[str, Any], prefix: str, __: Any) -> None:

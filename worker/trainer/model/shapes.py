@@ -19,7 +19,7 @@ from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of
 from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.trainer.model.targets import is_transposed, layers_of_the_base, resolve_heads, resolve_targets
-from raflora.worker.trainer.tasks.kinds import task_named
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 

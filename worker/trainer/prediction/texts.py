@@ -10,9 +10,9 @@ from raflora.worker.trainer.measuring.generation import CutTexts, write_texts
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import TermTally
-from raflora.worker.trainer.tasks.kinds import task_named
 from raflora.worker.trainer.tasks.language.conversations import prompt_in
 from raflora.worker.trainer.tasks.language.translation import in_language
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.seq2seq import REFERENCE
 
 _DEFAULT_NEW_TOKENS = 256

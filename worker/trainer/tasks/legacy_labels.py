@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import structlog
 
+from raflora.worker import egress
 from raflora.worker.config import WorkerConfig
-from raflora.worker.guard import egress
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.labels import Labels

@@ -27,8 +27,8 @@ from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, is_null
 from raflora.worker.trainer.measuring.record_scores import RecordScores
 from raflora.worker.trainer.modes import adapters_off
+from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
-from raflora.worker.trainer.tasks.kinds import ScoredTask
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
 from raflora.worker.trainer.tasks.language.conversations import prompt_in, response_in
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs

@@ -10,8 +10,8 @@ import numpy as np
 from transformers import AutoFeatureExtractor, AutoModelForSpeechSeq2Seq, GenerationConfig, default_data_collator
 
 from raflora.common.lora.head_statistics import Numbers
+from raflora.common.reports.combined_metrics import REFERENCE_WORDS
 from raflora.common.reports.preprocessing import Preprocessing
-from raflora.common.reports.sums import REFERENCE_WORDS
 from raflora.common.tasks import whisper_suppression
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row

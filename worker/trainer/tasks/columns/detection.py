@@ -46,7 +46,7 @@ class DetectedColumns:
 
     columns: Mapping[str, str] = field(default_factory=dict)
     given: str = ""  # the input column; empty if the data reader selects it by name
-    learnt: str = ""  # the target column; empty with `one_hot`
+    target: str = ""  # the target column; empty with `one_hot`
     one_hot: bool = False  # the class is marked in columns that are named after the classes
     unread: tuple[str, ...] = field(default=(), compare=False)
 

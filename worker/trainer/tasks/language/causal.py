@@ -129,7 +129,7 @@ class LanguagePreparation:
     def example(self, row: Row) -> Example:
         """Tokenize a record and truncate it to the maximum length. Raises DataError if the whole answer is cut off."""
         ids, labels = self._truncate(*self._example(row, format_of(row, self._config)))
-        if not _is_learnt(labels):
+        if not _has_target(labels):
             raise DataError(
                 f"{row.where}: the answer begins after token {len(ids)}, which is the last (data.max_length)"
             )
@@ -167,9 +167,9 @@ class LanguagePreparation:
             full = self._example(row, kind)
             tokens.append(len(full[0]))
             ids, labels = self._truncate(*full)
-            if _is_learnt(labels):
+            if _has_target(labels):
                 num_cut += len(ids) < len(full[0])
-            kept.append({"input_ids": ids, "labels": labels} if _is_learnt(labels) else {})
+            kept.append({"input_ids": ids, "labels": labels} if _has_target(labels) else {})
         longest, left_out = self._limits.max_length, kept.count({})
         warn_truncated(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
         if not any(kept):
@@ -232,7 +232,7 @@ class LanguagePreparation:
         return record
 
 
-def _is_learnt(labels: Sequence[int]) -> bool:
+def _has_target(labels: Sequence[int]) -> bool:
     return any(label != IGNORE_INDEX for label in labels)
 
 

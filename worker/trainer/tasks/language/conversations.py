@@ -55,7 +55,7 @@ class Conversation:
     @property
     def answers(self) -> list[int]:
         """The indices of the turns that are training targets."""
-        return [n for n, message in enumerate(self.messages) if message.role == ASSISTANT and message.is_learnt]
+        return [n for n, message in enumerate(self.messages) if message.role == ASSISTANT and message.is_target]
 
     @property
     def last_answer(self) -> int:
@@ -89,7 +89,7 @@ class RenderedConversation:
     """A conversation rendered as one text."""
 
     text: str
-    learnt: tuple[tuple[int, int], ...]  # character ranges of the target turns, including their end markers
+    target_spans: tuple[tuple[int, int], ...]  # character ranges of the target turns, including their end markers
 
 
 def check_language_settings(config: DataConfig) -> None:
@@ -171,7 +171,7 @@ def render(conversation: Conversation, template: ChatTemplate, where: str) -> Re
     """
     messages = conversation.messages
     full = template(messages, add_generation_prompt=False)
-    learnt = []
+    target_spans = []
     for number in conversation.answers:
         before = template(messages[:number], add_generation_prompt=True)
         is_last = number == len(messages) - 1
@@ -184,8 +184,8 @@ def render(conversation: Conversation, template: ChatTemplate, where: str) -> Re
                 "conversations of one question and one answer"
             )
         # The line break that many templates add after a turn is not part of the assistant's output.
-        learnt.append((len(before), max(len(before) + 1, len(until.rstrip()))))
-    return RenderedConversation(full, tuple(learnt))
+        target_spans.append((len(before), max(len(before) + 1, len(until.rstrip()))))
+    return RenderedConversation(full, tuple(target_spans))
 
 
 def prompt_in(row: Row, config: DataConfig) -> str:

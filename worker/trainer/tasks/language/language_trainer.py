@@ -130,11 +130,11 @@ class LanguageTrainer(SFTTrainer):
         with torch.no_grad(), self.compute_loss_context_manager():
             if self._needs_fused_head(inputs["labels"]):
                 found = model(**inputs, fused_lm_head=True)
-                log_probs, is_right, is_learnt = found.log_probs.float(), found.is_top1.float(), found.label_mask
+                log_probs, is_right, loss_mask = found.log_probs.float(), found.is_top1.float(), found.label_mask
             else:
-                log_probs, is_right, is_learnt = self._predict_unfused(model, inputs)
+                log_probs, is_right, loss_mask = self._predict_unfused(model, inputs)
         sums = torch.stack((-log_probs.sum(dim=1), is_right.sum(dim=1)), dim=1)
-        return None, sums, is_learnt.sum(dim=1)
+        return None, sums, loss_mask.sum(dim=1)
 
     def _needs_fused_head(self, labels: torch.Tensor) -> bool:
         return self._is_sharded or self._vocabulary * labels.numel() * _LOGIT_BYTES > MAX_LOGITS_BYTES
@@ -145,11 +145,11 @@ class LanguageTrainer(SFTTrainer):
         """Return each next token's log-probability, top-1 flag and target flag. All are zero for non-target tokens."""
         with _head_on_targets(self._base, inputs["labels"]) as labels:
             logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
-        next_ones, is_learnt = labels[0, 1:], inputs["labels"][:, 1:].ne(IGNORE_INDEX)
-        zeros = logits.new_zeros(is_learnt.shape)
+        next_ones, loss_mask = labels[0, 1:], inputs["labels"][:, 1:].ne(IGNORE_INDEX)
+        zeros = logits.new_zeros(loss_mask.shape)
         log_probs = -functional.cross_entropy(logits, next_ones, reduction="none")
         is_right = logits.argmax(dim=-1).eq(next_ones).float()
-        return zeros.masked_scatter(is_learnt, log_probs), zeros.masked_scatter(is_learnt, is_right), is_learnt
+        return zeros.masked_scatter(loss_mask, log_probs), zeros.masked_scatter(loss_mask, is_right), loss_mask
 
     def close(self) -> None:
         """Restore the model to its state before this trainer was created."""
@@ -219,11 +219,11 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
         return log_probs.float().sum(dim=1)
     with _head_on_targets(base, labels) as targets:
         logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
-    losses, is_learnt = (
+    losses, loss_mask = (
         functional.cross_entropy(logits, targets[0, 1:], reduction="none"),
         labels[:, 1:].ne(IGNORE_INDEX),
     )
-    return -losses.new_zeros(is_learnt.shape).masked_scatter(is_learnt, losses).sum(dim=1)
+    return -losses.new_zeros(loss_mask.shape).masked_scatter(loss_mask, losses).sum(dim=1)
 
 
 @contextmanager

@@ -129,15 +129,15 @@ class Tokens:
     def _of_conversation(self, conversation: Conversation, where: str) -> tuple[list[int], list[int]]:
         text = self._template_text(conversation, where)
         if has_generation_markers(text):
-            ids, learnt = self._mask_by_markers(conversation, text, where)
+            ids, loss_mask = self._mask_by_markers(conversation, text, where)
         else:
-            ids, learnt = self._mask_by_rendering(conversation, where)
+            ids, loss_mask = self._mask_by_rendering(conversation, where)
         # Some templates mark the line break after a turn as the assistant's, but it is not part of the answer.
-        last = max(n for n, is_learnt in enumerate(learnt) if is_learnt and self.tokenizer.decode(ids[n]).strip())
+        last = max(n for n, is_target in enumerate(loss_mask) if is_target and self.tokenizer.decode(ids[n]).strip())
         if conversation.last_answer == len(conversation.messages) - 1 and ids[last] not in self.ends:
             # This template ends the turn without a stop token. Append one, or generation would never stop.
-            ids, learnt = [*ids[: last + 1], self._end], [*learnt[: last + 1], True]
-        labels = [token if is_learnt else IGNORE_INDEX for token, is_learnt in zip(ids, learnt, strict=True)]
+            ids, loss_mask = [*ids[: last + 1], self._end], [*loss_mask[: last + 1], True]
+        labels = [token if is_target else IGNORE_INDEX for token, is_target in zip(ids, loss_mask, strict=True)]
         return ids, labels
 
     def _mask_by_markers(self, conversation: Conversation, template: str, where: str) -> tuple[list[int], list[bool]]:
@@ -153,13 +153,13 @@ class Tokens:
                 tokenizer_kwargs={"return_offsets_mapping": True},
             )
         left_out = self._excluded_ranges(conversation, template, where)
-        learnt = [
+        loss_mask = [
             bool(number) and not any(start < until and since < end for since, until in left_out)
             for number, (start, end) in zip(found["assistant_masks"], found["offset_mapping"], strict=True)
         ]
-        if not any(learnt):
+        if not any(loss_mask):
             raise DataError(f"{where}: the chat template marks nothing as the assistant's with {{% generation %}}")
-        return list(found["input_ids"]), learnt
+        return list(found["input_ids"]), loss_mask
 
     def _excluded_ranges(self, conversation: Conversation, template: str, where: str) -> list[tuple[int, int]]:
         """Return the character ranges of the assistant turns that are excluded from training."""
@@ -167,7 +167,7 @@ class Tokens:
         write = _Template(self.tokenizer, template, conversation.tools, where)
         full, places = "", []
         for number, message in enumerate(messages):
-            if message.is_learnt:
+            if message.is_target:
                 continue
             full = full or write(messages, add_generation_prompt=False)
             before, until = (write(messages[:end], add_generation_prompt=False) for end in (number, number + 1))
@@ -194,11 +194,11 @@ class Tokens:
             raise ModelError(
                 f"{self._folder}: the tokenizer does not provide token offsets; put tokenizer.json into the folder"
             ) from None
-        spans = rendered.learnt
-        learnt = [
+        spans = rendered.target_spans
+        loss_mask = [
             any(start < until and since < end for since, until in spans) for start, end in found["offset_mapping"]
         ]
-        return list(found["input_ids"]), learnt
+        return list(found["input_ids"]), loss_mask
 
     def _marked_variant(self) -> str:
         """Return trl's variant of the template, which renders every turn as if it were the last, or "" if none."""

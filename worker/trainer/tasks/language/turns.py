@@ -16,7 +16,7 @@ SYSTEM, USER, ASSISTANT, TOOL = ROLES
 THOUGHTS = ("reasoning_content", "thinking", "reasoning")  # synonyms; each template uses one of them
 TOOL_CALLS = "tool_calls"
 # Keys used by OpenAI, Mistral, axolotl, ms-swift and torchtune, each with the value that marks a training target.
-_IS_LEARNT = {"weight": True, "train": True, "training": True, "loss": True, "masked": False}
+_IS_TARGET = {"weight": True, "train": True, "training": True, "loss": True, "masked": False}
 _YES_OR_NO = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True}
 # Role names used by OpenAI (current and legacy), ShareGPT, LangChain and Gemini.
 _OTHER_ROLES = {
@@ -34,7 +34,7 @@ class Message:
 
     role: str  # one of ROLES
     content: str  # empty for a tool call without text, or for an empty tool result
-    is_learnt: bool = True  # whether an assistant turn is a training target; other turns never are
+    is_target: bool = True  # whether an assistant turn is a training target; other turns never are
     more: Mapping[str, Any] = field(default_factory=dict)  # for the chat template: tool_calls, reasoning, a name
 
     def for_template(self) -> dict[str, Any]:
@@ -67,9 +67,9 @@ def read_turns(value: Any, where: str) -> tuple[Message, ...]:
     messages = tuple(message for message in parsed if message.content or message.role != SYSTEM)
     if all(message.role != ASSISTANT for message in messages):
         raise DataError(f"{where} has no assistant turn, so there is nothing to learn from it; remove the record")
-    if not any(message.role == ASSISTANT and message.is_learnt for message in messages):
+    if not any(message.role == ASSISTANT and message.is_target for message in messages):
         raise DataError(f"{where}: every assistant turn is marked as excluded from training; remove the record")
-    if messages[0].role == ASSISTANT and messages[0].is_learnt:
+    if messages[0].role == ASSISTANT and messages[0].is_target:
         raise DataError(f"{where} begins with an assistant turn; a user or system turn is expected first")
     return messages
 
@@ -132,7 +132,7 @@ def _turn(turn: Any, where: str) -> Message:
     if not may_be_empty and not text.strip():
         raise DataError(f"{where}: content is empty; fill it or remove the record")
     text = replace_surrogates(text) if text.strip() else ""
-    return Message(role, text, role != ASSISTANT or _is_learnt(more, where), _for_template(more))
+    return Message(role, text, role != ASSISTANT or _is_target(more, where), _for_template(more))
 
 
 def _text_of(content: Any) -> Any:
@@ -146,23 +146,23 @@ def _text_of(content: Any) -> Any:
     return content
 
 
-def _is_learnt(turn: Mapping[str, Any], where: str) -> bool:
+def _is_target(turn: Mapping[str, Any], where: str) -> bool:
     found = True
-    for key, learnt in _IS_LEARNT.items():
+    for key, means_target in _IS_TARGET.items():
         if key in turn:
             flag = _YES_OR_NO.get(str(turn[key]).strip().lower())
             if flag is None:
                 raise DataError(
-                    f"{where}: {key} is {turn[key]!r:.{_SHOWN}}; {int(learnt)} (train on the turn) or "
-                    f"{int(not learnt)} (exclude it) is expected"
+                    f"{where}: {key} is {turn[key]!r:.{_SHOWN}}; {int(means_target)} (train on the turn) or "
+                    f"{int(not means_target)} (exclude it) is expected"
                 )
-            found = found and flag is learnt
+            found = found and flag is means_target
     return found
 
 
 def _for_template(turn: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of a turn other than its role, content and training flag."""
-    more = {key: value for key, value in turn.items() if key not in ("role", "content", *_IS_LEARNT, *THOUGHTS)}
+    more = {key: value for key, value in turn.items() if key not in ("role", "content", *_IS_TARGET, *THOUGHTS)}
     if thoughts := [turn[key] for key in THOUGHTS if key in turn]:
         more |= dict.fromkeys(THOUGHTS, thoughts[0])
     calls = parse_literal(more.get(TOOL_CALLS))

@@ -1,0 +1,101 @@
+"""State shared by a worker's tasks: the terms fixed when it joined, and its connections and services."""
+
+import asyncio
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cached_property
+
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
+from raflora.common.lora.head_statistics import OutputLayer
+from raflora.common.lora.target_range import TargetRange
+from raflora.common.reports.counts import CountsStatus
+from raflora.common.reports.data_summary import DataSummary
+from raflora.common.telemetry.trackers import Trackers
+from raflora.worker import egress
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.telemetry.metrics import WorkerMetrics
+from raflora.worker.agent.telemetry.tracking import CurveLogger
+from raflora.worker.agent.transport.client import CoordinatorClient
+from raflora.worker.agent.transport.downloads import REMAINDERS, SLICES, SliceCache
+from raflora.worker.agent.transport.object_store import Transfers
+from raflora.worker.agent.transport.retry import Clock, Retrier
+from raflora.worker.config import WorkerConfig
+
+
+@dataclass(frozen=True)
+class JoinTerms:
+    """The adapter layers, wire format and limits that were fixed at join time. Every task is checked against them."""
+
+    spec: AdapterSpec
+    manifest_digest: str
+    wire_dtype: WireDtype
+    max_rank: int
+    num_examples: int
+    num_test_examples: int
+    heartbeat_seconds: float
+    global_rank: int = 0  # 0: only rank slices are distributed
+    data_stamp: str = ""  # fingerprint of the training data; empty: the data cannot be identified
+    min_organisations: int = 0  # per secure aggregation sum; 0: no secure aggregation
+    trains_core: bool = False  # train core matrices of the global rank instead of LoRA factors
+    extra_core_rank: int = 0  # rank of the core matrix trained in addition to the slice; 0: none
+    statistics_layer: OutputLayer | None = None  # None: this site offered no head statistics
+    class_counts: CountsStatus | None = None  # as in ReportOffer
+    sums: tuple[str, ...] = ()  # the offered quantities that come with an evaluation in a format that all share
+    sums_reports: bool = False  # as in HandshakeResult
+    is_summing: bool = False  # evaluations leave this site only in secure sums
+    summary: DataSummary | None = None  # what it adds to each of them
+    scale: TargetRange | None = None  # of a regression's metrics in them
+    has_noised_sums: bool = False  # the federation is private
+
+    def layout(self, rank: int) -> Layout:
+        """Return the file layout of a slice of this rank."""
+        return Layout(core_spec(self.spec, rank) if self.trains_core else self.spec, rank, self.wire_dtype)
+
+    def update_layout(self, rank: int) -> Layout:
+        """Return the file layout of an update of this rank."""
+        if not self.extra_core_rank:
+            return self.layout(rank)
+        return Layout(slice_and_core_spec(self.spec, self.extra_core_rank), rank, self.wire_dtype)
+
+
+@dataclass(frozen=True)
+class WorkerContext:
+    """The settings, connections and services that a worker's tasks use."""
+
+    config: WorkerConfig
+    client: CoordinatorClient
+    trainer: TrainerProcess
+    retrier: Retrier
+    clock: Clock
+    curve_logger: CurveLogger = field(default_factory=lambda: CurveLogger(Trackers(())))
+    meter: WorkerMetrics = field(default_factory=WorkerMetrics)
+
+    @property
+    def slices(self) -> SliceCache:
+        """The on-disk cache of rank slices."""
+        return SliceCache(self.config.state_dir / SLICES, self.transfers, self.retrier)
+
+    @property
+    def remainders(self) -> SliceCache:
+        """The on-disk cache of remainders, used when the federation distributes the full adapter."""
+        return SliceCache(self.config.state_dir / REMAINDERS, self.transfers, self.retrier, "remainder")
+
+    @cached_property
+    def transfers(self) -> Transfers:
+        """The transport for slices, remainders and updates."""
+        return Transfers(self.client, self.config.coordinator.store)
+
+
+async def record_egress(context: WorkerContext, departure: egress.EgressEntry) -> None:
+    """Durably record in the egress log what is about to leave the site."""
+    time = datetime.fromtimestamp(context.clock.wall_time(), UTC).isoformat(timespec="seconds")
+    signer = (tls.certificate, tls.key) if (tls := context.client.tls_credentials) else (None, None)
+    await asyncio.to_thread(egress.record, context.config.state_dir, departure, time=time, signer=signer)
+
+
+async def record_refusal(context: WorkerContext, refusal: egress.Refusal) -> None:
+    """Durably record a refused request in the refusal log."""
+    time = datetime.fromtimestamp(context.clock.wall_time(), UTC).isoformat(timespec="seconds")
+    await asyncio.to_thread(egress.record_refusal, context.config.state_dir, refusal, time=time)

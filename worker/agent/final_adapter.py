@@ -1,0 +1,50 @@
+"""The download of a finished federation's adapter, for personalization or a custom training script."""
+
+import structlog
+
+from raflora.common.errors import AdapterMismatch, RafloraError
+from raflora.common.lora.codec import Layout
+from raflora.common.lora.remainder import RemainderLayout
+from raflora.worker.agent.context import JoinTerms, WorkerContext
+from raflora.worker.agent.guard import validation
+from raflora.worker.agent.messages import FinalAdapter
+from raflora.worker.trainer_protocol import End, Evaluate, RemainderFile
+
+log = structlog.get_logger()
+
+
+async def deliver_final_adapter(context: WorkerContext, terms: JoinTerms, result: FinalAdapter | None) -> None:
+    """Pass the final adapter to the custom training script and let the script finish."""
+    ending = End()
+    try:
+        if result is not None:
+            ending = End(result=await fetch_result(context, terms, result))
+    except RafloraError as error:
+        log.warning("the last adapter could not be had; the model keeps the one of its last task", why=str(error))
+    await context.trainer.conclude(ending)
+
+
+async def fetch_result(context: WorkerContext, terms: JoinTerms, result: FinalAdapter) -> Evaluate:
+    """Download the final adapter and return a request that points to it. Raises AdapterMismatch if it is invalid."""
+    validation.check_result(result)
+    most = terms.global_rank if terms.trains_core else terms.max_rank
+    if not 1 <= result.lora_rank <= most:
+        raise AdapterMismatch(f"result: rank {result.lora_rank}; 1 to {most} is expected")
+    expected = {"slice": (result.adapter, Layout(terms.spec, result.lora_rank, terms.wire_dtype).size_bytes)}
+    if result.remainder is not None:
+        layout = RemainderLayout(terms.spec, result.lora_rank, terms.global_rank)
+        expected["remainder"] = (result.remainder, layout.with_size(result.remainder.size_bytes).size_bytes)
+    for what, (blob, size_bytes) in expected.items():
+        if blob.size_bytes != size_bytes or size_bytes > context.config.policy.max_update_bytes:
+            raise AdapterMismatch(f"result: the {what} has {blob.size_bytes} bytes, expected exactly {size_bytes}")
+    path, remainder = await context.slices.fetch(result.adapter), None
+    if result.remainder is not None:
+        found = await context.remainders.fetch(result.remainder)
+        remainder = RemainderFile(str(found.absolute()), terms.global_rank)
+    return Evaluate(
+        slice_path=str(path.absolute()),
+        lora_rank=result.lora_rank,
+        scaling=result.scaling,
+        wire_dtype=terms.wire_dtype.value,
+        remainder=remainder,
+    )

@@ -1,0 +1,175 @@
+"""Which sums over sites this site adds to, and whether its preprocessing leaves it. It sends only what it offered."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+import structlog
+
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
+from raflora.common.lora.statistics_file import MAX_WIDTH
+from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names, explain_status
+from raflora.common.reports.data_summary import DataSummary, disclosed
+from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, Preprocessing
+from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Quantity
+from raflora.common.reports.vectors import MAX_SUMMED_CLASSES
+from raflora.common.tasks import Input, task_spec
+from raflora.worker import egress
+from raflora.worker.agent.messages import HandshakeResult
+from raflora.worker.config import SitePolicy, WorkerConfig
+
+SENDS_PREPROCESSING = "; preprocessing settings"  # marks a join in the egress log, so it must not change
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class ReportOffer:
+    """What this site reports. Each status is SENT or the reason for withholding; None: the federation does not ask."""
+
+    counts: CountsStatus | None = None
+    summary: CountsStatus | None = None
+    others: Mapping[str, CountsStatus] = field(default_factory=dict)
+
+    @property
+    def statuses(self) -> dict[Quantity, CountsStatus]:
+        """The status of every quantity that the federation asks for."""
+        found = {CLASS_COUNTS.name: self.counts, DATA_SUMMARY.name: self.summary, **self.others}
+        return {one: status for name, one in QUANTITIES.items() if (status := found.get(name))}
+
+    @property
+    def sent(self) -> tuple[str, ...]:
+        """The names of the quantities that this site offers."""
+        return tuple(one.name for one, status in self.statuses.items() if status is CountsStatus.SENT)
+
+    @property
+    def marks(self) -> str:
+        """The words that record this offer in the egress log. Head statistics have theirs only with a layer."""
+        return "".join(QUANTITIES[name].mark for name in self.sent if name != HEAD_STATISTICS.name)
+
+
+def is_summing(config: WorkerConfig, handshake: HandshakeResult) -> bool:
+    """Return whether this site's evaluations and data summary leave it only in secure sums."""
+    is_offered = handshake.sums_reports and handshake.min_organisations > 0
+    return is_offered and not config.evaluator and config.policy.may_send_own_results is not True
+
+
+def offer_by_settings(config: WorkerConfig, handshake: HandshakeResult) -> ReportOffer:
+    """Return what the settings allow, as shown to a site that is about to consent."""
+    return _offer({name: _status_in(handshake, config, QUANTITIES[name]) for name in handshake.asked_sums})
+
+
+def offered_reports(config: WorkerConfig, handshake: HandshakeResult) -> ReportOffer:
+    """Return the offer for a join. Reads the egress log: an unset permission does not extend earlier terms."""
+    offer = offer_by_settings(config, handshake)
+    new = [one for name in offer.sent if _extends_terms(config, (one := QUANTITIES[name]).mark, one.setting)]
+    return _offer({one.name: CountsStatus.POLICY if one in new else status for one, status in offer.statuses.items()})
+
+
+def offered_layer(
+    config: WorkerConfig, handshake: HandshakeResult, spec: AdapterSpec, offer: ReportOffer | None = None
+) -> OutputLayer | None:
+    """Return the layer whose statistics this site sends on request, or None. `offer` is from `offered_reports`."""
+    layer = output_layer_for(spec, handshake.model.task, len(handshake.model.labels))
+    is_offered = HEAD_STATISTICS.name in (offer or offered_reports(config, handshake)).sent
+    return layer if is_offered and layer is not None and layer.width <= MAX_WIDTH else None
+
+
+def reason_to_withhold(config: WorkerConfig) -> str:
+    """Return why these settings rule out head statistics, or an empty string."""
+    return "" if (status := _status(config, HEAD_STATISTICS)) is CountsStatus.SENT else explain_status(status)
+
+
+def offers_preprocessing(config: WorkerConfig, handshake: HandshakeResult) -> bool:
+    """Return whether the settings allow sending the site's preprocessing, and the federation has a use for it."""
+    has_any = not config.trainer.script and task_spec(handshake.model.task).input is not Input.FEATURES
+    return handshake.wants_reports and has_any and config.policy.may_send_preprocessing is not False
+
+
+def preprocessing_to_send(
+    config: WorkerConfig, handshake: HandshakeResult, used: Preprocessing | None
+) -> Preprocessing | None:
+    """Return the part of the site's preprocessing that may leave it. Reads the egress log."""
+    if used is None or not offers_preprocessing(config, handshake):
+        return None
+    if _extends_terms(config, SENDS_PREPROCESSING, "may_send_preprocessing"):
+        return None
+    if len(used.prompt_template) > MAX_TEMPLATE_CHARACTERS:
+        log.warning(
+            "this site withholds a report", why=f"data.prompt_template exceeds {MAX_TEMPLATE_CHARACTERS} characters"
+        )
+        return None
+    is_measured = config.data.image_range is None
+    # A measured range holds the exact extremes of the site's pixels, so it is a statistic of the data.
+    may_describe = config.policy.may_send_metrics and offer_by_settings(config, handshake).summary is CountsStatus.SENT
+    return (
+        replace(used, image_range=()) if is_measured and (not may_describe or is_summing(config, handshake)) else used
+    )
+
+
+def limits_of(policy: SitePolicy) -> CountLimits:
+    """Return the policy's limits on small counts."""
+    return CountLimits(policy.min_class_records, policy.min_cell_size)
+
+
+def summary_to_send(offer: ReportOffer, policy: SitePolicy, summary: DataSummary | None) -> DataSummary | None:
+    """Return the part of the site's summary that may leave it, or only the reason why nothing does."""
+    if offer.summary not in (None, CountsStatus.SENT):
+        return DataSummary(status=str(offer.summary))
+    if offer.summary is None or summary is None:
+        return None
+    return disclosed(summary, limits_of(policy), offer.counts or CountsStatus.SENT)
+
+
+def summary_to_sum(
+    offer: ReportOffer, policy: SitePolicy, summary: DataSummary | None, handshake: HandshakeResult
+) -> DataSummary | None:
+    """Return the part of the site's summary that goes into secure sums. Head statistics hold the records per class."""
+    if offer.summary is not CountsStatus.SENT or summary is None:
+        return None
+    found = disclosed(summary, CountLimits(min_cell_size=policy.min_cell_size), offer.counts or CountsStatus.SENT)
+    return replace(found, class_counts=() if handshake.wants_statistics else found.class_counts, test_class_counts=())
+
+
+def _extends_terms(config: WorkerConfig, mark: str, setting: str) -> bool:
+    """Return whether a permission is unset and the site has so far joined only without using it. If so, log that."""
+    if getattr(config.policy, setting) is not None:
+        return False
+    joins = [entry["words"] for entry in egress.read_entries(config.state_dir)[0] if entry["kind"] == "join"]
+    if not joins or any(mark in words for words in joins):
+        return False
+    why = f"it first joined under terms that did not include it; set policy.{setting} = true"
+    log.warning("this site withholds a report", why=why)
+    return True
+
+
+def _offer(statuses: dict[str, CountsStatus]) -> ReportOffer:
+    return ReportOffer(statuses.pop(CLASS_COUNTS.name, None), statuses.pop(DATA_SUMMARY.name, None), statuses)
+
+
+def _status_in(handshake: HandshakeResult, config: WorkerConfig, quantity: Quantity) -> CountsStatus:
+    if (status := _status(config, quantity, is_noised=bool(handshake.epsilon))) is not CountsStatus.SENT:
+        return status
+    if quantity is HEAD_STATISTICS:
+        return status
+    if config.policy.may_send_own_results is False and not is_summing(config, handshake):
+        return CountsStatus.POLICY
+    if handshake.min_organisations and quantity.is_sensitive and not handshake.sums_reports:
+        return CountsStatus.SECURE_AGGREGATION
+    most = MAX_SUMMED_CLASSES if is_summing(config, handshake) else MAX_CLASSES
+    is_large = quantity is CLASS_COUNTS and len(class_names(handshake.model.task, handshake.model.labels)) > most
+    return CountsStatus.TOO_LARGE if is_large else status
+
+
+def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False) -> CountsStatus:
+    if config.evaluator and quantity is HEAD_STATISTICS:
+        return CountsStatus.EVALUATOR
+    if config.policy.privacy is not None and not is_noised:
+        return CountsStatus.DIFFERENTIAL_PRIVACY
+    if config.trainer.script:
+        return CountsStatus.CUSTOM_SCRIPT
+    if config.data.opt_out and quantity is DATA_SUMMARY:  # two summaries would differ by one person's classes
+        return CountsStatus.POLICY
+    if (permission := getattr(config.policy, quantity.setting)) is None:
+        permission = all(getattr(config.policy, other) is not False for other in quantity.follows)
+    return CountsStatus.SENT if permission else CountsStatus.POLICY

@@ -1,0 +1,111 @@
+"""Task leases, renewed by heartbeats. Losing the lease cancels the work; finishing the work stops the heartbeats."""
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from raflora.common.errors import RafloraError, UnknownTask
+from raflora.worker.agent.messages import Progress, Task
+from raflora.worker.agent.transport.client import CoordinatorClient
+from raflora.worker.agent.transport.retry import Clock, Retrier, is_transient
+
+HEARTBEAT_JITTER = 0.2
+_SHORTEST_HEARTBEAT_SECONDS = 0.1
+_LONGEST_HEARTBEAT_SECONDS = 3600.0
+
+Result = TypeVar("Result")
+
+
+class LeaseLost(RafloraError):
+    """The coordinator revoked the task and no longer expects a result."""
+
+    reason = "lease_lost"
+
+
+class Lease:
+    """The lease and the current progress of one task."""
+
+    def __init__(
+        self, task: Task, client: CoordinatorClient, retrier: Retrier, clock: Clock, *, heartbeat_seconds: float
+    ) -> None:
+        self.progress = Progress("downloading")
+        self._task = task
+        self._client = client
+        self._retrier = retrier
+        self._clock = clock
+        self._heartbeat_seconds = heartbeat_seconds
+        self._activity_changed = asyncio.Event()  # set if the activity changed since the last heartbeat
+        self._ends_at = clock.now() + task.deadline_seconds if task.deadline_seconds else 0.0
+
+    def set_activity(self, progress: Progress) -> None:
+        """Start a new activity and report it with an immediate heartbeat."""
+        self.progress = progress
+        self._activity_changed.set()
+
+    @property
+    def seconds_left(self) -> float:
+        """Seconds until the task's deadline, at least 1; 0 if the task has no deadline."""
+        return max(1.0, self._ends_at - self._clock.now()) if self._ends_at else 0.0
+
+    def wait_for(self, device: str, seconds: float) -> None:
+        """Report that the task has been waiting for a time-shared device for `seconds`."""
+        progress = Progress(f"waiting for the {device}", waiting_seconds=seconds)
+        if progress.activity == self.progress.activity:
+            self.progress = progress
+        else:
+            self.set_activity(progress)
+
+    async def hold(self, work: Coroutine[Any, Any, Result]) -> Result:
+        """Run `work` while renewing the lease. Cancels the work and raises LeaseLost if the task is revoked."""
+        working = asyncio.create_task(work)
+        heartbeats = asyncio.create_task(self._send_heartbeats())
+        try:
+            await asyncio.wait({working, heartbeats}, return_when=asyncio.FIRST_COMPLETED)
+            if working.done():
+                return working.result()
+            heartbeats.result()
+            raise LeaseLost(f"round {self._task.round}: the coordinator revoked the task")
+        finally:
+            working.cancel()
+            heartbeats.cancel()
+            await asyncio.gather(working, heartbeats, return_exceptions=True)
+
+    async def _send_heartbeats(self) -> None:
+        """Send heartbeats until the coordinator says to stop: immediately, on each new activity, and periodically.
+
+        The work continues while the coordinator is unreachable.
+        """
+        while True:
+            self._activity_changed.clear()
+            try:
+                should_continue = await self._client.heartbeat(self._task.lease_token, self.progress)
+            except UnknownTask:
+                return
+            except RafloraError as error:
+                if not is_transient(error):
+                    raise
+                self._retrier.lost(error)
+            else:
+                self._retrier.made()
+                if not should_continue:
+                    return
+            await self._until_next_beat()
+
+    async def _until_next_beat(self) -> None:
+        pause_seconds = heartbeat_pause_seconds(self._heartbeat_seconds, self._clock.chance())
+        waiting = (
+            asyncio.ensure_future(self._clock.sleep(pause_seconds)),
+            asyncio.ensure_future(self._activity_changed.wait()),
+        )
+        try:
+            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for future in waiting:
+                future.cancel()
+            await asyncio.gather(*waiting, return_exceptions=True)
+
+
+def heartbeat_pause_seconds(heartbeat_seconds: float, chance: float) -> float:
+    """Return the delay before the next heartbeat, with jitter so that many workers do not synchronize."""
+    within = min(max(heartbeat_seconds, _SHORTEST_HEARTBEAT_SECONDS), _LONGEST_HEARTBEAT_SECONDS)
+    return within * (1 + HEARTBEAT_JITTER * (2 * chance - 1))

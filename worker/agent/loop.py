@@ -1,0 +1,505 @@
+"""The worker's main loop: handshake, load the model, join, then poll for tasks until the federation finishes.
+
+The agent communicates with the coordinator and with the trainer process. It never imports torch.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict, replace
+from functools import partial
+
+import structlog
+
+from raflora.common.auth.certificates import private_key, read_certificate
+from raflora.common.errors import (
+    AdapterMismatch,
+    BadJoinToken,
+    BaseModelMismatch,
+    CorruptTransfer,
+    Evicted,
+    IdentityConflict,
+    InvalidRequest,
+    LeaseSuperseded,
+    NotAllowed,
+    NotAuthenticated,
+    NotFinite,
+    OutOfBounds,
+    ProtocolTooOld,
+    RafloraError,
+    Revoked,
+    SpecMismatch,
+    StaleRound,
+    StaleSlice,
+    UnknownBlob,
+    UnknownClient,
+    UnknownTask,
+    UpdateConflict,
+    UploadTakenOver,
+    WrongOffset,
+    WrongRank,
+    WrongSize,
+)
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
+from raflora.common.lora.codec import WireDtype
+from raflora.common.reports.counts import CountsStatus
+from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
+from raflora.common.reports.sums import LEAKAGE
+from raflora.common.reports.vectors import scale_of
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.system.file_stamp import NO_FILE, FileStamp, file_stamp_of
+from raflora.common.version import is_older, software_version
+from raflora.worker import egress
+from raflora.worker.agent.assignment import NOTHING_TO_EVALUATE, Assignment
+from raflora.worker.agent.audit_assignment import LeakageAssignment
+from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
+from raflora.worker.agent.drift_store import delete_drift_files
+from raflora.worker.agent.final_adapter import deliver_final_adapter
+from raflora.worker.agent.guard import policy, validation
+from raflora.worker.agent.guard.report_offer import (
+    SENDS_PREPROCESSING,
+    is_summing,
+    offered_layer,
+    offered_reports,
+    preprocessing_to_send,
+    summary_to_send,
+    summary_to_sum,
+)
+from raflora.worker.agent.lease import LeaseLost
+from raflora.worker.agent.messages import (
+    HandshakeResult,
+    JoinDetails,
+    JoinResult,
+    RankProfile,
+    Task,
+    TaskKind,
+    printable,
+)
+from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
+from raflora.worker.agent.privacy.assignments import NoisedEvaluation, NoisedSum, check_private_site
+from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed
+from raflora.worker.agent.privacy.ledger import unit_of
+from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_probe
+from raflora.worker.agent.report_assignment import SummedEvaluation
+from raflora.worker.agent.result_cache import compute_data_stamp
+from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
+from raflora.worker.agent.statistics_assignment import StatisticsAssignment
+from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_script
+from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
+from raflora.worker.trainer_protocol import Load, Loaded
+
+LEAVE_SECONDS = 5.0
+_SHORTEST_POLL_SECONDS = 1.0  # minimum poll interval, even if the coordinator answers at once without a task
+_WORKER_ERROR = "worker_error"  # an unexpected exception; only its type name is reported
+# Failure reasons whose messages may be sent to the coordinator. These messages come from the coordinator itself, or are
+# our own and contain only numbers and names that it already knows. Any other message may quote a path or a record, so
+# only its reason is sent.
+_SHAREABLE_REASONS = frozenset(
+    {
+        "policy_refused",
+        "time_limit",
+        "diverged",
+        "out_of_memory",
+        "trainer_died",
+        "wrong_method",
+        "uneven_batch",
+        NOTHING_TO_EVALUATE,
+        "not_private",
+        _WORKER_ERROR,
+        ScriptLeft.reason,
+        *(kind.reason for kind in (AdapterMismatch, NotFinite, OutOfBounds, WrongSize, WrongRank)),
+        *(kind.reason for kind in (UnknownTask, UnknownBlob, StaleRound, StaleSlice, UpdateConflict)),
+        *(kind.reason for kind in (CorruptTransfer, WrongOffset, UploadTakenOver)),
+    }
+)
+
+# Failure reasons that are recorded in the refusal log: the worker rejected a request or data from the coordinator.
+_REFUSED = frozenset(
+    {
+        "policy_refused",
+        "wrong_method",
+        "uneven_batch",
+        "not_private",
+        *(kind.reason for kind in (InvalidRequest, AdapterMismatch, NotFinite, OutOfBounds, WrongSize, WrongRank)),
+        *(kind.reason for kind in (ProtocolTooOld, CorruptTransfer)),
+    }
+)
+
+# Errors that a retry cannot fix. The worker reports them and exits.
+FATAL_ERRORS: tuple[type[RafloraError], ...] = (
+    *(Evicted, IdentityConflict, BaseModelMismatch, SpecMismatch, ProtocolTooOld),
+    *(NotAuthenticated, NotAllowed, Revoked, BadJoinToken),
+)
+_WORKER_LEVEL_ERRORS: tuple[type[RafloraError], ...] = (*FATAL_ERRORS, UnknownClient)
+
+log = structlog.get_logger()
+
+
+class _OptOutsChanged(Exception):
+    """The loaded data may hold a person who has opted out since."""
+
+
+class Agent:
+    """The main loop of one worker in one federation."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        self._context = context
+        self._federation = ""
+        self._last_status = ""
+        self._data_stamp = ""
+        self._opt_outs = NO_FILE  # the stamp of `data.opt_out` before the data was loaded
+        self._shared_refusal: RafloraError | None = None  # a refusal whose full message goes to the operator
+        self._egress_count = egress.EgressCount(context.config.state_dir)
+        self._personalization = PersonalizationScheduler(context)
+
+    async def run(self) -> None:
+        """Run until the federation finishes.
+
+        Raises PolicyRefused or TaskFailed if this site cannot take part, after notifying the coordinator. Also raises
+        the errors in FATAL_ERRORS.
+        """
+        try:
+            await self._participate()
+        except FATAL_ERRORS:  # these come from the coordinator, so there is nothing to report to it
+            raise
+        except Exception as error:
+            await self._report_exit(error)
+            raise
+        finally:
+            await self._personalization.rest()
+
+    async def _participate(self) -> None:
+        rejoins = 0
+        while True:
+            handshake = await self._context.retrier.run(self._context.client.handshake)
+            settled, loaded = await self._load(handshake)
+            terms = await self._join(handshake, settled, loaded)
+            await self._personalization.joined(terms, loaded)
+            try:
+                await self._serve(terms)
+                return
+            except _OptOutsChanged:
+                log.info("the list of opt-outs has changed; loading the data again")
+                await self._context.trainer.stop()
+            except UnknownClient as error:
+                # The coordinator lost its state, or an operator reset it.
+                rejoins += 1
+                log.warning("joining again", why=str(error))
+                await self._context.retrier.pause(rejoins)
+
+    async def leave(self) -> None:
+        """Notify the coordinator that this worker is leaving, if the coordinator is reachable."""
+        if self._federation:  # the calling task's log context does not have the federation name
+            structlog.contextvars.bind_contextvars(federation=self._federation)
+        try:
+            await self._context.client.leave(LEAVE_SECONDS)
+            log.info("left the federation")
+        except RafloraError as error:
+            log.info("left without a goodbye", why=str(error))
+
+    async def _load(self, handshake: HandshakeResult) -> tuple[ResolvedConfig, Loaded]:
+        """Load the federation's model. Return the settings with the rank resolved, and what the trainer loaded."""
+        model = handshake.model
+        await self._refuse_unless(lambda: validation.check_handshake(handshake))
+        await self._refuse_unless(lambda: policy.check_handshake(self._context.config.policy, handshake))
+        await self._refuse_unless(
+            lambda: policy.check_secure_aggregation(self._context.config.policy, handshake), is_shared=True
+        )
+        check_script(self._context.config, model.task)
+        settled = apply_probe(self._context.config, handshake)
+        config = settled.config
+        self._federation = handshake.federation
+        structlog.contextvars.bind_contextvars(federation=self._federation)
+        order = handshake.order_for(config.rank_in(model.global_rank))
+        log.info("loading", base_model=model.base_model, task=model.task, coordinator=handshake.software_version)
+        if is_older(handshake.software_version, than=software_version()):
+            log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
+        self._opt_outs = self._opt_out_stamp()
+        before = await asyncio.to_thread(compute_data_stamp, config, model.task)
+        named = config.model_copy(update={"name": self._context.client.client_id})  # for the trainer's log
+        loaded = await self._load_in_trainer(Load(named.model_dump_json(), order, handshake.federation))
+        # Data that changed while it was being read gets no stamp, so no cached result can match it.
+        self._data_stamp = before if before == await asyncio.to_thread(compute_data_stamp, config, model.task) else ""
+        if loaded.opt_outs:
+            log.info(loaded.opt_outs)
+            await record_egress(self._context, egress.EgressEntry(egress.OPT_OUT, words=loaded.opt_outs))
+        digest, examples = loaded.base_model_digest, loaded.num_examples
+        await self._refuse_unless(lambda: policy.check_base_model(config.policy, digest, "model.path"))
+        what = "test" if config.evaluator else "training"
+        await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
+        if handshake.epsilon and not config.evaluator:
+            await self._refuse_unless(lambda: check_private_site(config, handshake.epsilon), is_shared=True)
+        elif handshake.min_organisations and not config.evaluator:
+            reported = reported_examples(config.policy, examples)  # the refusal message reveals this count
+            await self._refuse_unless(lambda: policy.check_batches(reported, handshake.batch_size), is_shared=True)
+        return settled.on(loaded), loaded
+
+    async def _load_in_trainer(self, order: Load) -> Loaded:
+        """Send the load request to the trainer. Raises TaskFailed, after recording it if it is a refusal."""
+        try:
+            return await self._context.trainer.load(order)
+        except TaskFailed as error:
+            if error.word in _REFUSED:
+                await record_refusal(self._context, egress.Refusal(error.word, printable(str(error))))
+            raise
+
+    async def _join(self, handshake: HandshakeResult, settled: ResolvedConfig, loaded: Loaded) -> JoinTerms:
+        config, certificates = settled.config, self._context.client.tls_credentials
+        if handshake.min_organisations and certificates is not None and certificates.key is not None:
+            private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
+        spec = AdapterSpec(
+            tuple(ModuleShape(*module) for module in loaded.modules),
+            tuple(TensorShape(*tensor) for tensor in loaded.tensors),
+        )
+        if handshake.trains_core:
+            await self._refuse_unless(lambda: policy.check_core(config.policy, spec, handshake.model.global_rank))
+        if handshake.sums_reports and not is_summing(config, handshake):
+            await self._refuse_unless(lambda: check_is_in_no_group(config.state_dir))
+        offer = await asyncio.to_thread(offered_reports, config, handshake)
+        layer = offered_layer(config, handshake, spec, offer)
+        max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
+        profile = _profile_of(
+            settled, loaded, max_rank, sends_statistics=layer is not None, of_sums=bool(handshake.epsilon)
+        )
+        data, summed = summary_to_send(offer, config.policy, loaded.summary), None
+        if (sums := is_summing(config, handshake)) and (
+            summed := summary_to_sum(offer, config.policy, loaded.summary, handshake)
+        ):
+            data = DataSummary(test_digest=summed.test_digest, status=CountsStatus.SUMMED.value)
+        data = (
+            DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if handshake.epsilon and data is None else data
+        )
+        used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing)
+        enrolment = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
+        await record_egress(self._context, _join_entry(enrolment, offer.marks))
+        place = await self._context.retrier.run(lambda: self._context.client.join(enrolment))
+        await self._refuse_unless(lambda: validation.check_join_result(place))
+        await self._refuse_unless(lambda: policy.check_manifest(config.policy, place.manifest_digest))
+        terms = JoinTerms(
+            spec=spec,
+            manifest_digest=place.manifest_digest,
+            wire_dtype=WireDtype(place.wire_dtype),
+            max_rank=profile.max_rank,
+            num_examples=loaded.num_examples,
+            num_test_examples=loaded.num_test_examples,
+            heartbeat_seconds=place.heartbeat_seconds,
+            global_rank=handshake.model.global_rank,
+            data_stamp=self._data_stamp,
+            min_organisations=handshake.min_organisations,
+            trains_core=handshake.trains_core,
+            extra_core_rank=handshake.extra_core_rank,
+            statistics_layer=layer,
+            class_counts=offer.counts,
+            sums=tuple(name for name in offer.sent if QUANTITIES[name].size),
+            sums_reports=handshake.sums_reports,
+            is_summing=sums,
+            summary=summed,
+            scale=scale_of(handshake.model.task, handshake.model.labels) if sums else None,
+            has_noised_sums=bool(handshake.epsilon),
+        )
+        self._log_join(handshake, place, terms, loaded)
+        return terms
+
+    def _log_join(self, handshake: HandshakeResult, place: JoinResult, terms: JoinTerms, loaded: Loaded) -> None:
+        certificates = self._context.client.tls_credentials
+        size_bytes = terms.layout(place.lora_rank).size_bytes
+        more = {"computes_with": f"all {terms.global_rank} ranks"} if handshake.gives_whole_adapter else {}
+        if handshake.min_organisations and certificates is not None and certificates.certificate is not None:
+            more["own_key"] = read_certificate(certificates.certificate).key_digest  # for the other sites' policies
+        log.info(
+            "joined",
+            rank=place.lora_rank,
+            why=place.rank_reason,
+            examples=loaded.num_examples,
+            adapter_kb=round(size_bytes / 1000, 1),
+            device=loaded.device,
+            **more,
+        )
+        for warning in place.warnings:
+            log.warning("the coordinator warns", why=warning)
+        self._log_status(place.status_sentence)
+
+    async def _serve(self, terms: JoinTerms) -> None:
+        """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
+        retrier, clock = self._context.retrier, self._context.clock
+        has_script = bool(self._context.config.trainer.script)
+        poll = partial(self._context.client.poll_task, wants_result=has_script or self._personalization.is_wanted)
+        failures = 0
+        while True:
+            polled_at = clock.now()
+            try:
+                polled = await self._personalization.meanwhile(self._context.trainer.while_there(retrier.run(poll)))
+            except ScriptLeft as error:
+                log.info(str(error), for_good=error.for_good)
+                await (self.leave() if error.for_good else self._report_exit(error))
+                return
+            has_begun = any(task.masked and task.masked.step is not MaskedStep.WORK for task in polled.tasks)
+            if polled.tasks and not has_begun and self._opt_out_stamp() != self._opt_outs:
+                raise _OptOutsChanged  # the next poll brings any task again
+            for task in polled.tasks:
+                # A revoked task counts as a failure, so that assigning and revoking at once cannot cause a busy loop.
+                failures = 0 if await self._run_task(task, terms) else failures + 1
+            if polled.is_finished:
+                log.info("the federation is over", why=polled.status_sentence)
+                await asyncio.to_thread(delete_drift_files, self._context.config.state_dir)
+                await self._personalization.conclude(polled.result)
+                if has_script:
+                    await deliver_final_adapter(self._context, terms, polled.result)
+                return
+            if failures:
+                await retrier.pause(failures)
+            elif not polled.tasks:
+                self._log_status(polled.status_sentence)
+                await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - polled_at)))
+
+    def _opt_out_stamp(self) -> FileStamp:
+        file = self._context.config.data.opt_out
+        return file_stamp_of(file and file.expanduser())
+
+    async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
+        """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
+        try:
+            await self._check_budget(task)
+            outcome = await _assignment_for(task, terms)(self._context, terms, task).carry_out()
+        except (LeaseLost, LeaseSuperseded) as error:
+            log.info("dropped", why=str(error))
+            return False
+        except _WORKER_LEVEL_ERRORS:
+            raise
+        except TaskFailed as error:
+            await self._report_failure(task, error.word, str(error), is_upload=isinstance(error, UploadTimedOut))
+            return error.word == NOTHING_TO_EVALUATE
+        except RafloraError as error:
+            await self._report_failure(task, error.reason, str(error))
+            return False
+        except Exception as error:
+            # A bug or a full disk must fail only the task, not the worker.
+            log.exception("unexpected", round=task.round)
+            await self._report_failure(task, _WORKER_ERROR, type(error).__name__)
+            return False
+        else:
+            log.info("submitted", round=task.round, task=task.kind.value, outcome=outcome.value)
+        return True
+
+    async def _report_failure(self, task: Task, reason: str, message: str, *, is_upload: bool = False) -> None:
+        client, retrier = self._context.client, self._context.retrier
+        log.warning("task failed", round=task.round, reason=reason, message=message)
+        message = printable(message)
+        if reason in _REFUSED:
+            await record_refusal(self._context, egress.Refusal(reason, message, task.round, task.attempt))
+        reported = _message_or_placeholder(message if reason in _SHAREABLE_REASONS else "")
+        departure = egress.EgressEntry(
+            kind="failure",
+            round=task.round,
+            attempt=task.attempt,
+            lora_rank=task.lora_rank,
+            words=f"{reason}: {reported}",
+        )
+        try:
+            await record_egress(self._context, departure)
+            await retrier.run(lambda: client.fail_task(task.lease_token, reason, reported, is_upload=is_upload))
+        except _WORKER_LEVEL_ERRORS:
+            raise
+        except RafloraError as error:
+            log.info("the coordinator wants that task no more", why=str(error))
+
+    async def _check_budget(self, task: Task) -> None:
+        """Raise PolicyRefused if an egress limit is reached. A secure aggregation round in progress may finish."""
+        site_policy = self._context.config.policy
+        is_begun = task.masked is not None and task.masked.step is not MaskedStep.WORK
+        if policy.has_budget(site_policy) and not is_begun:
+            spent = await asyncio.to_thread(self._egress_count.spent, self._context.clock.wall_time())
+            policy.check_budget(site_policy, task, spent)
+
+    async def _refuse_unless(self, check: Callable[[], None], *, is_shared: bool = False) -> None:
+        """Run a check. If it fails, record the refusal and re-raise the error.
+
+        With `is_shared`, the message is also sent to the operator, who can fix the cause. Otherwise the details of the
+        site policy stay private.
+        """
+        try:
+            check()
+        except RafloraError as error:
+            await record_refusal(self._context, egress.Refusal(error.reason, printable(str(error))))
+            if is_shared:
+                self._shared_refusal = error
+            raise
+
+    async def _report_exit(self, error: Exception) -> None:
+        """Report why this worker is exiting, as far as that may be disclosed. The worker may never have joined."""
+        reason, message = _WORKER_ERROR, type(error).__name__
+        if isinstance(error, RafloraError):
+            reason, message = error.word if isinstance(error, TaskFailed) else error.reason, str(error)
+        may_share = error is self._shared_refusal or reason in _SHAREABLE_REASONS - {"policy_refused"}
+        report = f"{reason}: {_message_or_placeholder(message if may_share else '')}"
+        with suppress(RafloraError, OSError):  # a failure to report must not hide the original error
+            await record_egress(self._context, egress.EgressEntry(kind="failure", words=report))
+            await self._context.client.leave(LEAVE_SECONDS, report)
+
+    def _log_status(self, status: str) -> None:
+        """Log why the worker is waiting, unless the status is unchanged."""
+        if status and status != self._last_status:
+            log.info("waiting", why=status)
+        self._last_status = status
+
+
+def _assignment_for(task: Task, terms: JoinTerms) -> type[Assignment]:
+    if task.kind is TaskKind.EVALUATE and task.evaluation.method == LEAKAGE:
+        return LeakageAssignment
+    if task.kind is TaskKind.EVALUATE:
+        return Assignment if not terms.is_summing else NoisedEvaluation if terms.has_noised_sums else SummedEvaluation
+    return (
+        NoisedSum if terms.has_noised_sums else StatisticsAssignment if task.kind is TaskKind.STATISTICS else Assignment
+    )
+
+
+def _message_or_placeholder(message: str) -> str:
+    return printable(message) or "see the worker's log for details"
+
+
+def _profile_of(
+    settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends_statistics: bool, of_sums: bool = False
+) -> RankProfile:
+    config = settled.config
+    claim = None if config.evaluator else claim_of(config.policy, loaded.num_examples, of_sums=of_sums)
+    return RankProfile(
+        max_rank=max_rank,
+        device=loaded.device,
+        memory_bytes=loaded.memory_bytes,
+        num_examples=reported_examples(config.policy, loaded.num_examples),
+        examples_per_second=reported_speed(config.policy, settled.examples_per_second),
+        measured=settled.measured,
+        evaluates_only=config.evaluator,
+        num_eval_examples=reported_examples(config.policy, loaded.num_test_examples),
+        privacy=claim and replace(claim, unit=unit_of(config)),
+        sends_statistics=sends_statistics,
+    )
+
+
+def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
+    profile, spec = enrolment.profile, enrolment.spec
+    more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
+    more += "; evaluates only" if profile.evaluates_only else ""
+    more += HEAD_STATISTICS.mark if profile.sends_statistics else ""
+    more += offers
+    if enrolment.preprocessing is not None:
+        settings = (f"{name} {value!r}" for name, value in vars(enrolment.preprocessing).items() if value)
+        more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
+    more += "".join(f"; {what} {digest}" for what, digest in enrolment.reading.items())
+    more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
+    more += f" per {profile.privacy.unit}" if profile.privacy and profile.privacy.unit else ""
+    if (measured := profile.measured) is not None:
+        more += (
+            f"; measured {measured.base_bytes} bytes plus {measured.bytes_per_rank} per rank at micro-batch "
+            f"{measured.micro_batch} ({measured.quantization}), {profile.examples_per_second:.3g} examples/s"
+        )
+    return egress.EgressEntry(
+        kind="join",
+        digest=enrolment.base_model_digest,
+        num_tensors=len(spec.modules) + len(spec.tensors),
+        lora_rank=profile.max_rank,
+        num_examples=profile.num_examples,
+        words=f"device {profile.device}, {profile.memory_bytes} bytes of memory{more}",
+        report={} if enrolment.data is None else asdict(enrolment.data),
+    )

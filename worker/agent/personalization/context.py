@@ -1,0 +1,134 @@
+"""The settings, trainer and training history that personalization needs."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.core_matrix import core_spec, initial_cores
+from raflora.common.reports.counts import class_names
+from raflora.worker.agent.guard.policy import steps_of
+from raflora.worker.agent.personalization.data_digest import DataDigests, discard_stale_runs
+from raflora.worker.agent.personalization.history import WORK, TrainingHistory
+from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage, local_only
+from raflora.worker.agent.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, ignore_step
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.transport.downloads import REMAINDERS, SLICES, file_of
+from raflora.worker.config import WorkerConfig
+from raflora.worker.trainer_protocol import Evaluate, Loaded, RemainderFile
+
+_MANY_STEPS = 1e9  # upper bound for a plan whose number of steps cannot be determined
+
+
+@dataclass(frozen=True)
+class PersonalizationContext:
+    """A site's settings, trainer process, loaded model and training history."""
+
+    config: WorkerConfig
+    trainer: TrainerProcess
+    loaded: Loaded
+    past: TrainingHistory
+    digests: DataDigests = field(default_factory=DataDigests)  # of the data that the trainer has loaded
+
+    @property
+    def work(self) -> Path:
+        """The folder for intermediate files."""
+        return self.config.state_dir.absolute() / WORK
+
+    @property
+    def spec(self) -> AdapterSpec:
+        """The shapes of the trained modules and tensors."""
+        return AdapterSpec(
+            tuple(ModuleShape(*module) for module in self.loaded.modules),
+            tuple(TensorShape(*tensor) for tensor in self.loaded.tensors),
+        )
+
+    @property
+    def newest(self) -> Evaluate:
+        """The most recent global adapter that this site received. Raises ConfigError if there is none."""
+        received, folder = self.past.newest, self.config.state_dir.absolute()
+        if received is None or not self.past.plans:
+            raise ConfigError(f"state_dir: {folder}: its worker has trained no round yet; retry after the first one")
+        if not file_of(folder / SLICES, received.adapter.digest).exists():
+            raise ConfigError(f"state_dir: {folder}: the federation's last adapter is missing; start the worker again")
+        remainder = None
+        if received.remainder is not None:
+            path = file_of(folder / REMAINDERS, received.remainder.digest)
+            remainder = RemainderFile(str(path), self.past.federation.global_rank)
+        return Evaluate(
+            slice_path=str(file_of(folder / SLICES, received.adapter.digest)),
+            lora_rank=received.lora_rank,
+            scaling=received.scaling,
+            wire_dtype=self.past.federation.wire_dtype,
+            remainder=remainder,
+            trains_core=received.trains_core,
+        )
+
+    @property
+    def legs_alone(self) -> Sequence[Stage]:
+        """The stages of the local-only baseline, which repeat the federation's rounds."""
+        return [local_only(Stage(plan, round=number)) for number, plan in sorted(self.past.plans.items())]
+
+    @property
+    def last_legs(self) -> Sequence[Stage]:
+        """The stages of local fine-tuning. A custom script can train only in rounds."""
+        if self.past.is_of_own_code:
+            return fine_tuning_rounds(self.past.plans)
+        return [fine_tuning_stage(self.past.rounds)]
+
+    @property
+    def trains_core(self) -> bool:
+        """Whether the federation, and therefore this site, trains core matrices."""
+        return self.past.federation.load.order.trains_core
+
+    def adapter_in(self, path: Path, lora_rank: int) -> Adapter:
+        """Read an adapter that was trained at this site."""
+        spec = core_spec(self.spec, lora_rank) if self.trains_core else self.spec
+        return decode(path.read_bytes(), Layout(spec, lora_rank, WireDtype(DTYPE)), "this site's adapter")
+
+    def alone(self, lora_rank: int, scaling: float) -> AdapterShape:
+        """Return the shape of a local-only adapter, which has no remainder."""
+        return AdapterShape(lora_rank, scaling, trains_core=self.trains_core)
+
+    def untrained(self, lora_rank: int) -> Adapter:
+        """Return the adapter from which local-only training starts."""
+        initialize = initial_cores if self.trains_core else initial_adapter
+        return initialize(self.spec, lora_rank, self.past.federation.load.order.seed)
+
+    @property
+    def class_names(self) -> Sequence[str]:
+        """The names of the classes, or of the entity types for NER."""
+        order = self.past.federation.load.order
+        return class_names(order.task, order.labels)
+
+    @property
+    def class_counts(self) -> Sequence[int]:
+        """The training records by class, or the entities by type; empty if the task has neither."""
+        summary = self.loaded.summary
+        return self.loaded.class_counts or (summary.class_counts if summary else ())
+
+    def steps_in(self, legs: Sequence[Stage]) -> Sequence[int]:
+        """Return the number of steps in each stage."""
+        return [max(1, round(min(steps_of(stage.plan, self.loaded.num_examples), _MANY_STEPS))) for stage in legs]
+
+    @property
+    def seconds_per_step(self) -> float:
+        """The mean duration of a step in the federation's rounds."""
+        return sum(self.past.seconds.values()) / max(1, sum(self.steps_in(self.legs_alone)))
+
+    def alone_on_its_way(self, lora_rank: int, scaling: float) -> ResumableRun:
+        """Return the resumable run of the local-only baseline."""
+        return ResumableRun(self.work / f"alone-{lora_rank}", self.alone(lora_rank, scaling), self.trainer)
+
+    async def train_alone(
+        self, lora_rank: int, scaling: float, *, num_rounds: int | None = None, on_step: OnStep = ignore_step
+    ) -> Path:
+        """Train the local-only baseline through `num_rounds` rounds (default: all) and return its path."""
+        await asyncio.to_thread(discard_stale_runs, self.work, self.digests.train)
+        run = self.alone_on_its_way(lora_rank, scaling)
+        if not run.has_begun:
+            await asyncio.to_thread(run.begin, encode(self.untrained(lora_rank)))
+        return await run.go(self.legs_alone[:num_rounds], on_step)

@@ -1,0 +1,125 @@
+"""Evaluation of a site's candidate adapters on its test records."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.resumable_run import DTYPE
+from raflora.worker.agent.personalization.selection import (
+    FEW_RECORDS,
+    Outcomes,
+    Personalization,
+    is_better_baseline,
+    with_better_personalization,
+)
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.trainer_protocol import LOSS, Evaluate, Evaluated, EvaluationPlan, ProgressMade
+
+MAX_RECORDS = 2000  # test records to evaluate; more would take time and barely narrow the confidence interval
+_COUNTED = ("accuracy", "exact_match")  # the metrics of a custom script that are fractions of correct records
+_NO_RECORDS = (
+    "your script has no evaluation; pass `evaluate` and `num_test_examples` to raflora.join, or give the Trainer an "
+    "eval_dataset and compute_metrics"
+)
+_NO_MEASURE = (
+    f"your evaluation returns no {' or '.join(_COUNTED)}, from 0 to 1; to use another metric, return `outcomes`, a "
+    "list with one score from 0 to 1 per record (`raflora docs python`)"
+)
+
+
+class CandidateEvaluator:
+    """An evaluator of the candidate adapters that keeps the latest result for each."""
+
+    def __init__(self, bench: PersonalizationContext, handed: Evaluate) -> None:
+        self._context = bench
+        self._received = handed
+        self._found: dict[Kept, Evaluated] = {}
+        self._class_prior: Evaluated | None = None
+
+    async def see(self, kept: Kept, path: Path) -> None:
+        """Evaluate a candidate, unless there are too few test records for a comparison."""
+        if self._context.loaded.num_test_examples > FEW_RECORDS:
+            self._found[kept] = await self._evaluate(kept, path)
+
+    async def see_class_prior(self, path: Path) -> None:
+        """Evaluate the adapter with the site's class prior, which competes with the fine-tuned one."""
+        if self._context.loaded.num_test_examples > FEW_RECORDS:
+            self._class_prior = await self._evaluate(Kept.HOME, path)
+
+    async def see_other_baseline(self, path: Path) -> bool:
+        """Evaluate another local-only adapter, and return whether it replaces the best one so far."""
+        found = await self._evaluate(Kept.ALONE, path)
+        is_better = is_better_baseline(self.outcomes, found.outcomes)
+        if is_better:
+            self._found[Kept.ALONE] = found
+        return is_better
+
+    def result_of(self, kept: Kept) -> Evaluated | None:
+        """Return the evaluation behind a candidate's outcomes, if there is one."""
+        is_class_prior = kept is Kept.HOME and self.outcomes.personalization is Personalization.CLASS_PRIOR
+        return self._class_prior if is_class_prior else self._found.get(kept)
+
+    @property
+    def outcomes(self) -> Outcomes:
+        """The per-record outcomes of all candidates evaluated so far."""
+        count, is_custom_script = self._context.loaded.num_test_examples, self._context.past.is_of_own_code
+        if is_custom_script and not count:
+            return Outcomes((), (), (), untold=_NO_RECORDS)
+        if count <= FEW_RECORDS:  # too few records to distinguish the candidates
+            return Outcomes((), (), (0.0,) * count)
+        if is_custom_script:
+            return custom_script_outcomes(self._found)
+        outcomes = _of({kept: evaluated.outcomes for kept, evaluated in self._found.items()})
+        first = next(iter(self._found.values()))
+        outcomes = replace(
+            outcomes, num_classes=first.num_classes, metric=first.metric, record_weight=first.record_weight
+        )
+        return with_better_personalization(outcomes, self._class_prior.outcomes if self._class_prior else ())
+
+    async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:
+        received, context = self._received, self._context
+        plan = EvaluationPlan() if context.past.is_of_own_code else context.past.evaluation
+        # The federation's limit bounds the cost of generating or ranking answers.
+        limit = MAX_RECORDS if plan.method == LOSS else min(plan.max_examples or MAX_RECORDS, MAX_RECORDS)
+        most_tokens = min(plan.max_new_tokens, context.config.policy.max_new_tokens)
+        order = Evaluate(
+            slice_path=str(path),
+            lora_rank=received.lora_rank,
+            scaling=received.scaling,
+            wire_dtype=DTYPE,
+            plan=replace(plan, max_examples=limit, max_new_tokens=most_tokens),
+            remainder=None if kept is Kept.ALONE else received.remainder,
+            by_record=True,
+            trains_core=context.trains_core,
+        )
+        async with context.trainer.turn("home"):
+            return await context.trainer.evaluate(order, _ignore)
+
+
+def custom_script_outcomes(found: Mapping[Kept, Evaluated]) -> Outcomes:
+    """Return the outcomes from a custom script's evaluation: per-record scores if available, otherwise counts."""
+    if all(evaluated.outcomes for evaluated in found.values()):
+        return _of({kept: evaluated.outcomes for kept, evaluated in found.items()})
+    for name in _COUNTED:
+        if all(name in evaluated.metrics for evaluated in found.values()):
+            counted = {kept: _counted(evaluated, name) for kept, evaluated in found.items()}
+            return replace(_of(counted), is_paired=False, metric=name)
+    return Outcomes((), (), (), untold=_NO_MEASURE)
+
+
+def _of(found: Mapping[Kept, Sequence[float]]) -> Outcomes:
+    together = found.get(Kept.TOGETHER, ())
+    # Until local fine-tuning has run, the global adapter stands in for the personalized one.
+    return Outcomes(alone=found.get(Kept.ALONE, ()), together=together, home=found.get(Kept.HOME, together))
+
+
+def _counted(evaluated: Evaluated, name: str) -> Sequence[float]:
+    """Expand a fraction of correct records into the corresponding number of ones and zeros."""
+    count = evaluated.num_examples
+    right = round(evaluated.metrics[name] * count)
+    return (1.0,) * right + (0.0,) * (count - right)
+
+
+def _ignore(progress: ProgressMade) -> None:
+    """Discard a progress report."""

@@ -1,0 +1,155 @@
+"""Export of the selected adapter as a standard PEFT folder, with a model card and metadata for `raflora export`."""
+
+import json
+import shlex
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.remainder import Remainder
+from raflora.common.lora.target_range import in_target_units
+from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.system.durable import write_durably
+from raflora.common.version import software_version
+from raflora.worker.agent.messages import printable
+from raflora.worker.agent.personalization.history import TrainingHistory
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import Personalization
+from raflora.worker.peft_format import public_name, write_chat_template, write_peft_folder
+
+HOME = "home"  # the output folder, inside the state folder
+_RECORD = "raflora.json"  # the file name that `raflora export --from` reads
+_CARD = "README.md"
+_METHOD = {
+    Kept.HOME: "the global adapter combined with this site's local-only adapter and fine-tuned locally",
+    Kept.TOGETHER: "the federation's global adapter",
+    Kept.ALONE: "this site's local-only adapter",
+}
+_PRIVACY_NOTE = (
+    "It was trained on this site's records without differential privacy, so anyone who\n"
+    "obtains it can learn about them. It leaves this machine only if someone here copies it."
+)
+_CLASS_PRIOR_NOTE = (
+    "Its bias reveals this site's class shares,\n"
+    "without differential privacy. It leaves this machine only if someone here copies it."
+)
+_SHARING_NOTES = {
+    Kept.HOME: _PRIVACY_NOTE,
+    Kept.TOGETHER: "Every site has it, up to its own rank.",
+    Kept.ALONE: _PRIVACY_NOTE,
+}
+
+
+@dataclass(frozen=True)
+class ExportContents:
+    """The contents of the output folder."""
+
+    adapter: Adapter
+    scaling: float
+    kept: Kept
+    base_model: str  # the name or path from which this site loads the base model
+    base_model_digest: str
+    sentence: str  # summary of the site's gain
+    personalization: Personalization = Personalization.FINE_TUNING
+    preprocessing: Preprocessing | None = None
+
+    @property
+    def is_class_prior(self) -> bool:
+        """Whether the adapter differs from the global one only in its output bias."""
+        return self.kept is Kept.HOME and self.personalization is Personalization.CLASS_PRIOR
+
+
+def with_remainder(adapter: Adapter, remainder: Remainder, *, scaling: float) -> Adapter:
+    """Append the frozen remainder to the adapter, dividing it by `scaling` because PEFT scales all directions."""
+    if not remainder:
+        return adapter
+    modules = {
+        name: Factors(
+            np.concatenate([own.lora_A, remainder[name].lora_A]),
+            np.concatenate([own.lora_B, remainder[name].lora_B / np.float32(scaling)], axis=1),
+        )
+        for name, own in adapter.modules.items()
+    }
+    return Adapter(modules, adapter.tensors)
+
+
+def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory) -> None:
+    """Write or replace the files of the output folder. Raises StorageFailed or TooBusy."""
+    order = past.federation.load.order
+    write_peft_folder(
+        folder,
+        in_target_units(made.adapter, order.task, order.labels),
+        scaling=made.scaling,
+        base_model=made.base_model,
+        task=order.task,
+        modules_to_save=order.modules_to_save,
+    )
+    write_chat_template(folder, order.chat_template)
+    record = json.dumps(_record(made, past), indent=2, ensure_ascii=False)
+    write_durably(folder / _RECORD, record.encode() + b"\n")
+    write_durably(folder / _CARD, _card(folder, made, past).encode())
+
+
+def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
+    """Return the metadata from which `raflora export --from` builds its Origin."""
+    federation, last_round = past.federation, max(past.plans, default=0)
+    return {
+        "federation": federation.load.federation,
+        "base_model": public_name(made.base_model),
+        "base_model_digest": made.base_model_digest,
+        "task": federation.load.order.task,
+        "labels": federation.load.order.labels,
+        "modules": sorted(made.adapter.modules),
+        "modules_to_save": federation.load.order.modules_to_save,
+        "manifest_digest": federation.manifest_digest,
+        "adapter_digest": "",
+        "method": _method(made, past),
+        "round": last_round,
+        "num_rounds": last_round,
+        "global_rank": made.adapter.rank,
+        "rank": made.adapter.rank,
+        "software_version": software_version(),
+        "chat_template": federation.load.order.chat_template,
+        **({} if made.preprocessing is None else {"preprocessing": asdict(made.preprocessing)}),
+    }
+
+
+def _method(made: ExportContents, past: TrainingHistory) -> str:
+    if made.is_class_prior:
+        return "the global adapter with its output bias shifted toward this site's class shares"
+    if made.kept is Kept.HOME and past.freezes_head:
+        return "the global adapter, fine-tuned locally with its head frozen"
+    return _METHOD[made.kept]
+
+
+def _card(folder: Path, made: ExportContents, past: TrainingHistory) -> str:
+    where, base = (shlex.quote(printable(str(name))) for name in (folder.absolute(), made.base_model))
+    # A custom script's model may have no name or path.
+    line, option = (f"    base model  {base}\n", f" --model {base}") if made.base_model else ("", "")
+    return f"""\
+---
+library_name: peft
+tags:
+- raflora
+- lora
+- federated-learning
+- peft
+---
+
+# Personalized adapter
+
+    {made.sentence}
+
+This is {_method(made, past)}. {_CLASS_PRIOR_NOTE if made.is_class_prior else _SHARING_NOTES[made.kept]}
+
+    federation  {printable(past.federation.load.federation)}
+{line}    rank        {made.adapter.rank}
+
+This command shows how to load the adapter and writes a copy for other software (`--merged`, `--for vllm`):
+
+    raflora export --from {where}{option} NEW-FOLDER
+"""

@@ -1,0 +1,162 @@
+"""A file with the site's training history and test split, which is enough to personalize without a coordinator."""
+
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.system.durable import write_durably
+from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
+from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
+from raflora.worker.trainer_protocol import EvaluationPlan, Load
+
+WORK = "home-work"  # in the state folder: intermediate files, which can be deleted once the `home` folder exists
+_FILE = "past.json"
+_ASKED = "asked"
+
+
+@dataclass(frozen=True)
+class Federation:
+    """The federation in which this site trained."""
+
+    load: Load  # the Load request that the site's trainer received
+    manifest_digest: str
+    wire_dtype: str
+    global_rank: int
+    starts_script: bool = False  # whether the worker started the custom script, and so can start it again
+
+
+@dataclass(frozen=True)
+class ReceivedAdapter:
+    """The most recent adapter that this site received."""
+
+    adapter: Blob
+    remainder: Blob | None
+    lora_rank: int
+    scaling: float
+    trains_core: bool = False  # whether it holds core matrices, as a task's adapter may; a final adapter is always LoRA
+
+
+@dataclass(frozen=True)
+class TrainingHistory:
+    """The site's training history in one federation."""
+
+    federation: Federation
+    plans: Mapping[int, TrainingPlan] = field(default_factory=dict)  # by round, each with its number of steps
+    newest: ReceivedAdapter | None = None
+    seconds: Mapping[int, float] = field(default_factory=dict)  # training time by round
+    spared: str | None = None  # the split that no round trained on, as `held_out` describes it; "" if none is known
+    evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)  # how the federation last evaluated
+
+    @property
+    def is_of_own_code(self) -> bool:
+        """Whether the site trains with a custom script."""
+        return self.federation.load.order.task == CUSTOM
+
+    @property
+    def freezes_head(self) -> bool:
+        """Whether the global adapter's head was computed in closed form, and must therefore not be trained."""
+        return bool(self.plans) and self.plans[max(self.plans)].freezes_head
+
+    @property
+    def settings(self) -> WorkerConfig:
+        """The settings with which the worker was last started."""
+        return WorkerConfig.model_validate_json(self.federation.load.config_json)
+
+    @property
+    def rounds(self) -> Sequence[TrainingPlan]:
+        """The training plans in round order."""
+        return [self.plans[number] for number in sorted(self.plans)]
+
+
+def begin(state_dir: Path, federation: Federation) -> None:
+    """Start or resume the history of this federation, deleting the files of any other federation."""
+    past = read_history(state_dir)
+    if past is None or past.federation.manifest_digest != federation.manifest_digest:
+        shutil.rmtree(state_dir / WORK, ignore_errors=True)
+        past = TrainingHistory(federation)
+    _write(state_dir, replace(past, federation=federation))
+
+
+def read_history(state_dir: Path) -> TrainingHistory | None:
+    """Read the history. Return None if the file is missing or corrupt, in which case nothing can be resumed."""
+    try:
+        content = (state_dir / WORK / _FILE).read_bytes().replace(b'"core_beside":', b'"extra_core_rank":')  # of 0.4.0
+        return TypeAdapter(TrainingHistory).validate_json(content)
+    except (OSError, ValidationError):
+        return None
+
+
+def record_result(state_dir: Path, result: FinalAdapter) -> None:
+    """Record the federation's final adapter."""
+    past = read_history(state_dir)
+    if past is not None:
+        newest = ReceivedAdapter(result.adapter, result.remainder, result.lora_rank, result.scaling)
+        _write(state_dir, replace(past, newest=newest))
+
+
+def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:
+    """Record the adapter of a task and, if the site trained it for `steps` steps, the plan and the duration."""
+    past = read_history(state_dir)
+    if past is None:
+        return
+    trains_core = past.federation.load.order.trains_core
+    newest = ReceivedAdapter(task.adapter, task.remainder, task.lora_rank, task.scaling, trains_core)
+    # A discarded round's learning rate may be the reason for the rollback, so local training must not repeat it.
+    kept = {number: plan for number, plan in past.plans.items() if number not in task.discarded_rounds}
+    plans, spared = kept if kept or steps else dict(past.plans), past.spared
+    if steps:
+        now = held_out(past.settings.data)
+        spared = now if spared in (None, now) else ""
+        # A custom script gets its original plan again, because it may count in epochs.
+        counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=0.0)
+        if counted.skew_factor:  # it protects the mean over sites, and would hold back a site that trains alone
+            counted = replace(counted, learning_rate=counted.learning_rate / counted.skew_factor, skew_factor=0.0)
+        plans[task.round] = counted
+    took = {**past.seconds, task.round: seconds} if steps else past.seconds
+    # A coordinator of an earlier release names the plan only in evaluation tasks.
+    evaluation = task.evaluation if task.kind is TaskKind.EVALUATE or task.evaluation.metric else past.evaluation
+    changed = replace(past, newest=newest, plans=plans, seconds=took, spared=spared, evaluation=evaluation)
+    if changed != past:
+        _write(state_dir, changed)
+
+
+def ask(state_dir: Path) -> None:
+    """Request a personalized adapter from the worker that is running in this state folder."""
+    (state_dir / WORK / _ASKED).touch()
+
+
+def is_asked(state_dir: Path) -> bool:
+    """Return whether a personalization request is pending."""
+    return (state_dir / WORK / _ASKED).exists()
+
+
+def answer(state_dir: Path) -> None:
+    """Clear the pending personalization request."""
+    (state_dir / WORK / _ASKED).unlink(missing_ok=True)
+
+
+def _write(state_dir: Path, past: TrainingHistory) -> None:
+    write_durably(state_dir / WORK / _FILE, TypeAdapter(TrainingHistory).dump_json(past))
+
+
+def held_out(data: DataConfig) -> str:
+    """Return a readable description that identifies the test split, or "" if a custom script supplies the data."""
+    if data.test:
+        path = Path(data.test).expanduser()
+        return f"{data.test} ({f'{path.stat().st_size} bytes' if path.is_file() else data.test_split})"
+    by_group = f", by {by}" if (by := data.group_column or data.group_by) and data.group_by != "none" else ""
+    return f"{data.holdout:g} of {data.train}{by_group}" if data.train else ""
+
+
+def with_test_of(data: DataConfig, asked: DataConfig | None) -> DataConfig:
+    """Return the site's data settings with the test file of the requester's settings.
+
+    A different holdout of the training data is ignored, because the adapters may have been trained on it.
+    """
+    if asked is None or not asked.test:
+        return data
+    return data.model_copy(update={"test": asked.test, "test_split": asked.test_split})

@@ -1,0 +1,144 @@
+"""One-sentence summaries of a site's gain over local-only training, or of why the gain cannot be measured."""
+
+from collections.abc import Sequence
+
+from raflora.worker.agent.messages import printable
+from raflora.worker.agent.personalization.selection import Adapter, Outcomes, Personalization, choose, share
+from raflora.worker.trainer_protocol import Evaluated
+
+# These two sentences are log event names, so their wording must not change.
+ASK_LATER = "`raflora home` says what the federation gained this site, and makes an adapter of its own"
+CUSTOM_SCRIPT_HINT = (
+    'with home = "afterwards" in its settings this site\'s own code also makes an adapter of its own, and is told what '
+    "the federation gained it: start it once more, while the coordinator still answers"
+)
+_NO_COMPARISON = "Cannot compare with local-only training: "
+_MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
+_MAX_NAMED_CLASSES = 10
+_METRIC_NAMES = {
+    "f1": "entity F1",
+    "macro_f1": "macro-F1",
+    "micro_f1": "micro-F1",
+    "r2": "explained variance (R²)",
+    "rouge_l": "ROUGE-L",
+    "accuracy_norm": "length-normalized accuracy",
+    "whole_answers": "wholly correct answers",
+}
+_NOTABLE = 0.05  # a balanced accuracy this far below the accuracy is reported
+
+
+def gain_sentence(outcomes: Outcomes) -> str:
+    """Describe the site's gain over local-only training, with its 95% confidence interval.
+
+    "Federated" is the adapter that the site keeps. If the site keeps the local-only adapter, "federated" is the
+    personalized adapter that it could have kept instead.
+    """
+    count = len(outcomes.home)
+    if outcomes.untold:
+        return f"{_NO_COMPARISON}{outcomes.untold}."
+    if not count:
+        return f"{_NO_COMPARISON}there is no test split; set data.test or data.holdout."
+    if not outcomes.tell_something:
+        why = "all of one class" if outcomes.num_classes == 1 else "too few"
+        records = "1 test record is" if count == 1 else f"{count} test records are"
+        return f"{_NO_COMPARISON}your {records} {why}."
+    kept = choose(outcomes)
+    federated = outcomes.of(Adapter.HOME if kept is Adapter.ALONE else kept)
+    if not outcomes.alone:
+        score = f"federated {_percent(share(federated))} %{_unit(outcomes)}"
+        return f"On your {count} test records: {score}; no local-only baseline was trained."
+    is_clear = outcomes.difference(federated, than=outcomes.alone).is_clear
+    verdict = "is better" if is_clear else "scores higher"
+    ending = f" Local-only training {verdict} here, so that adapter is kept." if kept is Adapter.ALONE else ""
+    if not is_clear:
+        ending += _MORE_RECORDS
+    return f"On your {count} test records: {_comparison(outcomes, federated)}.{ending}"
+
+
+def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Sequence[int]) -> str:
+    """Return a sentence to append if the kept adapter neglects classes that the site lacks, otherwise ""."""
+    lacking = [printable(label) for label, count in zip(labels, class_counts, strict=False) if not count]
+    if kept is Adapter.TOGETHER or not lacking:
+        return ""
+    return (
+        f" Your training records lack {len(lacking)} of {len(labels)} classes ({_listed(lacking)}): the kept adapter "
+        "will often miss such records, so use the global adapter if they can occur."
+    )
+
+
+def rare_classes_note(kept: Evaluated, class_names: Sequence[str]) -> str:
+    """Return sentences to append if the kept adapter's score hides that it fails on some classes, otherwise ""."""
+    figures, note = kept.metrics, ""
+    if "majority_accuracy" in figures:
+        accuracy, balanced = figures["accuracy"], figures["balanced_accuracy"]
+        if kept.metric == "accuracy" and balanced < accuracy - _NOTABLE:
+            note += f" The kept adapter's balanced accuracy is {_percent(balanced)} %."
+        # An adapter that finds a rare class may rightly have a lower accuracy than the majority class.
+        if accuracy <= figures["majority_accuracy"] and (kept.metric == "accuracy" or kept.missed_classes):
+            majority = _percent(figures["majority_accuracy"])
+            note += f" The kept adapter is no more accurate than always giving the most common class ({majority} %)."
+    if missed := [printable(name) for number, name in enumerate(class_names) if number in kept.missed_classes]:
+        note += f" The kept adapter finds none of the test records of: {_listed(missed)}."
+    return note
+
+
+def metric_name(metric: str) -> str:
+    """Return the name of a metric as people read it."""
+    return _METRIC_NAMES.get(metric, metric.replace("_", " "))
+
+
+def reason_in(sentence: str) -> str:
+    """Extract the reason from a gain sentence that contains no result."""
+    stored_by_0_3_0 = "What the federation gained you cannot be told: "
+    return sentence.removeprefix(_NO_COMPARISON).removeprefix(stored_by_0_3_0)
+
+
+def first_sentence(outcomes: Outcomes) -> str:
+    """Describe the preliminary result, before the local-only baseline is trained."""
+    federated, personalized = (_percent(share(one)) for one in (outcomes.together, outcomes.home))
+    how = (
+        "with your class prior"
+        if outcomes.personalization is Personalization.CLASS_PRIOR
+        else "after local fine-tuning"
+    )
+    return (
+        f"First result, on your {len(outcomes.home)} test records: global adapter {federated} %, {how} "
+        f"{personalized} %{_unit(outcomes)}. The local-only baseline is trained next."
+    )
+
+
+def sentence_so_far(outcomes: Outcomes, part: float) -> str:
+    """Describe the provisional result after the fraction `part` of local-only training."""
+    federated = outcomes.of(Adapter.HOME if choose(outcomes) is Adapter.ALONE else choose(outcomes))
+    return (
+        f"Provisional, after {100 * part:.0f} % of local-only training: local-only {_percent(share(outcomes.alone))} % "
+        f"so far, federated {_percent(share(federated))} %{_unit(outcomes)}. The baseline may still catch up."
+    )
+
+
+def _comparison(outcomes: Outcomes, federated: Sequence[float]) -> str:
+    """Format the local-only score, the federated score and their difference."""
+    gained = outcomes.difference(federated, than=outcomes.alone)
+    # Subtract the rounded scores, so that the difference matches the numbers shown.
+    points = _rounded(share(federated)) - _rounded(share(outcomes.alone))
+    verdict = "" if gained.is_clear else ": too close to tell"
+    return (
+        f"local-only {_percent(share(outcomes.alone))} %, federated {_percent(share(federated))} %{_unit(outcomes)} "
+        f"({points:+.1f} +/- {_percent(gained.give_or_take)} at 95 % confidence{verdict})"
+    )
+
+
+def _unit(outcomes: Outcomes) -> str:
+    return f" {metric_name(outcomes.metric)}" if outcomes.metric else ""
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_NAMED_CLASSES]) + (", ..." if len(names) > _MAX_NAMED_CLASSES else "")
+
+
+def _percent(part: float) -> str:
+    return f"{_rounded(part):.1f}"
+
+
+def _rounded(part: float) -> float:
+    return round(100 * part, 1)

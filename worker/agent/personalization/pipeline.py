@@ -1,0 +1,258 @@
+"""The personalization pipeline: fine-tune locally, train a local-only baseline, then select, export and summarize.
+
+This module never contacts the coordinator, and nothing that it produces leaves the site.
+"""
+
+import asyncio
+import json
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.core_matrix import as_lora, core_spec, from_lora
+from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
+from raflora.common.system.durable import write_durably
+from raflora.worker.agent.personalization.class_prior import with_class_prior
+from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.data_digest import DataDigests, differs, discard_stale_runs
+from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
+from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
+from raflora.worker.agent.personalization.history import TrainingHistory, held_out
+from raflora.worker.agent.personalization.local_only.baseline_search import best_baseline
+from raflora.worker.agent.personalization.messages import (
+    first_sentence,
+    gain_sentence,
+    lacking_classes_note,
+    rare_classes_note,
+)
+from raflora.worker.agent.personalization.progress import ProgressReporter
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import Outcomes, Personalization, choose, share
+from raflora.worker.agent.personalization.training import CandidateTraining
+from raflora.worker.config import DataConfig
+from raflora.worker.trainer_protocol import Evaluate
+
+_GAIN = "gain.json"
+_SCORES = ("alone", "together", "home", "give_or_take")
+_CLASS_PRIOR = "class-prior.safetensors"
+_DIGEST_PREFIX_LENGTH = 12  # length of the digest prefix that identifies a global adapter
+_NOT_YET = "Not fine-tuned locally yet: wait for the worker to finish, or resume with `raflora personalize`."
+_OTHER_RECORDS = (
+    "Your settings now hold out different records, which may have been used in training; for a new result, set "
+    "data.test to new records."
+)
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Gain:
+    """A site's gain: each candidate adapter's mean score on the site's test records."""
+
+    sentence: str
+    kept: Kept
+    num_records: int = 0  # 0 if there are no scores; `sentence` then gives the reason
+    alone: float = 0.0
+    together: float = 0.0
+    home: float = 0.0
+    give_or_take: float = 0.0  # 95% confidence half-width of the difference between federated and local-only
+    records: str = ""  # the test split, as `held_out` describes it
+    personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
+    metric: str = ""  # the name of the scores; empty if a custom script defines them, or if there are none
+    lacking_classes: tuple[str, ...] = ()  # the classes or entity types that the training records lack
+    train_digest: str = ""  # as in DataDigests
+    test_digest: str = ""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the fields, with null for scores that were not measured."""
+        return asdict(self) | ({} if self.num_records else dict.fromkeys(_SCORES))
+
+    def is_of_other_content(self, digests: DataDigests) -> bool:
+        """Return whether the data files are known to differ from those behind this result."""
+        return differs(self.train_digest, digests.train) or differs(self.test_digest, digests.test)
+
+
+async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -> Gain:
+    """Personalize this global adapter and write `state_dir/home`. Raises TaskFailed, TrainerDied and similar errors.
+
+    Candidates trained for the same global adapter are reused, and evaluated again if the test records have changed.
+    """
+    folder, run_dir = bench.config.state_dir / HOME, bench.work / Path(handed.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
+    known = await asyncio.to_thread(_read_gain, folder, run_dir.name)
+    cached = known and gain_for_data(known, bench.config.data, bench.past.spared, bench.digests)
+    if cached is not None:
+        return cached
+    await asyncio.to_thread(discard_stale_runs, bench.work, bench.digests.train)
+    together = run_dir / "together.safetensors"
+    received, _ = await asyncio.to_thread(_read, bench, handed)
+    await asyncio.to_thread(write_durably, together, encode(received))
+    evaluator, progress = (
+        CandidateEvaluator(bench, handed),
+        ProgressReporter(bench.config.state_dir, bench.seconds_per_step),
+    )
+    class_prior = await asyncio.to_thread(_write_class_prior, bench, received, run_dir / _CLASS_PRIOR)
+    personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress, class_prior)
+    try:
+        paths = await personalization.made_before(together) or await _make(personalization, together, received)
+        if Kept.ALONE in paths:
+            paths = {**paths, Kept.ALONE: await best_baseline(personalization, paths[Kept.ALONE])}
+    finally:
+        progress.end()
+    gain = replace(_gain(evaluator.outcomes), records=held_out(bench.config.data))
+    gain = replace(gain, train_digest=bench.digests.train, test_digest=bench.digests.test)
+    gain = await asyncio.to_thread(_export, personalization, paths, gain)
+    await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
+    await asyncio.to_thread(_tidy, run_dir)
+    return gain
+
+
+def _write_class_prior(context: PersonalizationContext, received: Adapter, path: Path) -> Path | None:
+    """Write the global adapter with the site's class prior. Return None if the model or the task allows none."""
+    counts, is_closed_form = context.loaded.class_counts, context.past.freezes_head
+    shifted = with_class_prior(received, context.spec, counts, has_closed_form_head=is_closed_form)
+    if shifted is None:
+        return None
+    write_durably(path, encode(shifted))
+    return path
+
+
+async def _make(personalization: CandidateTraining, together: Path, received: Adapter) -> Mapping[Kept, Path]:
+    """Train all candidates, keeping the best one so far in the output folder."""
+    context, global_adapter, evaluator = personalization.bench, personalization.handed, personalization.judge
+    paths = {Kept.TOGETHER: together}
+    (context.config.state_dir / HOME / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
+    # Export the global adapter first, because the rest takes at least as long as the site's federated training.
+    await asyncio.to_thread(_write, context, global_adapter, paths, Gain(_NOT_YET, Kept.TOGETHER))
+    first = await personalization.first(together)
+    if first is not None:
+        paths[Kept.HOME] = first
+        outcomes = evaluator.outcomes
+        known_by_now = Gain(first_sentence(outcomes), choose(outcomes), personalization=outcomes.personalization)
+        await asyncio.to_thread(_export, personalization, paths, known_by_now)
+    if personalization.needs_baseline:
+        paths[Kept.ALONE] = await personalization.alone()
+    paths[Kept.HOME] = await personalization.home(paths.get(Kept.ALONE, together), received)
+    return paths
+
+
+def _export(personalization: CandidateTraining, paths: Mapping[Kept, Path], gain: Gain) -> Gain:
+    """Export the selected adapter, and return the gain with a note on the classes that this adapter neglects."""
+    context = personalization.bench
+    if personalization.class_prior is not None and gain.personalization is Personalization.CLASS_PRIOR:
+        paths = {**paths, Kept.HOME: personalization.class_prior}
+    names, counts, result = context.class_names, context.class_counts, personalization.judge.result_of(gain.kept)
+    note = rare_classes_note(result, names) if result is not None and gain.num_records else ""
+    note += lacking_classes_note(gain.kept, names, counts)
+    lacking = tuple(name for name, count in zip(names, counts, strict=False) if not count)
+    gain = replace(gain, sentence=gain.sentence + note, lacking_classes=lacking)
+    _write(context, personalization.handed, paths, gain)
+    return gain
+
+
+def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: DataDigests | None = None) -> Gain | None:
+    """Return the stored gain for these data settings, or None if other records call for a new one.
+
+    A holdout of the training data is a valid test split only if no round trained on it, that is, if it is `spared`.
+    """
+    asked = held_out(data)
+    if gain.records == asked and not (digests and gain.is_of_other_content(digests)):
+        return gain
+    if gain.records == asked and not data.test:  # the training file has changed, and with it the held-out part
+        return replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
+    return None if data.test or asked == spared else replace(gain, sentence=f"{gain.sentence} {_OTHER_RECORDS}")
+
+
+def _tidy(run_dir: Path) -> None:
+    """Delete intermediate files and earlier runs. The trained candidates stay, for evaluation on other records."""
+    earlier = [folder for folder in run_dir.parent.glob("?" * _DIGEST_PREFIX_LENGTH) if folder != run_dir]
+    for folder in (run_dir / "first", *earlier):
+        shutil.rmtree(folder, ignore_errors=True)
+    for name in ("together.safetensors", _CLASS_PRIOR):
+        (run_dir / name).unlink(missing_ok=True)
+
+
+def _gain(outcomes: Outcomes) -> Gain:
+    kept, sentence = choose(outcomes), gain_sentence(outcomes)
+    if not outcomes.tell_something:
+        return Gain(sentence, kept)
+    federated: Sequence[float] = outcomes.of(Kept.HOME if kept is Kept.ALONE else kept)
+    return Gain(
+        sentence=sentence,
+        kept=kept,
+        num_records=len(outcomes.home),
+        alone=share(outcomes.alone),
+        together=share(outcomes.together),
+        home=share(outcomes.home),
+        give_or_take=min(1.0, outcomes.difference(federated, than=outcomes.alone).give_or_take),
+        personalization=outcomes.personalization,
+        metric=outcomes.metric,
+    )
+
+
+def _read(context: PersonalizationContext, global_adapter: Evaluate) -> tuple[Adapter, Remainder]:
+    """Read the global adapter in the form that this site trains: its rank slice and the frozen remainder."""
+    rank = global_adapter.lora_rank
+    spec = core_spec(context.spec, rank) if global_adapter.trains_core else context.spec
+    layout = Layout(spec, rank, WireDtype(global_adapter.wire_dtype))
+    adapter = decode(Path(global_adapter.slice_path).read_bytes(), layout, "the federation's adapter")
+    if context.trains_core and not global_adapter.trains_core:
+        adapter = from_lora(adapter, context.spec)
+    if global_adapter.remainder is None:
+        return adapter, NO_REMAINDER
+    rest = RemainderLayout(context.spec, global_adapter.lora_rank, global_adapter.remainder.global_rank)
+    return adapter, decode_remainder(
+        Path(global_adapter.remainder.path).read_bytes(), rest, "the federation's remainder"
+    )
+
+
+def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Mapping[Kept, Path], gain: Gain) -> None:
+    """Export the selected adapter to the output folder."""
+    adapter, scaling = context.adapter_in(paths[gain.kept], global_adapter.lora_rank), global_adapter.scaling
+    if context.trains_core:
+        adapter, scaling = as_lora(adapter, context.spec, scaling=scaling), 1.0
+    elif gain.kept is not Kept.ALONE:
+        adapter = with_remainder(adapter, _read(context, global_adapter)[1], scaling=scaling)
+    where, digest = context.loaded.base_model or context.config.model.path, context.loaded.base_model_digest
+    made = ExportContents(
+        adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization, context.loaded.preprocessing
+    )
+    write_personalized(context.config.state_dir / HOME, made, context.past)
+
+
+def _write_gain(folder: Path, of: str, gain: Gain) -> None:
+    write_durably(folder / _GAIN, json.dumps({"of": of, **gain.as_json()}, indent=2).encode() + b"\n")
+
+
+def last_gain(state_dir: Path, known: TrainingHistory | None = None) -> Gain | None:
+    """Return the stored gain, or None. If `known` is given, the gain must belong to its newest global adapter."""
+    if known is None:
+        return _read_gain(state_dir / HOME, "")
+    return _read_gain(state_dir / HOME, known.newest.adapter.digest[:_DIGEST_PREFIX_LENGTH]) if known.newest else None
+
+
+def stored_gain_key(state_dir: Path) -> str:
+    """Return a key for the global adapter and test records of the stored gain, or "" if there is none."""
+    try:
+        content = json.loads((state_dir / HOME / _GAIN).read_bytes())
+        return f"{content['of']} {content.get('records', '')}"
+    except (OSError, ValueError, KeyError, TypeError):
+        return ""
+
+
+def _read_gain(folder: Path, of: str) -> Gain | None:
+    """Read the stored gain. Return None if it is missing, or if `of` is set and names another global adapter."""
+    try:
+        content = json.loads((folder / _GAIN).read_bytes())
+        made_of, kept = content.pop("of"), Kept(content.pop("kept"))
+        personalization = Personalization(content.pop("personalization", Personalization.FINE_TUNING))
+        content = {name: value for name, value in content.items() if value is not None}
+        content["lacking_classes"] = tuple(content.get("lacking_classes", ()))
+        return Gain(kept=kept, personalization=personalization, **content) if of in ("", made_of) else None
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        return None

@@ -1,0 +1,191 @@
+"""The agent's scheduling of personalization: when it runs, and where its result is reported.
+
+Personalization never delays a round: an incoming task stops it at the next step. It never fails a federation either:
+its errors are only logged.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import structlog
+
+from raflora.common.errors import RafloraError
+from raflora.common.telemetry.metric_names import CUSTOM_SCORE
+from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress
+from raflora.worker.agent.final_adapter import fetch_result
+from raflora.worker.agent.gpu_sharing.scheduler import POLL_SECONDS
+from raflora.worker.agent.messages import FinalAdapter, PollResult
+from raflora.worker.agent.personalization import history
+from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of
+from raflora.worker.agent.personalization.export import HOME
+from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
+from raflora.worker.agent.personalization.pipeline import Gain, personalize_adapter
+from raflora.worker.agent.privacy.disclosure import reported_metrics
+from raflora.worker.agent.supervision.custom_script import JoinedScript
+from raflora.worker.egress import EgressEntry
+from raflora.worker.trainer_protocol import Loaded
+
+_ROUNDOFF = 1e-9  # by which a mean of scores may miss 0 or 1
+_QUIET_SECONDS = 2.0  # time without a task after which the GPU counts as idle
+_FETCH_SECONDS = 300.0  # timeout for fetching the final adapter; the coordinator may exit when the federation ends
+
+log = structlog.get_logger()
+
+
+def gain_fractions(gain: Gain) -> dict[str, float]:
+    """Return the gain as the fractions that a coordinator accepts, or nothing if a score, such as R², is not one."""
+    scores = {"alone": gain.alone, "together": gain.together, "home": gain.home}
+    if not all(-_ROUNDOFF <= score <= 1 + _ROUNDOFF for score in scores.values()):
+        return {}
+    return {name: min(1.0, max(0.0, value)) for name, value in {**scores, "give_or_take": gain.give_or_take}.items()}
+
+
+class PersonalizationScheduler:
+    """The personalization scheduler of one site in one federation."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        self._worker = context
+        self._loaded: Loaded | None = None
+        self._terms: JoinTerms | None = None
+        self._digests = DataDigests()
+        self._uses_idle_time = False
+        self._idle_task: asyncio.Task[None] | None = None
+        config = self._worker.config
+        self.is_wanted = config.home != "off" and not config.evaluator
+        self._is_custom_script = bool(config.trainer.script)
+        self._starts_script = self._is_custom_script and not isinstance(self._worker.trainer, JoinedScript)
+
+    async def joined(self, terms: JoinTerms, loaded: Loaded) -> None:
+        """Record the federation that the site has joined, so that personalization can also be requested later."""
+        order = self._worker.trainer.order
+        if self._worker.config.evaluator or order is None:
+            return
+        federation = history.Federation(
+            load=order,
+            manifest_digest=terms.manifest_digest,
+            wire_dtype=terms.wire_dtype.value,
+            global_rank=terms.global_rank,
+            starts_script=self._starts_script,
+        )
+        await asyncio.to_thread(history.begin, self._worker.config.state_dir, federation)
+        if not self.is_wanted:
+            return
+        self._digests = await asyncio.to_thread(digests_of, self._worker.config.data)
+        self._loaded, self._terms = loaded, terms
+        mode = self._worker.config.home
+        # A process group loses its unfinished steps when it is stopped.
+        is_fit = loaded.device != "cpu" and not self._worker.config.launch.is_group
+        # A custom training loop may be slow to notice that a round has started.
+        self._uses_idle_time = not self._is_custom_script and (mode == "meanwhile" or (mode == "auto" and is_fit))
+
+    async def meanwhile(self, poll: Coroutine[Any, Any, PollResult]) -> PollResult:
+        """Await the poll. Until a poll returns a task, the idle GPU trains the local-only baseline."""
+        if self._idle_task is None or self._idle_task.done():
+            self._idle_task = asyncio.create_task(self._use_idle_time())
+        is_idle = False
+        try:
+            polled = await poll
+            is_idle = not (polled.tasks or polled.is_finished)
+            return polled
+        finally:
+            if not is_idle:
+                await self.rest()
+
+    async def rest(self) -> None:
+        """Stop background training, which frees the trainer."""
+        if self._idle_task is not None:
+            self._idle_task.cancel()
+            await asyncio.gather(self._idle_task, return_exceptions=True)
+
+    async def conclude(self, result: FinalAdapter | None) -> None:
+        """Personalize the federation's final adapter and report the site's gain."""
+        if self._loaded is None or self._terms is None or result is None:
+            return
+        try:
+            # A custom script must opt in to the extra rounds.
+            if self._is_custom_script and self._worker.config.home == "auto":
+                log.info(ASK_LATER if self._starts_script else CUSTOM_SCRIPT_HINT)
+                await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
+                return
+            context = await self._context(self._loaded)
+            if context is None:
+                return
+            async with asyncio.timeout(_FETCH_SECONDS):
+                handed = await fetch_result(self._worker, self._terms, result)
+            await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
+            gain = await personalize_adapter(context, handed)
+            log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
+            await self._report_gain(gain)
+        except TimeoutError:
+            log.warning("no adapter of this site's own: the coordinator did not hand out the last one")
+        except RafloraError as error:
+            log.warning("no adapter of this site's own", why=str(error))
+        except Exception:
+            log.exception("no adapter of this site's own")  # the federation succeeded, so the worker must not fail
+        finally:
+            history.answer(self._worker.config.state_dir)
+
+    async def _report_gain(self, gain: Gain) -> None:
+        """Report the gain to the coordinator if the policy allows it. Tries once, as the coordinator may be gone."""
+        policy = self._worker.config.policy
+        shares = reported_metrics(policy, gain_fractions(gain))
+        if not (policy.may_send_gain and shares and gain.num_records):
+            return
+        # Without a custom script, only a result stored by an earlier release has no metric.
+        metric = gain.metric or (CUSTOM_SCORE if self._is_custom_script else "")
+        await record_egress(self._worker, EgressEntry("gain", metrics=shares, words=metric))
+        try:
+            await self._worker.client.report_gain(shares, gain.kept.value, metric)
+        except RafloraError as error:
+            log.info("the coordinator was not told of it", why=str(error))
+
+    async def _use_idle_time(self) -> None:
+        """Use idle time: personalize if a request is pending, otherwise advance the local-only baseline."""
+        state_dir = self._worker.config.state_dir
+        is_asked = history.is_asked(state_dir)
+        if self._loaded is None and is_asked:
+            log.warning("no adapter of this site's own", why="this worker's settings ask for none")
+            history.answer(state_dir)
+        if self._loaded is None or self._is_custom_script or not (is_asked or self._uses_idle_time):
+            return
+        await self._worker.clock.sleep(0.0 if is_asked else _QUIET_SECONDS)
+        try:
+            context = await self._context(self._loaded)
+            if context is not None and is_asked:
+                await self._while_free(self._serve_request(context))
+            elif context is not None and context.past.newest is not None:
+                newest = context.past.newest
+                baseline = context.train_alone(newest.lora_rank, newest.scaling)
+                await self._while_free(baseline, until=lambda: history.is_asked(state_dir))
+        except Exception as error:  # no error here may interrupt the federation's rounds
+            log.warning("nothing more is trained for this site alone until the federation is over", why=str(error))
+            self._uses_idle_time = False
+            history.answer(state_dir)
+
+    async def _serve_request(self, context: PersonalizationContext) -> None:
+        gain = await personalize_adapter(context, context.newest)
+        log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
+        history.answer(self._worker.config.state_dir)
+
+    async def _while_free(
+        self, training: Coroutine[Any, Any, object], until: Callable[[], bool] = lambda: False
+    ) -> None:
+        """Run `training` until it finishes, another federation requests the device, or `until` returns True."""
+        turns, work = self._worker.trainer.turns, asyncio.create_task(training)
+        try:
+            while not work.done() and turns.is_free and not until():
+                await asyncio.wait({work}, timeout=POLL_SECONDS)
+            if work.done():
+                work.result()
+        finally:
+            work.cancel()
+            await asyncio.gather(work, return_exceptions=True)
+
+    async def _context(self, loaded: Loaded) -> PersonalizationContext | None:
+        """Return the personalization context, or None if this site has trained no round."""
+        known = await asyncio.to_thread(history.read_history, self._worker.config.state_dir)
+        if known is None or not known.plans:
+            return None
+        return PersonalizationContext(self._worker.config, self._worker.trainer, loaded, known, self._digests)

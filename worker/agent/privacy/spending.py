@@ -1,0 +1,90 @@
+"""A site's noised sums and its ledger: how much noise a sum needs, and the entry that pays for it. Blocking."""
+
+import math
+from dataclasses import dataclass, replace
+from hashlib import sha256
+
+import structlog
+
+from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.messages import Task
+from raflora.worker.agent.privacy.accounting import compute_epsilon
+from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
+from raflora.worker.agent.privacy.disclosure import reported_examples
+from raflora.worker.agent.privacy.ledger import (
+    LedgerEntry,
+    append_entry,
+    entries_for_split,
+    is_per_person,
+    trainings_in,
+)
+from raflora.worker.config import DataConfig, WorkerConfig
+
+_MAX_NOISE_RATIO = 5.0  # over the first round's or evaluation's; only what rounding left of a budget needs more
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class NoisedSumBudget:
+    """One noised sum of this site's records."""
+
+    config: WorkerConfig
+    task: Task
+    request: SumRequest
+    num_examples: int
+
+    def planned(self) -> LedgerEntry | None:
+        """Return the entry that the sum needs, or None without a budget. Raises PolicyRefused or LedgerDamaged.
+
+        No round or evaluation has less noise than the federation's first, whatever the coordinator announces later.
+        """
+        config, task, query, share = self.config, self.task, self.request.query, self.request.share
+        if (policy := config.policy.privacy) is None:
+            return None
+        known, split = trainings_in(config.state_dir), _split_of(config.data)
+        bearing = entries_for_split(known, split, is_test=query is Query.TEST)
+        own = [
+            each for each in bearing if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
+        ]
+        steps = [each.noise for each in own if each.query == query and query not in HEAD_QUERIES]
+        if policy.rounds is not None and query is Query.GRADIENTS:
+            share = min(share, 1 / max(1, policy.rounds - len(steps)))
+        # The noise is public, so it must not depend on the exact number of records.
+        delta = sum_delta(policy, reported_examples(config.policy, self.num_examples))
+        noise = max([sum_noise(policy.epsilon, delta, [each.cost for each in bearing], share), *steps[:1]])
+        if math.isinf(noise) or (steps and noise > _MAX_NOISE_RATIO * steps[0]):
+            raise self._used_up(policy.epsilon)
+        where = task.manifest_digest, task.round, task.attempt
+        entry = LedgerEntry("", *where, noise, 1.0, 1.0, 1, self.num_examples, policy.epsilon, delta)
+        return replace(entry, per_person=is_per_person(known, config), query=query.value, split=split)
+
+    def charge(self, entry: LedgerEntry) -> LedgerEntry:
+        """Durably record the entry, unless its secure sum is paid for. Raises PolicyRefused if it does not fit."""
+        known, policy = trainings_in(self.config.state_dir), self.config.policy.privacy
+        if paid := next((each for each in known if entry.sum_key and each.sum_key == entry.sum_key), None):
+            return paid
+        bearing = entries_for_split(known, entry.split, is_test=entry.query == Query.TEST)
+        spent = compute_epsilon([each.cost for each in (*bearing, entry)], entry.delta)
+        if spent > (budget := min(entry.epsilon, policy.epsilon) if policy else entry.epsilon) * (1 + 1e-9):
+            raise self._used_up(budget)
+        append_entry(self.config.state_dir, known, entry)
+        unit = ("test " if entry.query == Query.TEST else "") + ("person" if entry.per_person else "record")
+        log.info(
+            "privacy budget", sum=entry.query, noise=round(entry.noise, 3), epsilon=round(spent, 3), of=budget, per=unit
+        )
+        return entry
+
+    def _used_up(self, epsilon: float) -> PolicyRefused:
+        number, is_test = self.task.round, self.request.query is Query.TEST
+        whose = "the test records' privacy budget" if is_test else "the privacy budget"
+        advice = f"; `raflora set rounds.num_rounds={number - 1}` ends the federation" * (number > 1 and not is_test)
+        return PolicyRefused(f"site policy: {whose} is used up (epsilon {epsilon:g}){advice}")
+
+
+def _split_of(data: DataConfig) -> str:
+    """Return a digest of the settings that decide who is in the test split (`split_independently`)."""
+    sources = ("holdout",) if data.test is None else ("train", "train_split", "test", "test_split", "subset")
+    deciding = [(key, value) for key, value in data if key.endswith("_column") or key in ("group_by", *sources)]
+    return sha256(repr(sorted(pair for pair in deciding if pair[1] is not None)).encode()).hexdigest()[:16]

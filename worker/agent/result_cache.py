@@ -1,0 +1,104 @@
+"""Cache of the last training result, so that a restarted worker can send its update without training again.
+
+The update has its own file. A JSON file next to it records the task and data that produced it, and the update is reused
+only for the same task on the same data. This module neither trains nor uses the network.
+"""
+
+import hashlib
+import json
+from dataclasses import asdict, dataclass
+from itertools import islice
+from pathlib import Path
+
+from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
+from raflora.worker.agent.messages import Blob, Task
+from raflora.worker.config import WorkerConfig
+from raflora.worker.readers.reading import file_of
+from raflora.worker.trainer_protocol import Trained
+
+_FILE = "update.json"
+# Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
+_NEWER_SETTINGS = frozenset(
+    {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
+    | {"group_by", "keep_windows", "label_map", "opt_out"}
+)
+_NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
+# Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
+_VOLATILE_FIELDS = (
+    *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
+    *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
+)
+# Plan fields that older releases lack. They are left out of the work digest when unset.
+_NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name"})
+_MAX_FILES = 20_000  # data with more files gets no stamp
+
+
+@dataclass(frozen=True)
+class TrainingResult:
+    """The result of a completed training."""
+
+    trained: Trained
+    update: Blob
+    training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
+
+
+def compute_data_stamp(config: WorkerConfig, task: str) -> str:
+    """Return a fingerprint of the training data from file names, sizes and modification times; empty if unknown.
+
+    Call this when the data is read, because the files may change on disk afterwards.
+    """
+    data = file_of(Path(config.data.train).expanduser())
+    if not config.data.train or not data.exists():
+        return ""  # a hub dataset can change at any time
+    # Images and recordings may be stored next to the table that lists them.
+    root = data if data.is_dir() else data.parent
+    has_files = data.is_dir() or task_spec(task).reads_files
+    files = sorted(islice(root.rglob("*"), _MAX_FILES + 1)) if has_files else [data]
+    if len(files) > _MAX_FILES:
+        return ""
+    files += [config.data.opt_out.expanduser()] if config.data.opt_out else []
+    seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
+    dumped = config.model_dump(mode="json", include={"model", "data"})
+    for key in _NEWER_COLUMNS - config.data.model_dump(exclude_defaults=True).keys():
+        del dumped["data"][key]
+    dumped["data"]["chat"] = bool(config.data.chat)  # unset is false in older releases
+    dumped = {
+        section: {
+            key: value
+            for key, value in settings.items()
+            if value not in (None, False, []) or key not in _NEWER_SETTINGS
+        }
+        for section, settings in dumped.items()
+    }
+    return hashlib.sha256(json.dumps([dumped, seen], sort_keys=True).encode()).hexdigest()
+
+
+def work_digest(task: Task, stamp: str) -> str:
+    """Return a digest of everything that determines an update's bytes: the task and the data."""
+    order = {name: value for name, value in asdict(task).items() if name not in _VOLATILE_FIELDS}
+    order["plan"] = {name: value for name, value in order["plan"].items() if value or name not in _NEWER_PLAN_FIELDS}
+    return hashlib.sha256(json.dumps([order, stamp], sort_keys=True, default=str).encode()).hexdigest()
+
+
+def save_result(state_dir: Path, work: str, finished: TrainingResult) -> None:
+    """Record a training result together with the digest of the work that produced it."""
+    write_durably(state_dir / _FILE, json.dumps({"work": work, **asdict(finished)}).encode())
+
+
+def load_result(state_dir: Path, work: str | None, update_path: Path) -> TrainingResult | None:
+    """Return the cached result of `work` if its update file is unchanged. With `work=None`, accept any work."""
+    try:
+        stored = json.loads((state_dir / _FILE).read_bytes())
+        if work not in (None, stored["work"]):
+            return None
+        finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), stored.get("training", ""))
+        return finished if blob_of(update_path) == finished.update else None
+    except (OSError, ValueError, KeyError, TypeError):
+        return None  # the caller trains again
+
+
+def blob_of(path: Path) -> Blob:
+    """Return the digest and size of a file."""
+    with path.open("rb") as file:
+        return Blob(hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size)

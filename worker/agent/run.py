@@ -1,0 +1,159 @@
+"""Startup and graceful shutdown of one worker. This module never imports torch."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+import structlog
+
+from raflora.common.errors import Revoked
+from raflora.common.system.processes import on_sigterm
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.telemetry.metrics import exposed
+from raflora.common.version import software_version
+from raflora.worker.agent.auth.certificates import identity_in
+from raflora.worker.agent.auth.identity import enrol_key_of, lock_state_dir
+from raflora.worker.agent.context import WorkerContext
+from raflora.worker.agent.enrollment import Admission, CertificateMaintainer, admit, maintainer_of
+from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.loop import Agent
+from raflora.worker.agent.profiling.measurement import check_fit
+from raflora.worker.agent.supervision.process import DEFAULT_COMMAND
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.telemetry.metrics import WorkerMetrics
+from raflora.worker.agent.telemetry.tracking import CurveLogger, trackers_of
+from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
+from raflora.worker.agent.transport.retry import Clock, Retrier
+from raflora.worker.config import WorkerConfig, client_id_of
+from raflora.worker.distributed.accelerate_file import apply_launch_options
+
+TrainerOf = Callable[[WorkerConfig], TrainerProcess]  # called once the effective site policy is known
+
+log = structlog.get_logger()
+
+
+async def run_worker(config: WorkerConfig) -> None:
+    """Run a worker until the federation finishes or SIGTERM arrives.
+
+    Raises the fatal errors of raflora.common.errors, which the command line maps to exit codes.
+    """
+    set_up_logs_of(config)
+    with lock_state_dir(config.state_dir):
+        await work(config)
+
+
+def set_up_logs_of(config: WorkerConfig) -> None:
+    """Configure logging. A worker with a certificate learns its name on enrollment, so earlier lines have none."""
+    has_name = config.coordinator.tls is not None or config.coordinator.insecure or not _uses_enrollment(config)
+    named = {"client": client_id_of(config.name)} if has_name else {}
+    set_up_logs(config.log_format, config.log_level, **named)
+
+
+async def work(
+    config: WorkerConfig,
+    trainer_command: Sequence[str] = DEFAULT_COMMAND,
+    clock: Clock = Clock(),
+    *,
+    trainer_of: TrainerOf | None = None,
+) -> None:
+    """Run a worker in a state folder that is already locked, optionally with another trainer or clock."""
+    config, _ = apply_launch_options(with_policy_file(config))
+    check_fit(config)
+    retrier, where = Retrier(config.state_dir, clock), config.coordinator
+    make = trainer_of or partial(_trainer_of, trainer_command)
+    try:
+        admission = await _unless_terminated(admit(config, retrier, clock))
+        try:
+            await _work_as(admission, config, make(config), clock)
+        except Revoked as error:
+            if admission.identity is None or not (where.join_token or where.join_token_file):
+                raise
+            log.warning(f"{error}; coming in again with the join token")
+            admission = await _unless_terminated(admit(config, retrier, clock, anew=True))
+            await _work_as(admission, config, make(config), clock)
+    except _Terminated:
+        log.info("terminated")
+
+
+def _uses_enrollment(config: WorkerConfig) -> bool:
+    where = config.coordinator
+    return bool(where.join_token or where.join_token_file) or identity_in(config.state_dir).is_complete
+
+
+class _Terminated(Exception):
+    """SIGTERM arrived during enrollment, when there is no federation to leave yet."""
+
+
+async def _unless_terminated(enrolling: Coroutine[Any, Any, Admission]) -> Admission:
+    """Await the enrollment. Raises _Terminated on SIGTERM."""
+    task = asyncio.create_task(enrolling)
+    try:
+        with on_sigterm(task.cancel):
+            await asyncio.wait({task})
+        if task.cancelled():
+            raise _Terminated
+        return task.result()
+    finally:
+        task.cancel()
+
+
+def _trainer_of(command: Sequence[str], config: WorkerConfig) -> TrainerProcess:
+    return TrainerProcess(
+        config.policy.max_task_seconds, command, config.launch, config.trainer, DeviceScheduler(config)
+    )
+
+
+async def _work_as(admission: Admission, config: WorkerConfig, trainer: TrainerProcess, clock: Clock) -> None:
+    structlog.contextvars.bind_contextvars(client=admission.client_id)
+    trackers = trackers_of(config, admission.client_id)
+    credentials = Credentials(admission.client_id, enrol_key_of(config.state_dir), software_version())
+    client = CoordinatorClient(admission.where, credentials)
+    retrier = Retrier(config.state_dir, clock)
+    meter = WorkerMetrics(tells_loss=config.policy.may_send_metrics)
+    agent = Agent(WorkerContext(config, client, trainer, retrier, clock, CurveLogger(trackers), meter))
+    try:
+        with exposed(config.metrics, lambda: [*meter.read(), *trainer.turns.read()]):
+            await _until_terminated(agent, trainer, maintainer_of(admission, client, retrier, clock))
+    finally:
+        await trainer.stop()
+        await client.close()
+        await asyncio.to_thread(trackers.close)
+
+
+async def _until_terminated(agent: Agent, trainer: TrainerProcess, keeper: CertificateMaintainer | None) -> None:
+    """Run the agent, and notify the coordinator if SIGTERM or a cancellation stops it."""
+    working = asyncio.create_task(_run_with_maintainer(keeper, agent))
+
+    def terminate() -> None:
+        trainer.kill()  # no more training follows, so there is no need to wait for the current step
+        working.cancel()
+
+    try:
+        with on_sigterm(terminate):
+            await asyncio.wait({working})
+            if not working.cancelled():
+                return working.result()
+            log.info("terminated")
+            await agent.leave()
+    except asyncio.CancelledError:
+        terminate()
+        await asyncio.gather(working, return_exceptions=True)
+        await agent.leave()
+        raise
+
+
+async def _run_with_maintainer(keeper: CertificateMaintainer | None, agent: Agent) -> None:
+    """Run the agent alongside certificate upkeep. The agent also stops if no valid certificate is left."""
+    tasks = [asyncio.create_task(agent.run())]
+    if keeper is not None:
+        tasks.append(asyncio.create_task(keeper.keep()))
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in done:
+            task.result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

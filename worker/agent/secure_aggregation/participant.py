@@ -1,0 +1,180 @@
+"""A site's steps in a secure aggregation round. Each request is validated, and each answer is stored before it is sent.
+
+The calls block and never contact the coordinator. docs/reference/protocol.md describes the protocol.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
+from hashlib import file_digest, sha256
+from pathlib import Path
+
+import structlog
+
+from raflora.common.errors import InvalidRequest
+from raflora.common.secure_aggregation.crypto import public_of
+from raflora.common.secure_aggregation.messages import Offer, read_offer
+from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, usual_change
+from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
+from raflora.common.secure_aggregation.roster import Attempt, Roster
+from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
+from raflora.common.secure_aggregation.training_roster import steps_in, training_roster
+from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
+from raflora.common.transport.channel import Pem
+from raflora.worker.agent.guard import policy
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.messages import MaskedTask, Task, TaskKind
+from raflora.worker.agent.secure_aggregation import record
+from raflora.worker.agent.secure_aggregation.secrets import Secrets, agree_on_sharers, fix_vector, reveal_shares, share
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
+from raflora.worker.config import SitePolicy
+
+_VECTOR = "masked-update"
+# Plan fields that members compare only in a federation with core matrices, because earlier releases lack them. In any
+# other, none can isolate a site: a frozen head is replaced by noise (vector.py), and the rest concerns only the cores.
+_COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Participant:
+    """This site's view of one secure aggregation step."""
+
+    state_dir: Path
+    client_id: str
+    tls_credentials: Pem | None  # TLS certificates; None: no TLS
+    policy: SitePolicy
+    task: Task
+    asked: MaskedTask
+    has_cores: bool = False  # the federation trains core matrices with the slices
+    holdings: str = ""  # in an evaluation, the parts that this site offers after its plan
+
+    @property
+    def attempt(self) -> Attempt:
+        """The identifier of the sum: manifest, round and attempt."""
+        if self.task.kind is TaskKind.STATISTICS:
+            return statistics_attempt(self.task.manifest_digest, self.task.attempt)
+        of = report_attempt if self.task.kind is TaskKind.EVALUATE else Attempt
+        return of(self.task.manifest_digest, self.task.round, self.task.attempt)
+
+    @cached_property
+    def plan(self) -> str:
+        """The digest of the training or evaluation plan, which must be the same for all members."""
+        task, left_out = self.task, ("seed", "metric", *(() if self.has_cores else _COMPARED_WITH_CORES))
+        plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
+        received = {name: value for name, value in asdict(plan).items() if name not in left_out}
+        received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
+        if (request := task.sum_request) is not None and task.kind is not TaskKind.EVALUATE:
+            received |= {"sum": [request.query, sha256(request.whitening).hexdigest(), task.adapter.digest]}
+        return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
+
+    def offer(
+        self, update: str, num_examples: int, *, trained_cores: bool = True, has_loss: bool = True, noise: float = 0.0
+    ) -> bytes:
+        """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
+        kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
+        keys = public_of(kept.channel_key), public_of(kept.mask_key)
+        plan, scaling = self.plan + self.holdings, float(self.task.scaling)
+        offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
+        if noise:
+            offer = replace(
+                offer, noise=noise, shares_noise=bool(self.policy.privacy and self.policy.privacy.shared_noise)
+            )
+        tls_credentials = self.tls_credentials
+        if tls_credentials is not None and tls_credentials.certificate is not None and tls_credentials.key is not None:
+            offer = sign_offer(offer, self.attempt, self.client_id, tls_credentials.certificate, tls_credentials.key)
+        return offer.to_bytes()
+
+    def usual_change(self, num_examples: int) -> float:
+        """Return the typical size of the change after training on `num_examples` examples."""
+        return usual_change(self.task.plan.learning_rate, steps_in(self.task.plan, num_examples))
+
+    def share(self) -> bytes:
+        """Return the Shamir shares of this site's secrets, encrypted for the members of the roster."""
+        kept = share(self._kept, self.roster)
+        record.keep(self.state_dir, kept)
+        return kept.shares
+
+    def vector(self, trained: KeptTraining) -> Path:
+        """Write the masked vector and return its path. Its digest is stored durably before it can be sent."""
+        kept = agree_on_sharers(self._kept, self.roster, self._sealed)
+        target = self.state_dir / _VECTOR
+        if write_vector(target, trained, kept, self.roster, frozenset(self._sealed)):
+            log.warning("this site's update changes far more than is usual and was clipped", round=self.task.round)
+        return self._fixed(kept, target)
+
+    def wide_vector(self, values: Numbers) -> Path:
+        """Write the masked vector of head statistics and return its path, with the same guarantee as `vector`."""
+        kept = agree_on_sharers(self._kept, self.roster, self._sealed)
+        target = self.state_dir / _VECTOR
+        write_wide_vector(target, values, kept, self.roster, frozenset(self._sealed))
+        return self._fixed(kept, target)
+
+    def check_sharers(self) -> None:
+        """Raise PolicyRefused if no vector may be masked for this roster and these sharers."""
+        agree_on_sharers(self._kept, self.roster, self._sealed)
+
+    def _fixed(self, kept: Secrets, target: Path) -> Path:
+        with target.open("rb") as file:
+            digest = file_digest(file, "sha256").hexdigest()
+        record.keep(self.state_dir, fix_vector(kept, digest))
+        return target
+
+    def opening(self) -> bytes:
+        """Return the shares of the members' secrets that this site reveals for unmasking the sum."""
+        arrived = [member.client_id for member in self.asked.members if member.has_arrived]
+        kept, opening = reveal_shares(self._kept, self.roster, self._sealed, arrived)
+        record.keep(self.state_dir, kept)
+        return opening.to_bytes()
+
+    @property
+    def secret(self) -> bytes:
+        """A secret of this attempt that is never shared, not even if this site drops out."""
+        return self._kept.channel_key
+
+    @property
+    def update(self) -> str:
+        """The digest of the trained factors whose changes go into the sum."""
+        return self._kept.update
+
+    @cached_property
+    def roster(self) -> Roster:
+        """The validated members of the sum. Raises PolicyRefused for a disallowed member, or InvalidRequest."""
+        members, plans, received = [], [], self.asked.members
+        names = [member.client_id for member in received]
+        is_list = names == sorted(set(names)) and 0 < len(names) <= MAX_MEMBERS
+        if not is_list or any(member.lora_rank < 1 for member in received):
+            raise InvalidRequest(f"round {self.task.round}: an invalid roster of {len(names)} members")
+        authority = None if self.tls_credentials is None else self.tls_credentials.authority
+        is_signed = self.tls_credentials is not None and self.tls_credentials.certificate is not None
+        for member in received:
+            offer = read_offer(member.keys, f"member {member.client_id!r}")
+            signer = signer_of(offer, self.attempt, member.client_id, authority)
+            if signer is None and is_signed:
+                raise PolicyRefused(f"secure aggregation: the keys of {member.client_id!r} are not signed")
+            if not offer.plan.startswith(self.plan):
+                kind = "evaluation" if self.task.kind is TaskKind.EVALUATE else "training"
+                raise PolicyRefused(f"secure aggregation: {member.client_id!r} received a different {kind} plan")
+            found = member_of(offer, member.client_id, member.lora_rank, signer)
+            policy.check_partner(self.policy, found.organisation, "" if signer is None else signer.key_digest)
+            members.append(found)
+            plans.append(offer.plan)
+        if self.task.kind is TaskKind.EVALUATE:
+            return report_roster(self.attempt, members, plans, self.asked.min_organisations)
+        if self.task.kind is TaskKind.STATISTICS or self.task.sum_request is not None:
+            return statistics_roster(self.attempt, members, self.asked.min_organisations)
+        fewest = self.asked.min_organisations
+        return training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)
+
+    @cached_property
+    def _sealed(self) -> Mapping[str, bytes]:
+        return {member.client_id: member.sealed for member in self.asked.members if member.sealed}
+
+    @cached_property
+    def _kept(self) -> Secrets:
+        kept = record.read(self.state_dir).present
+        if kept is None or kept.attempt != self.attempt:
+            raise PolicyRefused(f"secure aggregation in round {self.task.round}: this site no longer has its keys")
+        return kept

@@ -1,0 +1,188 @@
+"""The masked vector sent instead of an update: a round's changes, quantized, with masks removable only from the sum."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from math import prod, sqrt
+from pathlib import Path
+
+import numpy as np
+
+from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec
+from raflora.common.lora.codec import Layout, StoredAdapter, module_in, tensor_in
+from raflora.common.lora.core_matrix import name_of_core, slice_core_names
+from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.versions import Recipe
+from raflora.common.secure_aggregation.crypto import MaskStream
+from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, to_words
+from raflora.common.secure_aggregation.roster import Roster
+from raflora.common.secure_aggregation.vectors import METERS, segment_words
+from raflora.common.secure_aggregation.wide_sum import to_wide_words
+from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
+
+
+@dataclass(frozen=True)
+class KeptTraining:
+    """The adapters, on disk or in memory, and the parameters of one round's training."""
+
+    slice: Path | Adapter  # as received
+    update: Path | Adapter
+    layout: Layout  # of the slice
+    scaling: float
+    train_loss: float | None  # None: the site withholds its loss
+    usual: float = 0.0  # the typical root mean square of the changes
+    max_change: float = 0.0  # clipping threshold, as a multiple of `usual`; 0: no clipping
+    freezes_head: bool = False
+    update_layout: Layout | None = None  # if the update also holds core matrices; None: `layout`
+    muon_reach: float = 0.0  # see `core_reach`
+
+    @cached_property
+    def spec(self) -> AdapterSpec:
+        """The spec of the update."""
+        return (self.update_layout or self.layout).spec
+
+    @cached_property
+    def cores(self) -> frozenset[str]:
+        """The names of the core matrices that were trained with the slice."""
+        return slice_core_names((m.name for m in self.spec.modules), (t.name for t in self.spec.tensors))
+
+
+class _Changes:
+    """The difference between the trained update and the received slice, after clipping.
+
+    The coordinator cannot clip a faulty update that it never sees, so each site clips its own. Each segment, the cores
+    together and the other tensors together are scaled down to the typical size if they exceed `max_change` times that
+    size. As in aggregation/clipping.py, the cores also pass if Muon could have moved them that far.
+    """
+
+    def __init__(self, trained: KeptTraining, segments: Sequence[tuple[int, int]]) -> None:
+        self._trained, self._began = trained, _readable(trained.slice, trained.layout)
+        self._ended = _readable(trained.update, trained.update_layout or trained.layout)
+        self._clip_factors = np.ones(trained.layout.rank)  # one per rank index
+        self._tensor_clip_factor = self._core_clip_factor = 1.0
+        if trained.max_change:
+            self._clip(segments)
+        self.are_clipped = bool(min(self._tensor_clip_factor, self._core_clip_factor, *self._clip_factors) < 1.0)
+
+    def of_tensor(self, name: str) -> Numbers:
+        """Return the change of a fully trained tensor, or a core matrix, which starts at zero."""
+        ended = tensor_in(self._ended, name).astype(np.float64)
+        if name in self._trained.cores:
+            return self._core_clip_factor * ended
+        return self._tensor_clip_factor * (ended - tensor_in(self._began, name))
+
+    def of_module(self, name: str) -> tuple[Numbers, Numbers]:
+        """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
+        ended, began = module_in(self._ended, name), module_in(self._began, name)
+        lora_A = ended.lora_A.astype(np.float64) - began.lora_A
+        lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
+        return self._clip_factors[:, None] * lora_A, self._clip_factors * lora_B
+
+    def _clip(self, segments: Sequence[tuple[int, int]]) -> None:
+        trained, squares = self._trained, np.zeros(self._trained.layout.rank)
+        for module in trained.spec.modules:
+            lora_A, lora_B = self.of_module(module.name)
+            squares += np.sum(lora_A**2, axis=1) + np.sum((lora_B / trained.scaling) ** 2, axis=0)
+        of_index = sum(module.in_features + module.out_features for module in trained.spec.modules)
+        for low, high in segments:
+            self._clip_factors[low:high] = self._clip_factor(float(np.sum(squares[low:high])), of_index * (high - low))
+        others = trained.layout.spec.tensors
+        of_tensors = sum(float(np.sum(self.of_tensor(tensor.name) ** 2)) for tensor in others)
+        self._tensor_clip_factor = self._clip_factor(of_tensors, sum(prod(tensor.shape) for tensor in others))
+        cores = [tensor for tensor in trained.spec.tensors if tensor.name in trained.cores]
+        of_cores = sum(float(np.sum((self.of_tensor(core.name) / layer_factor(core.name)) ** 2)) for core in cores)
+        if min(self._clip_factors) < 1.0 or of_cores > sum(core.shape[0] for core in cores) * trained.muon_reach**2:
+            numbers = sum(prod(core.shape) for core in cores)
+            self._core_clip_factor = self._clip_factor(of_cores / Recipe.core_step**2, numbers)
+
+    def _clip_factor(self, squares: float, numbers: int) -> float:
+        times = sqrt(squares / numbers) / self._trained.usual if squares else 0.0
+        return 1.0 / times if times > self._trained.max_change else 1.0
+
+
+class QuantizedUpdate:
+    """A member's vector before masking, with one module in memory at a time."""
+
+    def __init__(self, trained: KeptTraining, roster: Roster, client_id: str) -> None:
+        self.segments = roster.segments[: roster.segments_of(roster.member(client_id))]
+        self._trained, self._roster, self._client_id = trained, roster, client_id
+        self._changes = _Changes(trained, self.segments)
+        self._weights = [roster.weights(segment)[client_id] for segment in range(len(self.segments))]
+        self._count = self._num_clipped = 0
+        self.are_clipped = self._changes.are_clipped
+
+    def pieces(self) -> Iterator[tuple[int, str, Words]]:
+        """Yield each piece's segment, the name of its tensor unless it is a factor, and its words. Call this once."""
+        trained, roster, changes = self._trained, self._roster, self._changes
+        for name in (tensor.name for tensor in trained.spec.tensors):
+            if name in trained.cores:  # their range is far above their typical value
+                dither = f"{self._client_id}/{roster.attempt.round}/{name}"
+                limit, weight = roster.core_limit * layer_factor(name), roster.core_weights[self._client_id]
+                yield 0, name, self._words(changes.of_tensor(name), weight, limit, dither)
+            else:
+                yield 0, name, self._words(changes.of_tensor(name), self._weights[0], roster.limit)
+        for module in trained.spec.modules:
+            lora_A, lora_B = changes.of_module(module.name)
+            for place, (low, high) in enumerate(self.segments):
+                yield place, "", self._words(lora_A[low:high], self._weights[place], roster.limit)
+                yield place, "", self._words(lora_B[:, low:high], self._weights[place], roster.scaled_limit)
+        clipped_fraction = 1.0 if self.are_clipped else self._num_clipped / self._count
+        loss = trained.train_loss if roster.sums_loss and roster.member(self._client_id).has_loss else None
+        meters = clipped_fraction, loss or 0.0, float(loss is not None)
+        weights = roster.clipping_weights[self._client_id], self._weights[0], self._weights[0]
+        for value, weight, limit in zip(meters, weights, METERS, strict=True):
+            yield 0, "", self._words(np.array([value]), weight, limit)
+
+    def _words(self, changes: Numbers, weight: float, limit: float, dither: str = "") -> Words:
+        self._count += changes.size
+        self._num_clipped += int(np.count_nonzero(np.abs(changes) > limit))
+        return to_words(changes.reshape(-1), weight, limit=limit, members=len(self._roster.members), dither=dither)
+
+
+def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> bool:
+    """Write the masked vector and return whether the changes were clipped. The same arguments give the same bytes."""
+    update = QuantizedUpdate(trained, roster, kept.client_id)
+    masks = [masks_of(kept, roster, sharers, place) for place in range(len(update.segments))]
+    sizes = [segment_words(trained.spec, bounds) * WORD_BYTES for bounds in update.segments]
+    ends = [sum(sizes[:place]) for place in range(len(sizes))]  # each segment's next write offset
+    # A frozen head's sum would otherwise be the head update of the one site whose older worker still trains it. Nobody
+    # can remove this noise, because the channel key is the only secret that is never shared.
+    head_noise = [MaskStream(b"frozen head" + kept.channel_key, 0)] if trained.freezes_head else []
+    target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately
+    with target.open("wb") as file:
+        for place, tensor, words in update.pieces():
+            added, subtracted = masks[place]
+            for pad in (*added, *(head_noise if tensor and not tensor.endswith(CORE) else ())):
+                pad.add_to(words)
+            for pad in subtracted:
+                pad.subtract_from(words)
+            file.seek(ends[place])
+            ends[place] += file.write(words.astype("<u2", copy=False).tobytes())
+    return update.are_clipped
+
+
+def has_trained_cores(update: Path | Adapter, layout: Layout) -> bool:
+    """Return whether an update with core matrices has changed any. A zero would hide nobody else's in their sum."""
+    return any(tensor_in(_readable(update, layout), name_of_core(module.name)).any() for module in layout.spec.modules)
+
+
+def write_wide_vector(target: Path, values: Numbers, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> None:
+    """Write the masked vector of head statistics. Raises OutOfBounds if the sum could overflow."""
+    content = masked_wide_words(values, kept, roster, sharers, 0)
+    target.unlink(missing_ok=True)
+    target.write_bytes(content)
+
+
+def masked_wide_words(values: Numbers, kept: Secrets, roster: Roster, sharers: frozenset[str], segment: int) -> bytes:
+    """Return one segment of a 64-bit sum, quantized and masked."""
+    words = to_wide_words(values, len(roster.members))
+    added, subtracted = masks_of(kept, roster, sharers, segment)
+    for pad in added:
+        pad.add_to(words)
+    for pad in subtracted:
+        pad.subtract_from(words)
+    return words.astype("<u8", copy=False).tobytes()
+
+
+def _readable(source: Path | Adapter, layout: Layout) -> Adapter | StoredAdapter:
+    return source if isinstance(source, Adapter) else StoredAdapter(source, layout)

@@ -1,0 +1,267 @@
+"""Conversions between the worker's dataclasses and the protobuf messages of federation.proto."""
+
+from collections.abc import Mapping
+from dataclasses import asdict, fields
+
+from raflora.common.errors import InvalidRequest
+from raflora.common.lora.adapter import AdapterSpec
+from raflora.common.lora.codec import WireDtype
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.text.formatting import plain
+from raflora.common.transport.chunk_message import Chunk, chunk_in
+from raflora.v1 import federation_pb2 as pb
+from raflora.worker.agent.messages import (
+    Blob,
+    FinalAdapter,
+    HandshakeResult,
+    JoinDetails,
+    JoinResult,
+    MaskedMember,
+    MaskedTask,
+    ModelRequest,
+    Outcome,
+    RankProfile,
+    Task,
+    TaskKind,
+)
+from raflora.worker.trainer_protocol import EvaluationPlan
+
+
+def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
+    """Convert a handshake response."""
+    return HandshakeResult(
+        protocol=answer.protocol,
+        federation=answer.federation,
+        model=ModelRequest(
+            base_model=answer.model.base_model,
+            base_model_digest=answer.model.base_model_digest,
+            task=answer.model.task,
+            labels=tuple(answer.model.labels),
+            target_modules=tuple(answer.model.target_modules),
+            modules_to_save=tuple(answer.model.modules_to_save),
+            global_rank=answer.model.global_rank,
+            seed=answer.model.seed,
+            prefers_chat=answer.model.prefers_chat,
+            chat_template=answer.model.chat_template,
+            has_reference=answer.model.has_reference,
+        ),
+        batch_size=answer.batch_size,
+        lora_dropout=answer.lora_dropout,
+        rank_levels=tuple(answer.rank_levels),
+        memory_share=answer.memory_share,
+        trains_core=answer.trains_core,
+        has_extra_core=answer.trains_core_beside,
+        gives_whole_adapter=answer.hands_out_remainder,
+        min_organisations=answer.min_organisations,
+        software_version=answer.software_version,
+        wants_statistics=answer.wants_statistics,
+        wants_reports=answer.wants_reports,
+        initial_adapter_digest=answer.initial_adapter_digest,
+        wants_sums=tuple(answer.wants_sums),
+        sums_reports=answer.sums_reports,
+        epsilon=answer.epsilon,
+    )
+
+
+def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version: str) -> pb.JoinRequest:
+    """Build a join request. `me` holds the client id and the enrollment key."""
+    return pb.JoinRequest(
+        protocol=enrolment.protocol,
+        client_id=me["client_id"],
+        enrol_key=me["enrol_key"],
+        profile=_profile(enrolment.profile),
+        base_model_digest=enrolment.base_model_digest,
+        spec=_spec(enrolment.spec),
+        software_version=software_version,
+        takes_remainder=True,
+        masks_updates=True,
+        trains_cores=True,
+        trains_cores_beside=True,
+        follows_conventions=True,
+        masks_cores=True,
+        sums_reports=True,
+        adds_noised_sums=True,
+        reading=enrolment.reading,
+        data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
+        preprocessing=None if enrolment.preprocessing is None else pb.Preprocessing(**asdict(enrolment.preprocessing)),
+    )
+
+
+def result_of(answer: pb.PollTaskResponse) -> FinalAdapter | None:
+    """Return the final adapter in a poll response, if there is one."""
+    if not answer.HasField("result"):
+        return None
+    result = answer.result
+    remainder = _blob_of(result.remainder) if result.HasField("remainder") else None
+    return FinalAdapter(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling)
+
+
+def join_result_of(answer: pb.JoinResponse) -> JoinResult:
+    """Convert a join response."""
+    return JoinResult(
+        lora_rank=answer.lora_rank,
+        manifest_digest=answer.manifest_digest,
+        heartbeat_seconds=answer.heartbeat_seconds,
+        wire_dtype=answer.wire_dtype,
+        status_sentence=answer.status_sentence,
+        rank_reason=answer.rank_reason,
+        warnings=tuple(answer.warnings),
+    )
+
+
+def _profile(profile: RankProfile) -> pb.RankProfile:
+    message = pb.RankProfile(
+        max_rank=profile.max_rank,
+        device=profile.device,
+        memory_bytes=profile.memory_bytes,
+        num_examples=profile.num_examples,
+        examples_per_second=profile.examples_per_second,
+        evaluates_only=profile.evaluates_only,
+        num_eval_examples=profile.num_eval_examples,
+        sends_statistics=profile.sends_statistics,
+    )
+    if profile.measured is not None:
+        message.measured.base_bytes = profile.measured.base_bytes
+        message.measured.bytes_per_rank = profile.measured.bytes_per_rank
+        message.measured.micro_batch = profile.measured.micro_batch
+        message.measured.quantization = profile.measured.quantization
+    if profile.privacy is not None:
+        message.privacy.epsilon = profile.privacy.epsilon
+        message.privacy.delta = profile.privacy.delta
+        message.privacy.shares_noise = profile.privacy.shares_noise
+        message.privacy.unit = profile.privacy.unit
+    return message
+
+
+def download_chunk_of(message: bytes) -> Chunk:
+    """Parse the chunk in a DownloadAdapterResponse. Raises DecodeError, which gRPC turns into None in the stream."""
+    chunk = chunk_in(message)
+    if chunk is None:
+        parsed = pb.DownloadAdapterResponse.FromString(message)
+        chunk = Chunk.of_fields(parsed.data, parsed.planes)
+    return chunk
+
+
+def number_bytes_of(wire_dtype: str) -> int:
+    """Return the bytes per value of a wire dtype, or 0 if the dtype is unknown."""
+    return WireDtype(wire_dtype).number_bytes if wire_dtype in set(WireDtype) else 0
+
+
+def blob(blob: Blob) -> pb.BlobReference:
+    """Convert a blob reference to protobuf."""
+    return pb.BlobReference(digest=blob.digest, size_bytes=blob.size_bytes)
+
+
+def _spec(spec: AdapterSpec) -> pb.AdapterSpec:
+    return pb.AdapterSpec(
+        modules=[
+            pb.ModuleShape(name=m.name, out_features=m.out_features, in_features=m.in_features) for m in spec.modules
+        ],
+        tensors=[pb.TensorShape(name=t.name, shape=t.shape) for t in spec.tensors],
+    )
+
+
+_KINDS = {
+    pb.TASK_KIND_TRAIN: TaskKind.TRAIN,
+    pb.TASK_KIND_EVALUATE: TaskKind.EVALUATE,
+    pb.TASK_KIND_STATISTICS: TaskKind.STATISTICS,
+}
+_STEPS = {
+    pb.MASKED_STEP_WORK: MaskedStep.WORK,
+    pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
+    pb.MASKED_STEP_MASK: MaskedStep.MASK,
+    pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
+}
+_OUTCOMES = {
+    pb.SUBMIT_OUTCOME_ACCEPTED: Outcome.ACCEPTED,
+    pb.SUBMIT_OUTCOME_DUPLICATE: Outcome.DUPLICATE,
+    pb.SUBMIT_OUTCOME_STALE: Outcome.STALE,
+    pb.SUBMIT_OUTCOME_SUPERSEDED: Outcome.SUPERSEDED,
+    pb.SUBMIT_OUTCOME_ROUND_CLOSED: Outcome.ROUND_CLOSED,
+}
+
+
+def task_of(task: pb.Task) -> Task:
+    """Convert a task. Raises InvalidRequest for a task kind that this version does not know."""
+    if task.kind not in _KINDS:
+        raise InvalidRequest(f"task of round {task.round}: kind {task.kind} is unknown to this version")
+    return Task(
+        kind=_KINDS[task.kind],
+        round=task.round,
+        attempt=task.attempt,
+        lease_token=task.lease_token,
+        lora_rank=task.lora_rank,
+        scaling=task.scaling,
+        adapter=_blob_of(task.adapter),
+        plan=TrainingPlan(**{field.name: getattr(task.plan, field.name.lower()) for field in fields(TrainingPlan)}),
+        manifest_digest=task.manifest_digest,
+        num_rounds=task.num_rounds,
+        evaluation=EvaluationPlan(
+            method=task.evaluation.method or "loss",
+            max_new_tokens=task.evaluation.max_new_tokens,
+            match=task.evaluation.match or "exact",
+            max_examples=task.evaluation.max_examples,
+            metric=task.evaluation.metric,
+        ),
+        remainder=_blob_of(task.remainder) if task.HasField("remainder") else None,
+        masked=_masked(task.masked) if task.HasField("masked") else None,
+        max_change=task.max_change,
+        deadline_seconds=task.deadline_seconds,
+        steps_changed=task.steps_changed,
+        rank_reason=plain(task.rank_reason, 200),
+        discarded_rounds=tuple(task.discarded_rounds),
+        max_count_bytes=task.evaluation.max_count_bytes,
+        reference=_blob_of(task.reference) if task.HasField("reference") else None,
+        reference_remainder=_blob_of(task.reference_remainder) if task.HasField("reference_remainder") else None,
+        sum_request=_sum_request(task.sum_request) if task.HasField("sum_request") else None,
+    )
+
+
+def _sum_request(request: pb.SumRequest) -> SumRequest:
+    if request.query not in set(Query) or not 0 < request.share <= 1:
+        raise InvalidRequest(f"noised sum: {plain(request.query, 40)!r} with a share of {request.share:g} is not valid")
+    return SumRequest(Query(request.query), request.share, request.whitening)
+
+
+def _masked(task: pb.MaskedTask) -> MaskedTask:
+    if task.step not in _STEPS:
+        raise InvalidRequest(f"secure aggregation: step {task.step} is unknown to this version")
+    members = (MaskedMember(m.client_id, m.lora_rank, m.keys, m.sealed, m.has_arrived) for m in task.members)
+    return MaskedTask(_STEPS[task.step], task.min_organisations, tuple(members))
+
+
+def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepRequest:
+    """Build the answer to a secure aggregation step. The caller adds the client's identity."""
+    return pb.AnswerStepRequest(
+        lease_token=task.lease_token,
+        round=task.round,
+        attempt=task.attempt,
+        step=next(number for number, step in _STEPS.items() if step is asked.step),
+        content=content,
+        of_evaluation=task.kind is TaskKind.EVALUATE,
+    )
+
+
+def gain_request(shares: Mapping[str, float], kept: str, metric_name: str = "") -> pb.ReportGainRequest:
+    """Build a gain report. The caller adds the client's identity."""
+    return pb.ReportGainRequest(
+        metric_name=metric_name,
+        alone=shares["alone"],
+        together=shares["together"],
+        home=shares["home"],
+        give_or_take=shares["give_or_take"],
+        kept=kept,
+    )
+
+
+def _blob_of(reference: pb.BlobReference) -> Blob:
+    return Blob(reference.digest, reference.size_bytes)
+
+
+def outcome_of(outcome: pb.SubmitOutcome) -> Outcome:
+    """Convert the outcome of a submission."""
+    if outcome not in _OUTCOMES:
+        raise InvalidRequest(f"submission: outcome {outcome} is unknown to this version")
+    return _OUTCOMES[outcome]
