@@ -14,6 +14,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.remainder import Precision
+from raflora.common.modes import Protection
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import task_spec
@@ -351,6 +352,11 @@ class AggregationConfig(MethodConfig):
 
     processes: int = Field(default=0, ge=0, le=256)
     """Number of processes that aggregate modules in parallel. 0: use up to four threads of the coordinator process."""
+
+    @property
+    def protection(self) -> Protection:
+        """What the coordinator sees of a site's updates."""
+        return Protection.of(is_masked=self.masked, is_noised=bool(self.epsilon))
 
 
 class TrainingConfig(Section):

@@ -24,6 +24,7 @@ from raflora.common.errors import (
 )
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.lora.codec import encode
+from raflora.common.modes import Protection
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
@@ -305,7 +306,7 @@ def check_settings(config: CoordinatorConfig) -> None:
     if config.adapter.core:
         check_core(config.adapter.download, config.aggregation.options, masked=config.aggregation.masked)
     check_ranks(config)
-    if config.aggregation.epsilon:
+    if config.aggregation.protection is Protection.PRIVATE:
         check_private(config)
     if config.aggregation.masked:
         check_secure_aggregation(config)

@@ -16,14 +16,15 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, Tenso
 from raflora.common.lora.codec import Layout, digest_of
 from raflora.common.lora.core_matrix import (
     balanced,
-    core_spec,
     initial_cores,
-    slice_and_core_spec,
+    slice_spec,
+    update_spec,
 )
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.rules import core_weight_divisor, muon_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, recipe_named
@@ -152,7 +153,7 @@ class Manifest:
         """Create the manifest of a new federation."""
         sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
         parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
-        recipe_name = LATEST if any(parts) or config.aggregation.epsilon else ""
+        recipe_name = LATEST if any(parts) or config.aggregation.protection is Protection.PRIVATE else ""
         return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=recipe_name)
 
     @cached_property
@@ -210,20 +211,30 @@ class Manifest:
         """The digest of `content`, which identifies the manifest."""
         return digest_of(self.content)
 
+    @property
+    def protection(self) -> Protection:
+        """What the coordinator sees of a site's updates."""
+        return self.aggregation.protection
+
     @cached_property
+    def trained_parts(self) -> TrainedParts:
+        """What the clients train."""
+        return trained_parts_of(self)
+
+    @property
     def trains_core(self) -> bool:
         """Whether clients train one core matrix of the global rank per layer instead of LoRA factors."""
-        return make_method(self.aggregation.options).trains_core
+        return self.trained_parts is TrainedParts.CORE
 
     @cached_property
     def trained_spec(self) -> AdapterSpec:
         """The spec of the tensors that are transferred and aggregated: LoRA factors, or core matrices instead."""
-        return core_spec(self.spec, self.adapter.global_rank) if self.trains_core else self.spec
+        return slice_spec(self.spec, self.trained_parts, self.adapter.global_rank)
 
     @property
     def extra_core_rank(self) -> int:
         """The rank of the core matrix that every client trains alongside its slice, or 0 if there is none."""
-        return self.adapter.global_rank if self.adapter.core else 0
+        return self.adapter.global_rank if self.trained_parts is TrainedParts.FACTORS_AND_CORE else 0
 
     @property
     def recipe(self) -> Recipe:
@@ -243,7 +254,7 @@ class Manifest:
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
-        return slice_and_core_spec(self.spec, self.extra_core_rank) if self.extra_core_rank else self.trained_spec
+        return update_spec(self.spec, self.trained_parts, self.adapter.global_rank)
 
     def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update at this rank."""
@@ -251,7 +262,7 @@ class Manifest:
 
     def first_adapter(self) -> Adapter:
         """Return the untrained initial adapter. Raises WrongRank if the global rank does not fit the layers."""
-        begin = initial_cores if self.trains_core else initial_adapter
+        begin = initial_cores if self.trained_parts is TrainedParts.CORE else initial_adapter
         adapter, layer = begin(self.spec, self.adapter.global_rank, self.rounds.seed), self.closed_form_layer
         return adapter if layer is None else with_identity_hidden_layers(adapter, layer, self.recipe)
 
@@ -290,9 +301,11 @@ class Manifest:
 
     def update_bytes(self, rank: int) -> int:
         """Return the number of bytes that a client of this rank uploads per round."""
-        if self.aggregation.epsilon:
+        if self.protection is Protection.PRIVATE:
             return WIDE_WORD_BYTES * gradient_size(self.spec, rank)
-        return vector_bytes(self.update_spec, rank) if self.aggregation.masked else self.update_layout(rank).size_bytes
+        return (
+            vector_bytes(self.update_spec, rank) if self.protection.is_masked else self.update_layout(rank).size_bytes
+        )
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
         """Return the file layout of the remainder that accompanies a slice at this rank."""
@@ -314,7 +327,7 @@ class Manifest:
 
     def slice_of(self, adapter: Adapter, rank: int) -> Adapter:
         """Return the slice of an effective global adapter that a client of this rank trains."""
-        if self.extra_core_rank:
+        if self.trained_parts is TrainedParts.FACTORS_AND_CORE:
             adapter = Adapter({name: balanced(name, f) for name, f in adapter.modules.items()}, adapter.tensors)
         return slice_adapter(adapter, rank, scaling=self.scaling(rank))
 
@@ -377,7 +390,7 @@ class Manifest:
         With secure aggregation the seed changes per attempt. Otherwise the difference between two sums would reveal
         the update of a site that is missing from one of them.
         """
-        again = f"/{attempt}" if self.aggregation.masked and attempt > 1 else ""
+        again = f"/{attempt}" if self.protection.is_masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
         head, training = head or Head(), training or training_of(self.training)
         rate = head.skew_factor * self.learning_rate(round_number, num_rounds=num_rounds, training=training)
@@ -431,9 +444,10 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     """Build the state machine's rules from a manifest or from the settings."""
     rounds, ranks, evaluation = source.rounds, source.ranks, source.evaluation
     metric = evaluation.metric_of(source.model.task)
+    is_private = source.aggregation.protection is Protection.PRIVATE
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
     counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
-    has_fallback = metric in POOLED and source.model.task != "custom" and not source.aggregation.epsilon
+    has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
     tries, usual = source.recovery.max_rollbacks, source.recovery.usual_learning_rate
     return Rules(
         first_round_seconds=rounds.first_round_seconds,
@@ -447,7 +461,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         caps_rare_ranks=caps_rare_ranks(source),
         sums_reports=sums_reports(source),
         epsilon=source.aggregation.epsilon,
-        head_queries=tuple(map(str, HEAD_QUERIES)) if exchanges and source.aggregation.epsilon else (),
+        head_queries=tuple(map(str, HEAD_QUERIES)) if exchanges and is_private else (),
         num_rounds=rounds.num_rounds,
         global_rank=source.adapter.global_rank,
         seed=rounds.seed,
@@ -466,10 +480,10 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         rank_levels=ranks.levels,
         memory_share=ranks.memory_share,
         masks_updates=source.aggregation.masked,
-        trains_core=make_method(source.aggregation.options).trains_core,
+        trains_core=trained_parts_of(source) is TrainedParts.CORE,
         stopping=StoppingRules(
             # Noise would decide which adapter is the best one.
-            metric="" if source.aggregation.epsilon and evaluation.source != "central" else metric,
+            metric="" if is_private and evaluation.source != "central" else metric,
             is_larger_better=evaluation.is_larger_better(source.model.task),
             is_central=evaluation.source == "central",
             min_delta=evaluation.min_delta,
@@ -478,6 +492,12 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
             fallback_metric=LOSS if has_fallback else "",
         ),
     )
+
+
+def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:
+    """Return what the clients train under a manifest or under the settings."""
+    trains_core = make_method(source.aggregation.options).trains_core
+    return TrainedParts.of(trains_core=trains_core, has_extra_core=source.adapter.core)
 
 
 def sums_reports(source: Manifest | CoordinatorConfig) -> bool:

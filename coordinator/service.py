@@ -20,6 +20,7 @@ from raflora.common.errors import (
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.modes import Protection
 from raflora.common.privacy.queries import SumRequest
 from raflora.common.text.formatting import plain
 from raflora.common.transport.transfer import check_digest
@@ -113,6 +114,7 @@ class Task:
     steps_changed: bool = False  # the steps, epochs or batch size differ from those in the manifest
     rank_reason: str = field(default="", kw_only=True)  # why the rank is below the granted one, if it is
     sum_request: SumRequest | None = field(default=None, kw_only=True)  # in a private federation
+    quantity: str = field(default="", kw_only=True)  # as in RoundOpened
 
 
 @dataclass(frozen=True)
@@ -433,7 +435,9 @@ class CoordinatorService:
             remainder = await slices.remainder_of(
                 state.start_digest, assignment.rank, takes_configured=takes_configured
             )
-        request = await asyncio.to_thread(self._sum_request, state, opened) if manifest.aggregation.epsilon else None
+        request = None
+        if manifest.protection is Protection.PRIVATE:
+            request = await asyncio.to_thread(self._sum_request, state, opened)
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
             Claim(client_id, opened.kind, opened.number, opened.attempt, reference.digest, held_token, assignment.step)
@@ -471,6 +475,7 @@ class CoordinatorService:
             masked=masked,
             rank_reason=rare_rank_reason(state.known_rules, state.clients[client_id].rank, assignment.rank),
             sum_request=request,
+            quantity=opened.quantity,
         )
 
     def _sum_request(self, state: State, opened: OpenRound) -> SumRequest:

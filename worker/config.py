@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, create_model, field_validator, model_validator
 
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
-from raflora.common.reports.quantities import QUANTITIES
+from raflora.common.reports.quantities import SWITCHED
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import TASKS
@@ -270,7 +270,7 @@ else:  # one switch for each sum over sites
     _SumSwitches = create_model(
         "_SumSwitches",
         __base__=Section,
-        **{one.setting: (bool | None, Field(default=None, description=one.description)) for one in QUANTITIES.values()},
+        **{one.setting: (bool | None, Field(default=None, description=one.description)) for one in SWITCHED},
     )
 
 

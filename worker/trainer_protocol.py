@@ -123,6 +123,7 @@ class Evaluate:
     trains_core: bool = False  # as in Train
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
     wants_sums: bool = False  # request Evaluated.sums
+    quantities: tuple[str, ...] = ()  # the offered ones; those that are sums over examples take a pass of their own
 
 
 @dataclass(frozen=True)
@@ -327,7 +328,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
 def _evaluate(content: dict[str, Any]) -> Evaluate:
     plan, limits = EvaluationPlan(**content.pop("plan")), content.pop("counting", None)
     counting = None if limits is None else CountLimits(**limits)
-    return Evaluate(plan=plan, remainder=_remainder(content), counting=counting, **content)
+    quantities = tuple(content.pop("quantities", ()))
+    return Evaluate(plan=plan, remainder=_remainder(content), counting=counting, quantities=quantities, **content)
 
 
 def _remainder(content: dict[str, Any]) -> RemainderFile | None:

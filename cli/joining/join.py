@@ -27,6 +27,7 @@ from raflora.cli.support.formatting import plain
 from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, ProxyFailed
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.settings import read_toml
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
@@ -143,7 +144,7 @@ async def _confirmed(
         with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)}))
     )
     has_declined = joining.epsilon == 0 or (inherited and _EPSILON not in settings)
-    if handshake.epsilon and not has_declined and not draft.evaluator:
+    if handshake.protection is Protection.PRIVATE and not has_declined and not draft.evaluator:
         settings = {_EPSILON: str(handshake.epsilon), "policy.privacy.metrics": '"noised"'} | settings
     draft = _settings_of({"model.path": '"?"', **settings})
     effective = with_policy_file(draft)
@@ -156,7 +157,7 @@ async def _confirmed(
     print(*_summary_lines(token, handshake, base, Path(draft.data.train)), *examples, sep="\n")
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
     added |= {"model.path": _toml_string(base), **({"data.one_hot": "true"} if found.one_hot else {})}
-    added |= {} if handshake.trains_core or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
+    added |= {} if handshake.trained_parts is TrainedParts.CORE or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
     grouping, lines = record_lines(found.applied_to(draft.data), task, labels, may_group=may_group)

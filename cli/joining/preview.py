@@ -8,11 +8,12 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
+from raflora.common.modes import Protection
 from raflora.common.privacy.noise import DEFAULT_DELTA
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
-from raflora.common.reports.quantities import DATA_SUMMARY, HEAD_STATISTICS, Wording
+from raflora.common.reports.quantities import DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Wording
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
@@ -69,15 +70,9 @@ def record_lines(
 def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     """List everything that this site sends under these settings."""
     policy = config.policy
-    if handshake.epsilon and not config.evaluator:
-        has_head = HEAD_STATISTICS.name in offer_by_settings(config, handshake).sent
-        has_counts = policy.sends_noised_counts and is_summing(config, handshake)
-        how = (
-            f"{'with' if policy.privacy else 'without'} noise; {disclosure.SUMMED.format(handshake.min_organisations)}"
-        )
-        yield from (
-            f"{one}, {how}" for one in disclosure.describe_noised_sums(has_head=has_head, has_counts=has_counts)
-        )
+    is_private = handshake.protection is Protection.PRIVATE
+    if is_private and not config.evaluator:
+        yield from _noised_sums(config, handshake)
     elif not config.evaluator:
         yield plain(
             disclosure.describe_update(
@@ -87,13 +82,13 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
                 fewest=handshake.min_organisations,
             )
         )
-    if handshake.min_organisations:
+    if handshake.protection.is_masked:
         yield disclosure.MASKING
-    yield from () if handshake.epsilon else _sums(config, handshake)
+    yield from () if is_private else _sums(config, handshake)
     if offers_preprocessing(config, handshake):
         settings = disclosure.describe_preprocessing(handshake.model.task)
         yield f"{settings} (to decline: --set policy.may_send_preprocessing=false)"
-    if policy.may_send_metrics and is_summing(config, handshake) and not handshake.epsilon:
+    if policy.may_send_metrics and is_summing(config, handshake) and not is_private:
         seen = disclosure.SUMMED.format(handshake.min_organisations)
         yield f"{disclosure.describe_metrics(handshake.model.task)}; {seen}"
     elif policy.may_send_metrics and not is_summing(config, handshake):
@@ -107,16 +102,17 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
 
 def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     """State the site's privacy budget and its unit, and what a private federation leaves to the site."""
+    is_private = handshake.protection is Protection.PRIVATE
     if (budget := config.policy.privacy) is None:
-        if handshake.epsilon and not config.evaluator:
+        if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
         return
     per_person = is_per_person(trainings_in(config.state_dir), config)
     unit = f"person, by {plain(config.data.group_column or str(config.data.group_by))}" if per_person else "record"
     yield f"differential privacy with epsilon {budget.epsilon:g} per {unit}, for all that this worker ever trains"
-    usual = f"at most {DEFAULT_DELTA:g}" if handshake.epsilon else "a tenth of 1 / records"
+    usual = f"at most {DEFAULT_DELTA:g}" if is_private else "a tenth of 1 / records"
     yield f"delta, the probability that the guarantee fails, is {format(budget.delta, 'g') if budget.delta else usual}"
-    if handshake.epsilon:
+    if is_private:
         yield f"the federation proposes epsilon {handshake.epsilon:g} (for another budget: --epsilon N; 0 for none)"
         yield (
             f"this site adds only a part of the noise, so the guarantee holds if {disclosure.SHARED_NOISE}"
@@ -130,7 +126,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
 def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
     """Return the settings that record the consent, so that the site sends only what `upload_lines` announced."""
     offer = offer_by_settings(config, handshake)
-    sends = {one.setting: one.name in offer.sent for one in offer.statuses}
+    sends = {one.setting: one.name in offer.sent for one in offer.statuses if one.switch}
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
@@ -171,3 +167,16 @@ def _sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
             seen = disclosure.SUMMED.format(fewest) + ", except for the test records' digest" * (one is DATA_SUMMARY)
         sent = f"{one.words(wording)}; {seen} (to decline: --set policy.{one.setting}=false)"
         yield sent if status is CountsStatus.SENT else f"no {one.title}: {explain_status(status)}"
+
+
+def _noised_sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
+    sent = [QUANTITIES[name] for name in offer_by_settings(config, handshake).sent]
+    noise = "with noise" if config.policy.privacy else "without noise"
+    how = f"{noise}; {disclosure.SUMMED.format(handshake.min_organisations)}"
+    for words in disclosure.describe_noised_sums(has_head=HEAD_STATISTICS in sent):
+        yield f"{words}, {how}"
+    wording = Wording(handshake.model.task, "you have", has_class_counts=False, is_summed=True)
+    for one in sent:
+        if one is not HEAD_STATISTICS:
+            decline = f" (to decline: --set policy.{one.setting}=false)" if one.switch else ""
+            yield f"{one.words(wording)}, {how}{decline}"

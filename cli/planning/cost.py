@@ -17,9 +17,10 @@ from raflora.cli.planning.footprint import (
 )
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
 from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.core_matrix import core_spec
+from raflora.common.lora.core_matrix import core_spec, slice_spec
 from raflora.common.lora.head_statistics import output_layer_for
 from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.vectors import vector_bytes
@@ -78,7 +79,7 @@ class PlanInputs:
     @property
     def trained_spec(self) -> AdapterSpec:
         """The shapes of the tensors that are transferred and aggregated (see Manifest)."""
-        return core_spec(self.spec, self.config.adapter.global_rank) if self.setting.trains_core else self.spec
+        return slice_spec(self.spec, self.setting.trained_parts, self.config.adapter.global_rank)
 
 
 @dataclass(frozen=True)
@@ -182,7 +183,7 @@ def _slice_bytes(inputs: PlanInputs, rank: int) -> int:
 
 def _update_bytes(inputs: PlanInputs, rank: int) -> int:
     spec = trained_spec(inputs.spec, rank, inputs.setting)
-    if inputs.config.aggregation.epsilon:
+    if inputs.config.aggregation.protection is Protection.PRIVATE:
         return WIDE_WORD_BYTES * gradient_size(inputs.spec, rank)
     if inputs.config.aggregation.masked:
         return vector_bytes(spec if inputs.config.adapter.core else inputs.trained_spec, rank)
@@ -195,7 +196,7 @@ def _statistics_bytes(inputs: PlanInputs) -> int:
     layer = output_layer_for(inputs.spec, config.model.task, len(config.model.labels))
     if config.adapter.head != "closed-form" or layer is None or layer.width > MAX_WIDTH:
         return 0
-    if config.aggregation.epsilon:
+    if config.aggregation.protection is Protection.PRIVATE:
         return WIDE_WORD_BYTES * sum(head_size(query, layer) for query in HEAD_QUERIES)
     layout = StatisticsLayout(layer, sums_impurity=config.adapter.core)
     size_bytes = WIDE_WORD_BYTES * layout.num_words if config.aggregation.masked else layout.size_bytes
@@ -282,7 +283,7 @@ def aggregation_seconds(inputs: PlanInputs, cohort: int) -> float:
     width = sum(sorted((site.rank for site in inputs.sites), reverse=True)[:cohort])
     rank = inputs.config.adapter.global_rank
     total = sum(_aggregation_flops(module, width, rank) for module in inputs.trained_spec.modules)
-    if inputs.setting.trains_core:  # only the core matrices' singular values are computed, for the report
+    if inputs.setting.trained_parts is TrainedParts.CORE:  # only the singular values are computed, for the report
         total = _FLOPS_OF_VALUES * rank**3 * len(inputs.spec.modules)
     return total / AGGREGATION_FLOPS / max(1, inputs.config.aggregation.processes)
 

@@ -10,7 +10,8 @@ from typing import Any, Self
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, count_parameters
-from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
+from raflora.common.lora.core_matrix import update_spec
+from raflora.common.modes import TrainedParts
 
 FLOAT32_BYTES = 4  # per trained parameter: factors, gradients and both Adam moments are float32
 ADAM_MOMENTS = 2
@@ -71,6 +72,11 @@ class StepSetting:
     trains_core: bool = False
     extra_core_rank: int = 0  # the rank of the core matrix that is trained along with the factors; 0 if there is none
     is_private: bool = False  # gradients are computed per example
+
+    @property
+    def trained_parts(self) -> TrainedParts:
+        """What the step trains."""
+        return TrainedParts.of(trains_core=self.trains_core, has_extra_core=self.extra_core_rank > 0)
 
 
 @dataclass(frozen=True)
@@ -137,16 +143,14 @@ def _footprint(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetti
 
 def trained_spec(spec: AdapterSpec, rank: int, setting: StepSetting) -> AdapterSpec:
     """Return the shapes of everything that a site of this rank trains."""
-    if setting.trains_core:
-        return core_spec(spec, rank)
-    return slice_and_core_spec(spec, setting.extra_core_rank) if setting.extra_core_rank else spec
+    return update_spec(spec, setting.trained_parts, setting.extra_core_rank or rank)
 
 
 def _count_frozen_parameters(spec: AdapterSpec, rank: int, setting: StepSetting, frozen_ranks: int) -> int:
     """Count the adapter's frozen parameters. A core matrix needs the frozen bases of all its directions."""
     if setting.extra_core_rank:
         return count_lora_parameters(spec, setting.extra_core_rank) + len(spec.modules) * setting.extra_core_rank**2
-    return count_lora_parameters(spec, rank if setting.trains_core else frozen_ranks)
+    return count_lora_parameters(spec, rank if setting.trained_parts is TrainedParts.CORE else frozen_ranks)
 
 
 def count_trained_parameters(spec: AdapterSpec, rank: int, *, freezes_lora_A: bool = False) -> int:
@@ -186,7 +190,7 @@ def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: St
 def _adapted_bytes(spec: AdapterSpec, rank: int, setting: StepSetting) -> int:
     """Return the bytes per token that the adapter saves: its inputs, and their projections."""
     each = DTYPE_BYTES[setting.dtype]
-    if setting.trains_core:  # frozen bases need no input
+    if setting.trained_parts is TrainedParts.CORE:  # frozen bases need no input
         return FLOAT32_BYTES * rank * len(spec.modules)
     inputs = [(module.name.rpartition(".")[0], module.in_features) for module in spec.modules]
     projections = each * (rank + setting.extra_core_rank) * len(spec.modules)

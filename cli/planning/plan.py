@@ -26,12 +26,14 @@ from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.initialization import read_spec
+from raflora.coordinator.manifest import trained_parts_of
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
 
@@ -148,7 +150,8 @@ def plan(
 def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
     answer, notes = plan_federation(inputs), census.notes
     private, sums = None, None
-    if budget is not None and inputs.config.aggregation.epsilon:
+    has_noised_sums = inputs.config.aggregation.protection is Protection.PRIVATE
+    if budget is not None and has_noised_sums:
         sums = forecast_sums(inputs, budget)
     elif budget is not None:
         setting, table = inputs.setting, pages_folder() / TABLE
@@ -159,7 +162,7 @@ def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy
         notes += () if private is None else (*caveats, _DESIGN_NOTE)
     if budget is not None and private is None and sums is None:
         notes += (_NEEDS_RECORDS,)
-    if budget is not None and inputs.config.rounds.evaluate_every and not inputs.config.aggregation.epsilon:
+    if budget is not None and inputs.config.rounds.evaluate_every and not has_noised_sums:
         notes += (_NO_EVALUATION_NOTE,)
     assumed = PlanAssumptions(inputs, census.named, notes, says_what_privacy_costs=bool(private or sums))
     if format == "json":
@@ -194,6 +197,7 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
         checkpoints = worker is not None and worker.model.gradient_checkpointing
     spec = task_spec(config.model.task)
     num_texts = 2 if spec.target is Target.PREFERENCE else 1  # per record
+    parts = trained_parts_of(config)
     return StepSetting(
         micro_batch=step.micro_batch or (worker and worker.batch_size) or config.training.batch_size,
         tokens=num_texts * (step.max_length or (worker.data.max_length if worker else _MAX_LENGTH)),
@@ -202,8 +206,8 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
         checkpoints_gradients=checkpoints,
         is_language_model=spec.target in (Target.TEXT, Target.PREFERENCE),
         freezes_lora_A=make_method(config.aggregation.options).freezes_lora_A,
-        trains_core=make_method(config.aggregation.options).trains_core,
-        extra_core_rank=config.adapter.global_rank if config.adapter.core else 0,
+        trains_core=parts is TrainedParts.CORE,
+        extra_core_rank=config.adapter.global_rank if parts is TrainedParts.FACTORS_AND_CORE else 0,
     )
 
 

@@ -16,6 +16,7 @@ from raflora.cli.support.errors import ExitCode, Failed
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import BaseModelMismatch, ConfigError
+from raflora.common.modes import TrainedParts
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
@@ -166,7 +167,7 @@ def _levels(settings: WorkerConfig, handshake: HandshakeResult, wanted: str) -> 
 
     In a core-only federation, every site uses the global rank. Raises ConfigError if the levels are invalid.
     """
-    if handshake.trains_core:
+    if handshake.trained_parts is TrainedParts.CORE:
         return (handshake.model.global_rank,)
     most = min(handshake.model.global_rank, settings.policy.max_rank)
     if not wanted:

@@ -17,6 +17,7 @@ from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, small_sites
 from raflora.cli.planning.footprint import FRAMEWORK_BYTES
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
+from raflora.common.modes import Protection
 from raflora.common.text.formatting import human_bytes
 
 EXACT, ESTIMATED, MEASURED, GIVEN = "exact", "estimated", "measured", "given"
@@ -50,7 +51,7 @@ def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
     for start in range(0, len(plan.levels), _LEVELS_PER_TABLE):
         parts += [Text(), _levels_table(plan.levels[start : start + _LEVELS_PER_TABLE], assumed)]
     parts += [Text(), _totals_table(plan, assumed.inputs.config.rounds.num_rounds)]
-    if not assumed.inputs.config.aggregation.epsilon:  # ranks play no part in a private federation
+    if assumed.inputs.config.aggregation.protection is not Protection.PRIVATE:  # where ranks play no part
         parts += [Text(), _collapse_table(plan.partitions), Text(f"Forecast: {plain(plan.forecast.sentence)}", "cyan")]
     parts += [Text(), *(Text(plain(note), "dim") for note in _notes(plan, assumed))]
     return Group(*parts)

@@ -30,6 +30,7 @@ from raflora.common.lora.adapter import (
     check_rank,
     initial_tensors,
 )
+from raflora.common.modes import TrainedParts
 
 _MIN_STRENGTH = 1e-4  # the minimum strength of a direction
 _MIN_COLUMN_NORM = np.float32(
@@ -46,6 +47,18 @@ def core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
 def slice_and_core_spec(spec: AdapterSpec, rank: int) -> AdapterSpec:
     """Return the spec of an update that holds a rank slice and core matrices of the global rank `rank`."""
     return AdapterSpec(spec.modules, core_spec(spec, rank).tensors)
+
+
+def slice_spec(spec: AdapterSpec, parts: TrainedParts, core_rank: int) -> AdapterSpec:
+    """Return the spec of what a site downloads, which is also what the coordinator aggregates into."""
+    return core_spec(spec, core_rank) if parts is TrainedParts.CORE else spec
+
+
+def update_spec(spec: AdapterSpec, parts: TrainedParts, core_rank: int) -> AdapterSpec:
+    """Return the spec of what a site trains and uploads."""
+    if parts is TrainedParts.FACTORS_AND_CORE:
+        return slice_and_core_spec(spec, core_rank)
+    return slice_spec(spec, parts, core_rank)
 
 
 def without_cores(spec: AdapterSpec) -> AdapterSpec:

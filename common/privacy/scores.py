@@ -9,7 +9,6 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import Target, task_spec
 
-PART = "noised_counts"  # in the secure sum of an evaluation: the counts, followed by the variance of their noise
 LOW, HIGH, CHANCE = "score_low", "score_high", "score_by_chance"  # reported with the score
 MAX_ROWS = 10  # with more classes, the noise of one row each would swamp the counts
 _METRICS = {Target.TAGS: "f1", Target.LABEL_SET: "f1", Target.NUMBER: "mae", Target.PREFERENCE: "preference_accuracy"}

@@ -1,13 +1,14 @@
 """Sums over sites: the quantities that sites add up, each declared once.
 
 A declaration yields the policy switch, the consent text, the marks in the egress log and, unless the quantity has a
-released format of its own, its validation and its place in the evaluation's request and journal events.
+released format of its own, its validation, its noise and its place in the evaluation's request and journal events.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.modes import Protection
 from raflora.common.reports import leakage
 from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
@@ -34,7 +35,7 @@ class Quantity:
     name: str  # in the policy, on the wire, in the journal and in the egress log; it can never change
     mark: str  # records the offer in the egress log's join entry; it can never change
     words: Callable[[Wording], str]  # for the consent text
-    switch: str  # the first part of the policy switch's description
+    switch: str  # the first part of the policy switch's description; empty: other settings decide whether it is sent
     follows: tuple[str, ...] = ("may_send_metrics",)  # an unset switch is off if one of these is false
     left_out: Callable[[CountLimits], str] = lambda _: ""  # what a site hides if the coordinator can read its part
     targets: Collection[Target] = tuple(Target)  # of the tasks that have the quantity
@@ -42,6 +43,9 @@ class Quantity:
     is_fixed: bool = False  # some of it is the same for every adapter, so secure sums of it keep their members
     size: int = 0  # the number of its values, which come with each evaluation; 0: it has a format of its own
     bound: float = 0.0  # each value lies between 0 and this, times the number of evaluated records
+    protections: Collection[Protection] = (Protection.PLAIN, Protection.SECURE)  # of the federations that have it
+    clip: float = 1.0  # in a private federation, the largest length of one record's or person's values
+    is_requested: bool = False  # it comes only in a round of its own, on the operator's request
 
     @property
     def title(self) -> str:
@@ -57,7 +61,7 @@ class Quantity:
     def description(self) -> str:
         """The policy switch's entry in the settings reference."""
         others = f"{' or '.join(f'`{key}`' for key in self.follows)} is false or " if self.follows else ""
-        noised = "sent only as noised sums" if self is HEAD_STATISTICS else "never sent"
+        noised = "sent only as noised sums" if Protection.PRIVATE in self.protections else "never sent"
         return (
             f"{self.switch} With `privacy`, {noised}. Unset: true, unless {others}this worker has already joined "
             "without this offer, for example under an earlier release."
@@ -72,6 +76,7 @@ HEAD_STATISTICS = Quantity(
     "and the mean features of each class.",
     follows=(),
     left_out=lambda limits: f"classes with fewer than {limits.min_class_records} records are left out",
+    protections=tuple(Protection),
 )
 CLASS_COUNTS = Quantity(
     name="class_counts",
@@ -118,8 +123,26 @@ LEAKAGE_COUNTS = Quantity(
     switch="Whether to send the histograms of a leakage test, if the operator asks for one.",
     size=leakage.SIZE,
     bound=1e9,
+    is_requested=True,
 )
-QUANTITIES = {one.name: one for one in (HEAD_STATISTICS, CLASS_COUNTS, DATA_SUMMARY, CALIBRATION, LEAKAGE_COUNTS)}
+NOISED_COUNTS = Quantity(
+    name="noised_counts",
+    mark="",
+    words=lambda _: "with each evaluation, the numbers of right and wrong answers on the test records, by class if few",
+    switch="",  # SitePolicy.sends_noised_counts
+    protections=(Protection.PRIVATE,),
+)
+_DECLARED = (
+    HEAD_STATISTICS,
+    CLASS_COUNTS,
+    DATA_SUMMARY,
+    CALIBRATION,
+    LEAKAGE_COUNTS,
+    NOISED_COUNTS,
+)
+QUANTITIES = {one.name: one for one in _DECLARED}
+SWITCHED = tuple(one for one in _DECLARED if one.switch)
+REQUESTED = {one.name: one for one in _DECLARED if one.is_requested}
 
 
 def checked_sums(sums: Mapping[str, Sequence[float]], num_examples: int, wanted: Collection[str]) -> Sums:
@@ -133,8 +156,34 @@ def checked_sums(sums: Mapping[str, Sequence[float]], num_examples: int, wanted:
     return {name: tuple(values) for name, values in sums.items()}
 
 
-def asked_sums(task: str, *, statistics: bool, reports: bool, others: Collection[str] = ()) -> tuple[str, ...]:
+def from_noised_sum(quantity: Quantity, values: Sequence[float]) -> Sums:
+    """Return a quantity's noised total and, as NAME/variance, the variance of each value's noise.
+
+    `values` are in units of `quantity.clip`, and end with that variance. Raises InvalidRequest if they do not fit.
+    """
+    if len(values) != quantity.size + 1 or values[-1] < 0:
+        raise InvalidRequest(f"{quantity.title}: {len(values)} values; expected {quantity.size} and a variance")
+    return {
+        quantity.name: tuple(value * quantity.clip for value in values[:-1]),
+        f"{quantity.name}/variance": (values[-1] * quantity.clip**2,),
+    }
+
+
+def asked_sums(
+    task: str,
+    *,
+    statistics: bool,
+    reports: bool,
+    others: Collection[str] = (),
+    protection: Protection = Protection.PLAIN,
+) -> tuple[str, ...]:
     """Return the names of the known quantities that a handshake with these fields asks for."""
-    asked = {**dict.fromkeys(others, True), HEAD_STATISTICS.name: statistics}
+    asked = {**dict.fromkeys(others, True), HEAD_STATISTICS.name: statistics, NOISED_COUNTS.name: True}
     asked |= {CLASS_COUNTS.name: reports, DATA_SUMMARY.name: reports}
-    return tuple(name for name, one in QUANTITIES.items() if asked.get(name) and task_spec(task).target in one.targets)
+    return tuple(one.name for one in quantities_of(task, protection) if asked.get(one.name))
+
+
+def quantities_of(task: str, protection: Protection) -> tuple[Quantity, ...]:
+    """Return the quantities that a federation with this task and this protection can have."""
+    target = task_spec(task).target
+    return tuple(one for one in _DECLARED if target in one.targets and protection in one.protections)

@@ -40,15 +40,14 @@ def describe_preprocessing(task: str) -> str:
     return _TEXT_PREPROCESSING if is_text else PREPROCESSING
 
 
-def describe_noised_sums(*, has_head: bool, has_counts: bool) -> list[str]:
-    """Describe the sums of a private federation."""
+def describe_noised_sums(*, has_head: bool) -> list[str]:
+    """Describe a private federation's sums over the training records."""
     head = (
         "once, three sums over the training records for the head: the mean features, how they vary together, and the "
         "features and the number of records of each class or target"
     )
     steps = "in each round, one sum of the training records' gradients for a small core matrix per layer"
-    counts = "with each evaluation, the numbers of right and wrong answers on the test records, by class if few"
-    return [*[head] * has_head, steps, *[counts] * has_counts]
+    return [head, steps] if has_head else [steps]
 
 
 def describe_update(*, trains_core: bool, has_extra_core: bool, modules_to_save: Sequence[str], fewest: int) -> str:

@@ -100,6 +100,7 @@ class RoundOpened:
     opened_at: float
     deadline_at: float
     cohort: Cohort
+    quantity: str = ""  # that the operator has requested; such a round evaluates nothing else
 
 
 @dataclass(frozen=True)
@@ -449,8 +450,9 @@ def _opened(state: State, event: RoundOpened) -> State:
         assignments=tuple(Assignment(client_id, rank) for client_id, rank in event.cohort),
         num_rounds=state.known_rules.num_rounds,
         training=state.training,
+        quantity=event.quantity,
     )
-    if opened.is_audit:
+    if opened.quantity:
         return replace(state, open=opened, phase=Phase.EVALUATING, wants_audit=False)
     is_accepted = event.kind is not Kind.TRAIN or event.cohort == state.accepted_members
     state = replace(state, invited=None, accepted_members=state.accepted_members if is_accepted else ())
@@ -542,7 +544,7 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
 
 
 def _evaluated(state: State, event: EvaluationClosed) -> State:
-    if state.open is not None and state.open.is_audit:
+    if state.open is not None and state.open.quantity:
         return _without_round(replace(state, audits=(*state.audits, event.audit_in(state))))
     latest, rules, secure = state.record_of(state.round), state.known_rules, event.secure or SecureSum()
     assert latest is not None, "an evaluation closed, but there is no adapter"  # noqa: S101

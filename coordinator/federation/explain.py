@@ -22,7 +22,7 @@ def explain(state: State, now: float) -> str:
         return _between_rounds(state, now)
     if state.exchange is not None:
         return _in_exchange(state, state.exchange, now)
-    if state.open.is_audit:
+    if state.open.quantity:
         return _in_audit(state, state.open, now)
     if state.open.kind is Kind.EVALUATE and state.open.step is not MaskedStep.WORK:
         return f"evaluating round {state.open.number}: summing the results securely{_waiting_for(state, state.open)}"

@@ -12,7 +12,7 @@ from math import fsum
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
 from raflora.common.reports.report import class_coverage, report_of
-from raflora.common.reports.sums import LEAKAGE, Sums, add_sums
+from raflora.common.reports.sums import Sums, add_sums
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Audit, Evaluation, Kind, Pooled, RoundRecord, SecureSum
@@ -37,16 +37,17 @@ class EvaluationClosed:
         cls, state: State, now: float, secure: SecureSum | None = None, totals: Sequence[Evaluation] = ()
     ) -> "EvaluationClosed":
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
-        copies = () if state.open and state.open.is_audit else copies_in(state)  # their training records differ
+        copies = () if state.open and state.open.quantity else copies_in(state)  # their training records differ
         sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
         return cls(now, pooled_in(state, copies, totals), copies, sums, secure)
 
     def audit_in(self, state: State) -> Audit:
-        """Return the outcome of the open leakage test."""
+        """Return the outcome of the open round for a requested quantity."""
+        name = state.open.quantity if state.open else ""
         secure = self.secure or SecureSum()
-        clear = (one.client_id for one, result in _evaluated(state) if LEAKAGE in result.sums)
+        clear = (one.client_id for one, result in _evaluated(state) if name in result.sums)
         tested = sorted({*clear, *secure.counted})
-        values = tuple(self.sums.get(LEAKAGE, ()))
+        values = tuple(self.sums.get(name, ()))
         return Audit(state.adapter_round, tuple(tested) if values else (), values, secure.withheld)
 
     def evaluations_in(self, state: State) -> tuple[tuple[str, int, Evaluation], ...]:

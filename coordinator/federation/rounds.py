@@ -15,7 +15,9 @@ from raflora.coordinator.federation.schedule import Training
 Cohort: TypeAlias = tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
 
 EXCHANGE = 0  # the round number of every exchange of head statistics; training rounds count from 1
-FIRST_AUDIT = 1_000_001  # the attempts of leakage tests count from here, so that none shares a secure sum's name
+# Rounds for a requested quantity number their attempts from here, so that none shares the name of a secure sum with an
+# evaluation.
+FIRST_REQUESTED_ATTEMPT = 1_000_001
 
 
 class Kind(StrEnum):
@@ -169,11 +171,7 @@ class OpenRound:
     is_extended: bool = False
     num_rounds: int = 0  # at opening, for the learning rate schedule; 0 (older journals): the initial value
     training: Training | None = None  # at opening; None: the settings in the manifest
-
-    @property
-    def is_audit(self) -> bool:
-        """Whether this is a leakage test: an evaluation of which only one sum is kept."""
-        return self.kind is Kind.EVALUATE and self.attempt >= FIRST_AUDIT
+    quantity: str = ""  # as in RoundOpened
 
     def assignment_of(self, client_id: str) -> Assignment | None:
         """Return the client's assignment, if it has one."""

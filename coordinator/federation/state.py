@@ -14,6 +14,7 @@ from functools import cached_property
 from math import ceil
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
+from raflora.common.modes import Protection
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.coordinator.federation.gains import Gain
@@ -130,6 +131,11 @@ class Rules:
     sums_reports: bool = False  # an evaluation also goes through the steps of `MaskedStep`
     epsilon: float | None = None  # proposed by a private federation, in which every task is a noised sum
     head_queries: tuple[str, ...] = ()  # its head takes one exchange for each of these
+
+    @property
+    def protection(self) -> Protection:
+        """What the coordinator sees of a site's updates."""
+        return Protection.of(is_masked=self.masks_updates, is_noised=bool(self.epsilon))
 
     def quorum_of(self, cohort: int) -> int:
         """Return the number of updates that a round with this cohort size needs.

@@ -7,10 +7,10 @@ import json
 import multiprocessing
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from math import sqrt
 from pathlib import Path
 
@@ -18,7 +18,7 @@ import numpy as np
 import structlog
 
 from raflora.common.errors import CorruptStore, NotFinite, RafloraError
-from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.lora.codec import (
     MAX_MAGNITUDE,
     Layout,
@@ -30,6 +30,7 @@ from raflora.common.lora.codec import (
     read_tensor,
 )
 from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.modes import TrainedParts
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.report import RoundReport
@@ -137,10 +138,10 @@ def merge(
             aggregated, train_loss = merge_masked(command, command.masked, manifest, levels, blobs)
     except np.linalg.LinAlgError as error:
         raise NotFinite(f"round {command.number}: the singular values did not converge: {error}") from error
-    if command.freezes_head:
-        aggregated = replace(aggregated, adapter=_with_previous_head(aggregated.adapter, command, manifest, blobs))
     reach("adapter.merged")
-    check_slices(aggregated.adapter, manifest, levels)
+    layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
+    previous_tensor = partial(read_tensor, blobs.open(command.previous_digest), layout)
+    aggregated = finish_round(aggregated, command, manifest, levels, previous_tensor)
     digest = blobs.put_pieces(encoded_pieces(aggregated.adapter))
     reach("adapter.stored")
     report = aggregated.report
@@ -162,12 +163,32 @@ def merge(
     return MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change)
 
 
+def finish_round(
+    aggregated: AggregationResult,
+    command: Aggregate,
+    manifest: Manifest,
+    levels: Iterable[int],
+    previous_tensor: Callable[[str], Array],
+) -> AggregationResult:
+    """Return a round's result as the service and the simulation publish it. Raises AdapterDiverged.
+
+    `previous_tensor` reads a tensor of the previous global adapter by its name.
+    """
+    if command.freezes_head:
+        # Put the head back, bit for bit. Older workers train it, and even a mean of equal values is rounded.
+        head = {tensor.name: np.array(previous_tensor(tensor.name)) for tensor in manifest.spec.tensors}
+        adapter = Adapter(aggregated.adapter.modules, {**aggregated.adapter.tensors, **head})
+        aggregated = replace(aggregated, adapter=adapter)
+    check_slices(aggregated.adapter, manifest, levels)
+    return aggregated
+
+
 def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> float:
     """Return the root mean square by which a round changed the adapted layers' outputs, for inputs of unit variance."""
     rank, square = manifest.adapter.global_rank, 0.0
     layout = Layout(manifest.trained_spec, rank)
     for module in manifest.spec.modules:
-        if manifest.trains_core:
+        if manifest.trained_parts is TrainedParts.CORE:
             name = name_of_core(module.name)
             moved = manifest.scaling(rank) * (adapter.tensors[name] - read_tensor(previous, layout, name))
             square += float(np.vdot(moved, moved))
@@ -217,13 +238,6 @@ def _aggregate_unmasked(
     finally:
         for verified in verifying:
             verified.result()  # a corrupt input takes precedence, because it explains any other error
-
-
-def _with_previous_head(adapter: Adapter, command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Adapter:
-    """Put the previous head back, bit for bit. Older workers train it, and even a mean of equal values is rounded."""
-    path, layout = blobs.open(command.previous_digest), Layout(manifest.trained_spec, manifest.adapter.global_rank)
-    head = {tensor.name: np.array(read_tensor(path, layout, tensor.name)) for tensor in manifest.spec.tensors}
-    return Adapter(adapter.modules, {**adapter.tensors, **head})
 
 
 def _run_of(job: AggregationJob, pool: Executor) -> MapFunction:

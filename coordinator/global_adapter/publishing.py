@@ -66,8 +66,8 @@ def protection_of(manifest: Manifest, state: State) -> ProtectionSummary:
     sites = [client for client in state.clients.values() if client.rounds_contributed]
     claims = [site.profile.privacy for site in sites if site.profile.privacy is not None]
     return ProtectionSummary(
-        secure_aggregation=manifest.aggregation.masked,
-        min_organisations=manifest.aggregation.min_organisations if manifest.aggregation.masked else 0,
+        secure_aggregation=manifest.protection.is_masked,
+        min_organisations=manifest.aggregation.min_organisations if manifest.protection.is_masked else 0,
         num_sites=len(sites),
         num_private_sites=len(claims),
         max_epsilon=max((claim.epsilon for claim in claims), default=None),

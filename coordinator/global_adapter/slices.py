@@ -20,6 +20,7 @@ from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, encoded_pieces
 from raflora.common.lora.core_matrix import as_lora
 from raflora.common.lora.remainder import Precision, QuantizedAdapter, quantize_adapter
+from raflora.common.modes import TrainedParts
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import BlobStore
@@ -102,7 +103,7 @@ class Slices:
 
     async def to_keep(self, adapter_digest: str, rank: int) -> BlobReference:
         """Return a slice for export: always LoRA factors, even if clients train core matrices."""
-        is_another = self._manifest.trains_core or self._manifest.adapter.core
+        is_another = self._manifest.trained_parts is not TrainedParts.FACTORS
         return await self._part(_SliceKey(adapter_digest, rank, is_as_lora=is_another))
 
     async def remainder_of(
@@ -271,6 +272,6 @@ def read_global_adapter(blobs: BlobStore, manifest: Manifest, digest: str) -> Ad
 
 def published_form(manifest: Manifest, adapter: Adapter) -> Adapter:
     """Return the global adapter in its export form: effective LoRA factors, even if clients train core matrices."""
-    if not manifest.trains_core:
+    if manifest.trained_parts is not TrainedParts.CORE:
         return adapter
     return as_lora(adapter, manifest.spec, scaling=manifest.scaling(manifest.adapter.global_rank))

@@ -16,6 +16,7 @@ from raflora.common.lora.adapter import Adapter, Array, Factors, MixedRankAdapte
 from raflora.common.lora.core_matrix import directions, name_of_core
 from raflora.common.lora.head_statistics import output_layer_of
 from raflora.common.lora.target_range import in_standard_units
+from raflora.common.modes import TrainedParts
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
 from raflora.coordinator.aggregation.stacking import canonical
@@ -91,7 +92,7 @@ def warm_adapter(given: GivenAdapter, manifest: Manifest) -> tuple[Adapter, Warm
     usual = initial_adapter(manifest.spec, manifest.adapter.global_rank, manifest.rounds.seed)
     head, added = _head(given, manifest)
     with threadpool_limits(limits=1):  # the result can depend on the number of BLAS threads
-        if manifest.trains_core:
+        if manifest.trained_parts is TrainedParts.CORE:
             cores, kept = _cores(given, manifest)
             adapter = Adapter({}, {**manifest.first_adapter().tensors, **cores, **head})
         else:
@@ -100,7 +101,7 @@ def warm_adapter(given: GivenAdapter, manifest: Manifest) -> tuple[Adapter, Warm
             kept = sum(_square(factors.lora_B) for factors in modules.values())
         total = sum(_square(product_singular_values(*_doubles(f))) for f in given.factors.modules.values())
     lost = round(max(0.0, 1.0 - kept / total), 5) if total else 0.0
-    if manifest.trains_core and lost > MAX_CORE_LOSS:
+    if manifest.trained_parts is TrainedParts.CORE and lost > MAX_CORE_LOSS:
         raise ConfigError(
             f"{given.name}: the method core has fixed bases, in which {100 * lost:.0f} % of this adapter's energy "
             "would be lost; start from the export of a core federation, or use the method raflora"

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from raflora.common.errors import WrongRank, WrongSize
 from raflora.common.lora.statistics_file import StatisticsLayout, check_statistics, decode_statistics, max_count_of
+from raflora.common.modes import TrainedParts
 from raflora.common.privacy.queries import Query, head_size
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.federation.requests import SubmitUpdate
@@ -63,7 +64,7 @@ class UnmaskedUpdates:
         if size_bytes == expected:
             return
         announced = f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced"
-        if manifest.trains_core:
+        if manifest.trained_parts is TrainedParts.CORE:
             cores = f"one core matrix of rank {rank} per layer, in {manifest.adapter.wire_dtype}, is exactly {expected}"
             raise WrongSize(f"{announced}, but {cores}; LoRA factors and core matrices of other ranks are not accepted")
         besides = (
@@ -133,7 +134,7 @@ class StatisticsUploads:
 
     @property
     def _is_masked(self) -> bool:
-        return self._context.known_manifest.aggregation.masked
+        return self._context.known_manifest.protection.is_masked
 
     @property
     def _layout(self) -> StatisticsLayout:

@@ -2,6 +2,7 @@
 
 import structlog
 
+from raflora.common.modes import Protection
 from raflora.common.privacy.noise import total_variance
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.secure_aggregation.messages import read_revealed_shares
@@ -37,7 +38,7 @@ def merge_masked(
     """Return the adapter that results from the sum of the updates, and the mean training loss."""
     for digest in (command.previous_digest, *(c.update.digest for c in command.inputs)):
         blobs.verify(digest)
-    if manifest.aggregation.epsilon:
+    if manifest.protection is Protection.PRIVATE:
         total = noised_total(manifest, closed, blobs, gradient_size(manifest.spec, manifest.adapter.global_rank))
         previous = read_global_adapter(blobs, manifest, command.previous_digest)
         options, momentum = manifest.aggregation.options, stored_momentum(command, manifest, blobs)

@@ -131,7 +131,7 @@ class MaskedRounds:
         """Return a warning for each rank partition that has too few organizations for its sum to be unmasked."""
         state, config = self._context.engine.state, self._context.config.aggregation
         found: list[str] = []
-        if not config.masked or self._context.config.adapter.core:  # no site then trains such ranks
+        if not config.protection.is_masked or self._context.config.adapter.core:  # no site then trains such ranks
             return found
         for low, high in pairwise((0, *state.rank_levels)):
             owners = {organisation_of(c.client_id) for c in state.enrolled_to_train if c.rank >= high}

@@ -3,11 +3,19 @@
 from dataclasses import replace
 
 from raflora.common.lora.statistics_file import StatisticsLayout, decode_statistics
-from raflora.common.privacy.scores import PART, noised_metrics
+from raflora.common.modes import Protection
+from raflora.common.privacy.scores import noised_metrics
 from raflora.common.reports.counts import ClassCounts, class_names, encode_counts
 from raflora.common.reports.data_summary import DataSummary, check_summary
-from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, QUANTITIES, checked_sums
-from raflora.common.reports.sums import LEAKAGE, Sums
+from raflora.common.reports.quantities import (
+    CLASS_COUNTS,
+    DATA_SUMMARY,
+    NOISED_COUNTS,
+    QUANTITIES,
+    checked_sums,
+    from_noised_sum,
+)
+from raflora.common.reports.sums import Sums, add_sums
 from raflora.common.reports.vectors import counts_from, metrics_from, scale_of, summary_from_sums
 from raflora.common.secure_aggregation.report_roster import ReportRoster
 from raflora.common.secure_aggregation.wide_sum import from_wide_words
@@ -31,17 +39,19 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
     assert isinstance(roster, ReportRoster), "not the roster of an evaluation"  # noqa: S101
     words = wide_totals(inputs, [part.size for part in roster.parts])
     sums = {roster.parts[place].name: tuple(from_wide_words(one).tolist()) for place, one in words.items()}
+    is_noised = context.known_manifest.protection is Protection.PRIVATE
     num_examples, metrics = metrics_from(sums, scale_of(model.task, model.labels))
-    counts, counted = None, list[str]()
-    for only in sums.keys() & {PART, LEAKAGE}:  # either comes without metrics
-        members = next(part.members for part in roster.parts if part.name == only).intersection(inputs.vectors)
+    counts = None
+    counted = list[str]()
+    requested = command.masked.quantity
+    if (leading := NOISED_COUNTS.name if is_noised else requested) in sums:  # no metrics count its records
+        members = next(part.members for part in roster.parts if part.name == leading).intersection(inputs.vectors)
         tested = (each.evaluation for each in command.masked.assignments if each.client_id in members)
         num_examples = sum(each.num_examples for each in tested if each)
-        counted = sorted(members) if only == LEAKAGE else []
-    if PART in sums:
-        metrics = noised_metrics(sums[PART], model.task, model.labels)
-    further = {name: sums[name] for name, one in QUANTITIES.items() if one.size and name in sums}
-    totals = [Evaluation(num_examples, metrics, sums=checked_sums(further, num_examples, further))]
+        counted = sorted(members) if requested else []
+    if is_noised and NOISED_COUNTS.name in sums:
+        metrics = noised_metrics(sums[NOISED_COUNTS.name], model.task, model.labels)
+    totals = [Evaluation(num_examples, metrics, sums=_further_sums(sums, num_examples, is_noised=is_noised))]
     withheld = [roster.withheld(inputs.vectors)]
     if CLASS_COUNTS.name in sums:
         num_counted, counts = counts_from(sums[CLASS_COUNTS.name], num_classes, model.task)
@@ -55,6 +65,14 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
     data = _summary(sums, counts, command.statistics_digest, context) if DATA_SUMMARY.name in sums else None
     secure = SecureSum("; ".join(filter(None, withheld)), tuple(counted), data)
     return PublishSums(command.number, command.attempt, secure, tuple(one for one in totals if one.num_examples))
+
+
+def _further_sums(sums: Sums, num_examples: int, *, is_noised: bool) -> Sums:
+    """Return the totals of the quantities without a format of their own. Raises InvalidRequest if one does not fit."""
+    further = {name: sums[name] for name, one in QUANTITIES.items() if one.size and name in sums}
+    if is_noised:
+        return add_sums([from_noised_sum(QUANTITIES[name], values) for name, values in further.items()])
+    return checked_sums(further, num_examples, further)
 
 
 def _summary(

@@ -1,5 +1,6 @@
 """The roster of a secure aggregation round, reconstructed from its members' stored messages."""
 
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer, read_shares
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
@@ -23,14 +24,18 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
             plans.append(offer.plan)
     if opened.kind is Kind.EVALUATE:
         return report_roster(attempt, members, plans, manifest.aggregation.min_organisations)
-    if opened.kind is Kind.STATISTICS or manifest.aggregation.epsilon:
+    if opened.kind is Kind.STATISTICS or manifest.protection is Protection.PRIVATE:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
     num_rounds, num_sites = opened.num_rounds, len(opened.assignments)
     plan = manifest.plan(
         opened.number, "", num_rounds=num_rounds, head=head, training=opened.training, num_sites=num_sites
     )
     return training_roster(
-        attempt, members, plan, manifest.aggregation.min_organisations, has_cores=manifest.adapter.core
+        attempt,
+        members,
+        plan,
+        manifest.aggregation.min_organisations,
+        has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE,
     )
 
 

@@ -139,7 +139,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     async def AuditSites(self, request: pb.AuditSitesRequest, context: _Context) -> pb.AuditSitesResponse:
         """Request a leakage test at all sites, or return its result."""
         explanation, state = await self._execute(RequestAudit(request.again)), self._service.engine.state
-        is_open = state.open is not None and state.open.is_audit
+        is_open = state.open is not None and bool(state.open.quantity)
         if state.wants_audit:
             explanation = "the sites will test the adapter once training has finished, or after `raflora pause`"
         elif not is_open:

@@ -17,11 +17,11 @@ import grpc.aio
 
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.adapter import MAX_AXES, MAX_TENSORS, AdapterSpec, ModuleShape, TensorShape
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.reports.quantities import checked_sums
-from raflora.common.reports.sums import LEAKAGE
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.tasks import SEQ2SEQ
@@ -29,18 +29,17 @@ from raflora.common.text.formatting import plain
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, software_version
-from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
-from raflora.coordinator.federation.rounds import FIRST_AUDIT, Evaluation, Kind, Update
+from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.manifest import sums_reports
+from raflora.coordinator.manifest import sums_reports, trained_parts_of
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
@@ -357,21 +356,23 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
     def _check_capabilities(self, request: pb.JoinRequest) -> None:
         """Raise ProtocolTooOld if the worker lacks a feature that this federation requires."""
         config, lacks = self._service.config, ""
+        protection = config.aggregation.protection
+        parts = trained_parts_of(config)
         if config.adapter.gives_whole_adapter and not request.takes_remainder:
             lacks = "use the full adapter, which this federation distributes (adapter.download)"
-        if config.aggregation.masked and not request.masks_updates:
+        if protection.is_masked and not request.masks_updates:
             lacks = "use secure aggregation, which this federation requires (aggregation.masked)"
-        if make_method(config.aggregation.options).trains_core and not request.trains_cores:
+        if parts is TrainedParts.CORE and not request.trains_cores:
             lacks = "train a core matrix, which this federation requires (aggregation.method)"
-        if config.adapter.core and not request.trains_cores_beside:
+        if parts is TrainedParts.FACTORS_AND_CORE and not request.trains_cores_beside:
             lacks = "train a core matrix alongside its slice, which this federation requires (adapter.core)"
-        if config.adapter.core and config.aggregation.masked and not request.masks_cores:
+        if parts is TrainedParts.FACTORS_AND_CORE and protection.is_masked and not request.masks_cores:
             lacks = (
                 "add core matrices to a secure sum, which this federation requires (adapter.core, aggregation.masked)"
             )
         if sums_reports(config) and not request.sums_reports:
             lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
-        if config.aggregation.epsilon and not request.adds_noised_sums:
+        if protection is Protection.PRIVATE and not request.adds_noised_sums:
             lacks = "send noised sums, which this private federation requires (aggregation.epsilon)"
         start, has_languages = self._service.context.warm_start, config.model.task == SEQ2SEQ and config.model.labels
         if (
@@ -392,8 +393,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     def _evaluation(self, task: Task) -> pb.EvaluationPlan:
         wanted = self._service.config.evaluation
-        if task.attempt >= FIRST_AUDIT:
-            return pb.EvaluationPlan(method=LEAKAGE, match=wanted.match)
+        if task.quantity:
+            return pb.EvaluationPlan(method=task.quantity, match=wanted.match)
         return pb.EvaluationPlan(
             method=wanted.method,
             max_new_tokens=wanted.max_new_tokens if wanted.method == "generation" else 0,
@@ -431,7 +432,10 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
 def evaluation_of(request: pb.SubmitEvaluationRequest, config: CoordinatorConfig) -> Evaluation:
     """Decode an evaluation. Raises InvalidRequest if its class counts or sums do not fit the federation."""
-    sums = checked_sums({one.name: one.values for one in request.sums}, request.num_examples, wanted_sums(config))
+    is_noised = config.aggregation.protection is Protection.PRIVATE  # sums then come only in the secure sum
+    sums = checked_sums(
+        {one.name: one.values for one in request.sums}, request.num_examples, () if is_noised else wanted_sums(config)
+    )
     evaluation = Evaluation(request.num_examples, _metrics_of(request))
     return replace(with_counts(evaluation, request.class_counts, request.counts_status, config), sums=sums)
 

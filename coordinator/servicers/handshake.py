@@ -6,13 +6,20 @@ settings file.
 
 import time
 
-from raflora.common.reports.quantities import CLASS_COUNTS, HEAD_STATISTICS, QUANTITIES, Wording, asked_sums
+from raflora.common.modes import Protection, TrainedParts
+from raflora.common.reports.quantities import (
+    CLASS_COUNTS,
+    HEAD_STATISTICS,
+    QUANTITIES,
+    Wording,
+    asked_sums,
+    quantities_of,
+)
 from raflora.common.tasks import task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
-from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import sums_reports
+from raflora.coordinator.manifest import sums_reports, trained_parts_of
 from raflora.v1 import federation_pb2 as pb
 
 
@@ -21,6 +28,7 @@ def handshake_response(
 ) -> pb.HandshakeResponse:
     """Build the handshake response. The digest is empty until the operator or the first worker has set it."""
     ranks = config.ranks
+    parts = trained_parts_of(config)
     has_head = task_spec(config.model.task).has_head and bool(config.adapter.modules_to_save)
     return pb.HandshakeResponse(
         protocol=protocol,
@@ -32,8 +40,8 @@ def handshake_response(
         rank_levels=sorted(set(ranks.levels)),  # only the `cycle` and `hardware` policies have levels
         memory_share=ranks.memory_share,
         hands_out_remainder=config.adapter.gives_whole_adapter,
-        trains_core=make_method(config.aggregation.options).trains_core,
-        trains_core_beside=config.adapter.core,
+        trains_core=parts is TrainedParts.CORE,
+        trains_core_beside=parts is TrainedParts.FACTORS_AND_CORE,
         wants_statistics=has_head and config.adapter.head == "closed-form",
         wants_reports=True,
         wants_sums=wanted_sums(config),
@@ -55,31 +63,37 @@ def handshake_response(
 
 
 def wanted_sums(config: CoordinatorConfig) -> list[str]:
-    """Return the names of the quantities that SubmitEvaluationRequest.sums may hold."""
-    if config.aggregation.epsilon:
-        return []
-    return [name for name, one in QUANTITIES.items() if one.size and task_spec(config.model.task).target in one.targets]
+    """Return the names of the quantities without a format of their own that this federation adds up."""
+    return [one.name for one in quantities_of(config.model.task, config.aggregation.protection) if one.size]
 
 
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     """List everything that a federation with these settings asks a site to send."""
     asked, preprocessing = handshake_response(config, ""), disclosure.describe_preprocessing(config.model.task)
-    if asked.epsilon:
-        noised = disclosure.describe_noised_sums(has_head=asked.wants_statistics, has_counts=True)
+    protection = config.aggregation.protection
+    names = asked_sums(
+        config.model.task,
+        statistics=asked.wants_statistics,
+        reports=True,
+        others=asked.wants_sums,
+        protection=protection,
+    )
+    sums = [QUANTITIES[name] for name in names]
+    if protection is Protection.SECURE and not asked.sums_reports:
+        sums = [one for one in sums if one is HEAD_STATISTICS or not one.is_sensitive]
+    wording = Wording(config.model.task, "a site has", CLASS_COUNTS in sums, is_summed=asked.sums_reports)
+    if protection is Protection.PRIVATE:
+        noised = disclosure.describe_noised_sums(has_head=asked.wants_statistics)
+        noised += (one.words(wording) for one in sums if one is not HEAD_STATISTICS)
         how = f"with the noise that the site's budget requires; {disclosure.SUMMED.format(asked.min_organisations)}"
         rest = disclosure.MASKING, f"{preprocessing} (if the site's policy allows)", disclosure.PROGRESS
         return [*(f"{words}, {how}" for words in noised), *rest, disclosure.TECHNICAL]
-    names = asked_sums(config.model.task, statistics=asked.wants_statistics, reports=True, others=asked.wants_sums)
-    sums = [QUANTITIES[name] for name in names]
-    if asked.min_organisations and not asked.sums_reports:
-        sums = [one for one in sums if one is HEAD_STATISTICS or not one.is_sensitive]
     update = disclosure.describe_update(
         trains_core=asked.trains_core,
         has_extra_core=asked.trains_core_beside,
         modules_to_save=config.adapter.modules_to_save,
         fewest=asked.min_organisations,
     )
-    wording = Wording(config.model.task, "a site has", CLASS_COUNTS in sums, is_summed=asked.sums_reports)
     optional = (
         *((one.words(wording), True) for one in sums),
         (preprocessing, bool(task_spec(config.model.task).processor)),
@@ -88,7 +102,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     )
     return [
         f"in each round, {update}",
-        *([disclosure.MASKING] if asked.min_organisations else []),
+        *([disclosure.MASKING] if protection.is_masked else []),
         *(f"{words} (if the site's policy allows)" for words, is_asked in optional if is_asked),
         *(["metrics, counts and summaries only in secure sums, unless a site chooses otherwise"] * asked.sums_reports),
         disclosure.PROGRESS,

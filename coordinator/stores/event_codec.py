@@ -6,15 +6,18 @@ with an error that names them.
 
 import json
 from dataclasses import replace
-from typing import Any, get_args
+from typing import Any, TypeVar, get_args
 
 from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import CorruptStore
-from raflora.coordinator.federation.events import Event
-from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.common.reports.sums import LEAKAGE
+from raflora.coordinator.federation.events import Event, RoundOpened
+from raflora.coordinator.federation.rounds import FIRST_REQUESTED_ATTEMPT, Kind, OpenRound, RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.stores.entry import Entry
+
+_Round = TypeVar("_Round", RoundOpened, OpenRound)
 
 _KINDS: dict[str, TypeAdapter[Event]] = {kind.__name__: TypeAdapter(kind) for kind in get_args(Event)}
 _STATE = TypeAdapter(State)
@@ -65,6 +68,8 @@ _OMITTED_DEFAULTS = (
     ',"wants_audit":false,"audits":[],"retrainings":[]',
     ',"retraining":null',
     ',"unit":""',
+    ',"quantity":""',
+    f',"quantity":"{LEAKAGE}"',  # see `_with_quantity`
 )
 
 
@@ -86,7 +91,7 @@ def event_of(entry: Entry) -> Event:
     except ValidationError as error:
         raise CorruptStore(f"journal entry {entry.sequence}: not a {entry.kind} {_describe_mismatch(error)}") from None
     _check_round_trip(entry.body, _without_defaults(kind.dump_json(event)), f"journal entry {entry.sequence}")
-    return event
+    return _with_quantity(event) if isinstance(event, RoundOpened) else event
 
 
 def snapshot_of(state: State) -> str:
@@ -105,7 +110,13 @@ def state_of(snapshot: str) -> State:
     except ValidationError as error:
         raise CorruptStore(f"journal snapshot: not a state {_describe_mismatch(error)}") from None
     _check_round_trip(snapshot, snapshot_of(state), "journal snapshot")
-    return state
+    return state if state.open is None else replace(state, open=_with_quantity(state.open))
+
+
+def _with_quantity(opened: _Round) -> _Round:
+    """Restore the quantity of a leakage test, whose stored form has only the attempt number."""
+    is_leakage_test = opened.kind is Kind.EVALUATE and opened.attempt >= FIRST_REQUESTED_ATTEMPT and not opened.quantity
+    return replace(opened, quantity=LEAKAGE) if is_leakage_test else opened
 
 
 def _without_defaults(content: bytes) -> str:

@@ -1,5 +1,6 @@
 """What a private federation can say about its model: the noised score, and whether the data are too few. Pure."""
 
+from raflora.common.modes import Protection
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.privacy.scores import CHANCE, LOW, describe_score
 from raflora.common.recipe.rules import step_signal
@@ -31,7 +32,7 @@ def size_warning(manifest: Manifest | None, state: State) -> str:
     sites = state.enrolled_to_train
     if (
         manifest is None
-        or not manifest.aggregation.epsilon
+        or manifest.protection is not Protection.PRIVATE
         or state.round
         or len(sites) < state.known_rules.min_clients
     ):

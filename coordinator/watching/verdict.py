@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from math import isnan, sqrt
 
+from raflora.common.modes import Protection
 from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.rounds import RoundRecord
@@ -90,7 +91,7 @@ def _advice_without_scores(state: State) -> str:
         return "set rounds.evaluate_every = 1 and restart the coordinator"
     if all(record.evaluated_at is None for record in state.history):
         return ""
-    if state.known_rules.epsilon:
+    if state.known_rules.protection is Protection.PRIVATE:
         return 'too few sites have test records and policy.privacy.metrics = "noised"; run `raflora evaluate`'
     return "no site has test records and a policy that lets it report on them; run `raflora evaluate` on other records"
 

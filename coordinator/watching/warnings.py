@@ -7,6 +7,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from raflora.common.modes import Protection
 from raflora.coordinator.aggregation.clipping import Clipped, describe_change
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.report import RankPartition, RoundReport
@@ -54,7 +55,8 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
         warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else "the federation paused itself")
     signs = (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
     found = [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
-    return sorted(found, key=lambda sentence: not (rules and rules.epsilon and sentence.startswith(NO_BETTER)))
+    is_private = rules is not None and rules.protection is Protection.PRIVATE
+    return sorted(found, key=lambda sentence: not (is_private and sentence.startswith(NO_BETTER)))
 
 
 def _unmeasured(state: State) -> Iterator[str]:

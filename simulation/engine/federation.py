@@ -29,6 +29,7 @@ from raflora.common.lora.statistics_file import (
     secure_values,
 )
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.modes import Protection
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
@@ -56,7 +57,7 @@ from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
 from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
-from raflora.coordinator.global_adapter.merging import change_rule
+from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
 from raflora.coordinator.manifest import Manifest
@@ -109,7 +110,7 @@ class Setup:
     def sends_statistics(self) -> bool:
         """Whether the clients offer head statistics. As in the service, custom scripts and DP-SGD sites do not."""
         can_collect = self.has_builtin_training and isinstance(self.work, StatisticsWork)
-        uses_dp_sgd = self.is_private and not self.manifest.aggregation.epsilon
+        uses_dp_sgd = self.is_private and self.manifest.protection is not Protection.PRIVATE
         return self.manifest.closed_form_layer is not None and can_collect and not uses_dp_sgd
 
 
@@ -175,11 +176,13 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     adapter = manifest.first_adapter()
     driver = _FederationDriver(setup, Checkpoint(State(), 0.0, adapter))
     rules = replace(manifest.rules, masks_updates=False)
-    rules = replace(rules, min_organisations=0) if rules.epsilon else rules  # one client stands for a trusted curator
+    has_noised_sums = manifest.protection is Protection.PRIVATE
+    if has_noised_sums:
+        rules = replace(rules, min_organisations=0)  # one client stands for a trusted curator
     driver.ask(Initialize(rules, digest_of(manifest.content), digest_of(encode(adapter))))
     driver.ask(Pause())  # otherwise the first round would invite only the clients that joined first
     for client in setup.population:
-        claim = claim_of(setup.privacy, client.num_examples) if rules.epsilon else None
+        claim = claim_of(setup.privacy, client.num_examples) if has_noised_sums else None
         profile = Profile(client.rank, client.num_examples, privacy=claim, sends_statistics=setup.sends_statistics)
         driver.ask(Join(client.client_id, client.client_id, profile))
     driver.ask(Resume())
@@ -231,7 +234,7 @@ class _FederationDriver:
         """Run one attempt of the open round, until it is published or aborted."""
         opened = self.checkpoint.state.open
         assert opened is not None, "a federation that is not over has a round open"  # noqa: S101
-        if self._setup.manifest.aggregation.epsilon:
+        if self._setup.manifest.protection is Protection.PRIVATE:
             self._add_noised_sums(opened, callbacks)
             return
         if opened.kind is Kind.STATISTICS:
@@ -279,7 +282,7 @@ class _FederationDriver:
         assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
         try:
             contents, layout = self._statistics(opened, layer, callbacks), manifest.statistics_layout
-            if manifest.aggregation.masked:
+            if manifest.protection.is_masked:
                 words = (to_wide_words(secure_values(content, layout, "a client"), 1) for content in contents)
                 total, impurities = from_secure_sum(from_wide_words(reduce(np.add, words)), layout)
             else:
@@ -304,7 +307,7 @@ class _FederationDriver:
         for assignment in opened.assignments:
             client, got = clients[assignment.client_id], for_rank(assignment.rank)
             token, name = self._claim(opened, assignment, got.digest), client.client_id
-            task = StatisticsTask(client, got.adapter, layer, 1 if manifest.aggregation.masked else MIN_CLASS_RECORDS)
+            task = StatisticsTask(client, got.adapter, layer, 1 if manifest.protection.is_masked else MIN_CLASS_RECORDS)
             content = encode_statistics(work.collect(task), layout)
             statistics = decode_statistics(content, layout, name)
             check_statistics(statistics, max_count_of(manifest.model.task, client.num_examples), name)
@@ -407,7 +410,7 @@ class _FederationDriver:
             training_seconds=trained.seconds,
         )
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
-        if manifest.aggregation.masked:
+        if manifest.protection.is_masked:
             self._trained[client_id] = task, received
         examples, scaling = task.client.num_examples, task.scaling
         steps, core_steps = manifest.steps(examples), manifest.core_steps(examples)
@@ -446,7 +449,7 @@ class _FederationDriver:
             run = setup.work.run if isinstance(setup.work, ParallelWork) else map
             previous, earlier = self.checkpoint.adapter, self.checkpoint.earlier
             momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
-            if setup.manifest.aggregation.masked:
+            if setup.manifest.protection.is_masked:
                 trained = {each.client_id: self._trained[each.client_id] for each in inputs}
                 total = total or secure_sum(setup.manifest, Attempt("", command.number, command.attempt), trained)
                 merged = apply_sum(previous, total, options, state.rank_levels, momentum)
@@ -454,9 +457,7 @@ class _FederationDriver:
                 merged = aggregate_adapters(
                     previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum
                 )
-            if command.freezes_head:
-                head = {tensor.name: previous.tensors[tensor.name] for tensor in setup.manifest.spec.tensors}
-                merged = replace(merged, adapter=Adapter(merged.adapter.modules, {**merged.adapter.tensors, **head}))
+            merged = finish_round(merged, command, setup.manifest, state.rank_levels, previous.tensors.__getitem__)
             digest = digest_of(encode(merged.adapter))
             base = accumulated(self.checkpoint.base, merged.base_changes)
             report = merged.report

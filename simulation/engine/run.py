@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raflora.common.errors import ConfigError, NotFinite, WrongRank
+from raflora.common.modes import Protection
 from raflora.common.settings import Section
 from raflora.coordinator.config import (
     AdapterConfig,
@@ -309,7 +310,7 @@ class _RunObserver:
         rounds, global_rank = self._run.experiment.rounds, self.setup.manifest.adapter.global_rank
         is_tuning = self._run.key.stage == TUNING
         if number == rounds.num_rounds:
-            is_one_rank = is_tuning or rounds.validates or self.setup.manifest.aggregation.epsilon
+            is_one_rank = is_tuning or rounds.validates or self.setup.manifest.protection is Protection.PRIVATE
             others = () if is_one_rank else (client.rank for client in self.setup.population)
             return tuple(sorted({*others, global_rank}))
         has_curve = not is_tuning and (number > 0 or (rounds.validates and rounds.evaluate_every < rounds.num_rounds))

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter
+from raflora.common.modes import TrainedParts
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member
 from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in, training_roster
@@ -20,7 +21,9 @@ def secure_sum(manifest: Manifest, attempt: Attempt, trained: Mapping[str, Train
     """Return what a coordinator would unmask. Each client is an organization. Raises InvalidRequest for too few."""
     members = [_member(manifest, *trained[client_id]) for client_id in sorted(trained)]
     plan, fewest = next(iter(trained.values()))[0].plan, manifest.aggregation.min_organisations
-    roster = training_roster(attempt, members, plan, fewest, has_cores=manifest.adapter.core)
+    roster = training_roster(
+        attempt, members, plan, fewest, has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
+    )
     totals: dict[int, Words] = {}
     for client_id, (task, update) in trained.items():
         segments: dict[int, list[Words]] = {}

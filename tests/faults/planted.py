@@ -18,8 +18,8 @@ import raflora.coordinator.federation.step as steps
 import raflora.coordinator.stores.blobs
 import raflora.coordinator.stores.database
 import raflora.coordinator.stores.upload_slot
-import raflora.worker.agent.assignment
 import raflora.worker.agent.run
+import raflora.worker.agent.tasks.runner
 from raflora.common.errors import TooBusy
 from raflora.common.system.durable import sync
 from raflora.common.system.failpoints import reach
@@ -173,7 +173,7 @@ def _tells_nobody_what_leaves() -> None:
     async def record(*_: Any) -> None:
         pass
 
-    _put(raflora.worker.agent.assignment, "record_egress", record)
+    _put(raflora.worker.agent.tasks.runner, "record_egress", record)
 
 
 def _makes_a_new_key_at_every_start() -> None:

@@ -20,9 +20,9 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.secure_aggregation import merging
 from raflora.worker import egress
 from raflora.worker.agent.loop import Agent
-from raflora.worker.agent.privacy.assignments import NoisedSum
 from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
+from raflora.worker.agent.tasks.runner import TaskRunner
 from raflora.worker.config import WorkerConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -82,21 +82,21 @@ async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(
     """Two sites share their noise, one adds its own, and one has no budget. Site a crashes once after it has paid."""
     monkeypatch.chdir(tmp_path)
     task, noises, crashed = "sequence-classification", [], asyncio.Event()
-    unmask, send = merging.noised_total, NoisedSum._send
+    unmask, send = merging.noised_total, TaskRunner._upload
 
     def measuring(*arguments):
         total = unmask(*arguments)
         noises.append((total.values - sum(np.fromfile(f"{name}/exact-sum-train") for name in "abcd"), total.variance))
         return total
 
-    async def crashing(self, path, blob):
-        if self._task.round == 1 and path.parent.name == "a" and not crashed.is_set():
+    async def crashing(self, upload):
+        if upload.update.task.round == 1 and upload.path.parent.name == "a" and not crashed.is_set():
             crashed.set()
             await asyncio.Future()
-        await send(self, path, blob)
+        await send(self, upload)
 
     monkeypatch.setattr(merging, "noised_total", measuring)
-    monkeypatch.setattr(NoisedSum, "_send", crashing)
+    monkeypatch.setattr(TaskRunner, "_upload", crashing)
     monkeypatch.setattr(Agent, "leave", lambda _: asyncio.sleep(0))  # a crash, unlike a cancellation, tells nobody
     config = await founded(task, tmp_path, capsys, "rounds.min_clients=4", "rounds.quorum=4")
     async with serving(config):

@@ -17,7 +17,7 @@ from raflora.common.reports.calibration import fitted_temperature, tempered_loss
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counting import count_entities, softmax
 from raflora.common.reports.data_summary import WITHHELD, DataSummary
-from raflora.common.reports.quantities import QUANTITIES, checked_sums
+from raflora.common.reports.quantities import QUANTITIES, SWITCHED, checked_sums
 from raflora.common.reports.sums import add_sums
 from raflora.common.reports.vectors import (
     counts_from,
@@ -44,6 +44,7 @@ MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("q
 HANDSHAKE = HandshakeResult(
     1, "notes", MODEL, wants_statistics=True, wants_reports=True, wants_sums=("calibration", "leakage")
 )
+SWITCHED_NAMES = tuple(one.name for one in SWITCHED)
 
 
 def site(folder: Path, **policy: Any) -> WorkerConfig:
@@ -51,7 +52,7 @@ def site(folder: Path, **policy: Any) -> WorkerConfig:
     return WorkerConfig.model_validate(settings)
 
 
-@pytest.mark.parametrize("name", QUANTITIES)
+@pytest.mark.parametrize("name", SWITCHED_NAMES)
 def test_a_declaration_yields_the_switch_the_consent_and_the_egress_mark(tmp_path: Path, name: str) -> None:
     key = f"may_send_{name}"
     assert name in offered_reports(site(tmp_path), HANDSHAKE).sent
@@ -62,7 +63,7 @@ def test_a_declaration_yields_the_switch_the_consent_and_the_egress_mark(tmp_pat
     assert name not in offered_reports(site(tmp_path, **{key: True}, privacy={"epsilon": 8}), HANDSHAKE).sent
     others = "".join(one.mark for one in QUANTITIES.values() if one.name != name)
     egress.record(tmp_path, egress.EgressEntry(kind="join", words=others), time="2026-01-01T00:00:00+00:00")
-    assert set(offered_reports(site(tmp_path), HANDSHAKE).sent) == QUANTITIES.keys() - {name}
+    assert set(offered_reports(site(tmp_path), HANDSHAKE).sent) == set(SWITCHED_NAMES) - {name}
     assert name in offered_reports(site(tmp_path, **{key: True}), HANDSHAKE).sent
 
 
@@ -73,7 +74,7 @@ def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_su
     )
     assert "policy.may_send_own_results=false" in consent_settings(site(tmp_path), secure)
     assert "with each evaluation, a data summary" in " ".join(upload_lines(config, secure))
-    assert offered_reports(config, secure).sent == tuple(QUANTITIES)
+    assert offered_reports(config, secure).sent == SWITCHED_NAMES
     assert offered_reports(config, replace(secure, sums_reports=False)).sent == ("head_statistics",)
 
 

@@ -7,9 +7,10 @@ from functools import cached_property
 
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.core_matrix import core_spec, slice_and_core_spec
+from raflora.common.lora.core_matrix import slice_spec, update_spec
 from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.lora.target_range import TargetRange
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.telemetry.trackers import Trackers
@@ -49,15 +50,23 @@ class JoinTerms:
     scale: TargetRange | None = None  # of a regression's metrics in them
     has_noised_sums: bool = False  # the federation is private
 
+    @property
+    def protection(self) -> Protection:
+        """What the coordinator sees of this site's updates."""
+        return Protection.of(is_masked=self.min_organisations > 0, is_noised=self.has_noised_sums)
+
+    @property
+    def trained_parts(self) -> TrainedParts:
+        """What this site trains."""
+        return TrainedParts.of(trains_core=self.trains_core, has_extra_core=self.extra_core_rank > 0)
+
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice of this rank."""
-        return Layout(core_spec(self.spec, rank) if self.trains_core else self.spec, rank, self.wire_dtype)
+        return Layout(slice_spec(self.spec, self.trained_parts, rank), rank, self.wire_dtype)
 
     def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update of this rank."""
-        if not self.extra_core_rank:
-            return self.layout(rank)
-        return Layout(slice_and_core_spec(self.spec, self.extra_core_rank), rank, self.wire_dtype)
+        return Layout(update_spec(self.spec, self.trained_parts, self.extra_core_rank or rank), rank, self.wire_dtype)
 
 
 @dataclass(frozen=True)
@@ -87,15 +96,22 @@ class WorkerContext:
         """The transport for slices, remainders and updates."""
         return Transfers(self.client, self.config.coordinator.store)
 
+    @cached_property
+    def egress_count(self) -> egress.EgressCount:
+        """The counter of the results that this site has sent."""
+        return egress.EgressCount(self.config.state_dir)
+
+    def timestamp(self) -> str:
+        """Return the current time for an entry in a log or in the ledger."""
+        return datetime.fromtimestamp(self.clock.wall_time(), UTC).isoformat(timespec="seconds")
+
 
 async def record_egress(context: WorkerContext, departure: egress.EgressEntry) -> None:
     """Durably record in the egress log what is about to leave the site."""
-    time = datetime.fromtimestamp(context.clock.wall_time(), UTC).isoformat(timespec="seconds")
     signer = (tls.certificate, tls.key) if (tls := context.client.tls_credentials) else (None, None)
-    await asyncio.to_thread(egress.record, context.config.state_dir, departure, time=time, signer=signer)
+    await asyncio.to_thread(egress.record, context.config.state_dir, departure, time=context.timestamp(), signer=signer)
 
 
 async def record_refusal(context: WorkerContext, refusal: egress.Refusal) -> None:
     """Durably record a refused request in the refusal log."""
-    time = datetime.fromtimestamp(context.clock.wall_time(), UTC).isoformat(timespec="seconds")
-    await asyncio.to_thread(egress.record_refusal, context.config.state_dir, refusal, time=time)
+    await asyncio.to_thread(egress.record_refusal, context.config.state_dir, refusal, time=context.timestamp())

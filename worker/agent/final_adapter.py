@@ -5,6 +5,7 @@ import structlog
 from raflora.common.errors import AdapterMismatch, RafloraError
 from raflora.common.lora.codec import Layout
 from raflora.common.lora.remainder import RemainderLayout
+from raflora.common.modes import TrainedParts
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.guard import validation
 from raflora.worker.agent.messages import FinalAdapter
@@ -27,7 +28,7 @@ async def deliver_final_adapter(context: WorkerContext, terms: JoinTerms, result
 async def fetch_result(context: WorkerContext, terms: JoinTerms, result: FinalAdapter) -> Evaluate:
     """Download the final adapter and return a request that points to it. Raises AdapterMismatch if it is invalid."""
     validation.check_result(result)
-    most = terms.global_rank if terms.trains_core else terms.max_rank
+    most = terms.global_rank if terms.trained_parts is TrainedParts.CORE else terms.max_rank
     if not 1 <= result.lora_rank <= most:
         raise AdapterMismatch(f"result: rank {result.lora_rank}; 1 to {most} is expected")
     expected = {"slice": (result.adapter, Layout(terms.spec, result.lora_rank, terms.wire_dtype).size_bytes)}

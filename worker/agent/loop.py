@@ -42,17 +42,16 @@ from raflora.common.errors import (
 )
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import WireDtype
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
-from raflora.common.reports.sums import LEAKAGE
 from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.file_stamp import NO_FILE, FileStamp, file_stamp_of
 from raflora.common.version import is_older, software_version
 from raflora.worker import egress
-from raflora.worker.agent.assignment import NOTHING_TO_EVALUATE, Assignment
-from raflora.worker.agent.audit_assignment import LeakageAssignment
+from raflora.worker.agent import notices
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.agent.drift_store import delete_drift_files
 from raflora.worker.agent.final_adapter import deliver_final_adapter
@@ -73,23 +72,21 @@ from raflora.worker.agent.messages import (
     JoinResult,
     RankProfile,
     Task,
-    TaskKind,
     printable,
 )
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
-from raflora.worker.agent.privacy.assignments import NoisedEvaluation, NoisedSum, check_private_site
 from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.agent.privacy.ledger import unit_of
+from raflora.worker.agent.privacy.spending import check_private_site
 from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_probe
-from raflora.worker.agent.report_assignment import SummedEvaluation
 from raflora.worker.agent.result_cache import compute_data_stamp
 from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
-from raflora.worker.agent.statistics_assignment import StatisticsAssignment
 from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_script
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
+from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
+from raflora.worker.agent.tasks.runner import TaskRunner
 from raflora.worker.trainer_protocol import Load, Loaded
 
-LEAVE_SECONDS = 5.0
 _SHORTEST_POLL_SECONDS = 1.0  # minimum poll interval, even if the coordinator answers at once without a task
 _WORKER_ERROR = "worker_error"  # an unexpected exception; only its type name is reported
 # Failure reasons whose messages may be sent to the coordinator. These messages come from the coordinator itself, or are
@@ -150,7 +147,6 @@ class Agent:
         self._data_stamp = ""
         self._opt_outs = NO_FILE  # the stamp of `data.opt_out` before the data was loaded
         self._shared_refusal: RafloraError | None = None  # a refusal whose full message goes to the operator
-        self._egress_count = egress.EgressCount(context.config.state_dir)
         self._personalization = PersonalizationScheduler(context)
 
     async def run(self) -> None:
@@ -193,7 +189,7 @@ class Agent:
         if self._federation:  # the calling task's log context does not have the federation name
             structlog.contextvars.bind_contextvars(federation=self._federation)
         try:
-            await self._context.client.leave(LEAVE_SECONDS)
+            await notices.send_leave(self._context)
             log.info("left the federation")
         except RafloraError as error:
             log.info("left without a goodbye", why=str(error))
@@ -228,9 +224,9 @@ class Agent:
         await self._refuse_unless(lambda: policy.check_base_model(config.policy, digest, "model.path"))
         what = "test" if config.evaluator else "training"
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
-        if handshake.epsilon and not config.evaluator:
+        if handshake.protection is Protection.PRIVATE and not config.evaluator:
             await self._refuse_unless(lambda: check_private_site(config, handshake.epsilon), is_shared=True)
-        elif handshake.min_organisations and not config.evaluator:
+        elif handshake.protection is Protection.SECURE and not config.evaluator:
             reported = reported_examples(config.policy, examples)  # the refusal message reveals this count
             await self._refuse_unless(lambda: policy.check_batches(reported, handshake.batch_size), is_shared=True)
         return settled.on(loaded), loaded
@@ -246,44 +242,40 @@ class Agent:
 
     async def _join(self, handshake: HandshakeResult, settled: ResolvedConfig, loaded: Loaded) -> JoinTerms:
         config, certificates = settled.config, self._context.client.tls_credentials
-        if handshake.min_organisations and certificates is not None and certificates.key is not None:
+        if handshake.protection.is_masked and certificates is not None and certificates.key is not None:
             private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
         spec = AdapterSpec(
             tuple(ModuleShape(*module) for module in loaded.modules),
             tuple(TensorShape(*tensor) for tensor in loaded.tensors),
         )
-        if handshake.trains_core:
+        if handshake.trained_parts is TrainedParts.CORE:
             await self._refuse_unless(lambda: policy.check_core(config.policy, spec, handshake.model.global_rank))
         if handshake.sums_reports and not is_summing(config, handshake):
             await self._refuse_unless(lambda: check_is_in_no_group(config.state_dir))
+        is_private = handshake.protection is Protection.PRIVATE
         offer = await asyncio.to_thread(offered_reports, config, handshake)
         layer = offered_layer(config, handshake, spec, offer)
         max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
-        profile = _profile_of(
-            settled, loaded, max_rank, sends_statistics=layer is not None, of_sums=bool(handshake.epsilon)
-        )
+        profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None, of_sums=is_private)
         data, summed = summary_to_send(offer, config.policy, loaded.summary), None
         if (sums := is_summing(config, handshake)) and (
             summed := summary_to_sum(offer, config.policy, loaded.summary, handshake)
         ):
             data = DataSummary(test_digest=summed.test_digest, status=CountsStatus.SUMMED.value)
-        data = (
-            DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if handshake.epsilon and data is None else data
-        )
+        data = DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if is_private and data is None else data
         used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing)
-        enrolment = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
-        await record_egress(self._context, _join_entry(enrolment, offer.marks))
-        place = await self._context.retrier.run(lambda: self._context.client.join(enrolment))
-        await self._refuse_unless(lambda: validation.check_join_result(place))
-        await self._refuse_unless(lambda: policy.check_manifest(config.policy, place.manifest_digest))
+        details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
+        joined = await notices.send_join(self._context, details, _join_entry(details, offer.marks))
+        await self._refuse_unless(lambda: validation.check_join_result(joined))
+        await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))
         terms = JoinTerms(
             spec=spec,
-            manifest_digest=place.manifest_digest,
-            wire_dtype=WireDtype(place.wire_dtype),
+            manifest_digest=joined.manifest_digest,
+            wire_dtype=WireDtype(joined.wire_dtype),
             max_rank=profile.max_rank,
             num_examples=loaded.num_examples,
             num_test_examples=loaded.num_test_examples,
-            heartbeat_seconds=place.heartbeat_seconds,
+            heartbeat_seconds=joined.heartbeat_seconds,
             global_rank=handshake.model.global_rank,
             data_stamp=self._data_stamp,
             min_organisations=handshake.min_organisations,
@@ -296,29 +288,29 @@ class Agent:
             is_summing=sums,
             summary=summed,
             scale=scale_of(handshake.model.task, handshake.model.labels) if sums else None,
-            has_noised_sums=bool(handshake.epsilon),
+            has_noised_sums=is_private,
         )
-        self._log_join(handshake, place, terms, loaded)
+        self._log_join(handshake, joined, terms, loaded)
         return terms
 
-    def _log_join(self, handshake: HandshakeResult, place: JoinResult, terms: JoinTerms, loaded: Loaded) -> None:
+    def _log_join(self, handshake: HandshakeResult, joined: JoinResult, terms: JoinTerms, loaded: Loaded) -> None:
         certificates = self._context.client.tls_credentials
-        size_bytes = terms.layout(place.lora_rank).size_bytes
+        size_bytes = terms.layout(joined.lora_rank).size_bytes
         more = {"computes_with": f"all {terms.global_rank} ranks"} if handshake.gives_whole_adapter else {}
-        if handshake.min_organisations and certificates is not None and certificates.certificate is not None:
+        if handshake.protection.is_masked and certificates is not None and certificates.certificate is not None:
             more["own_key"] = read_certificate(certificates.certificate).key_digest  # for the other sites' policies
         log.info(
             "joined",
-            rank=place.lora_rank,
-            why=place.rank_reason,
+            rank=joined.lora_rank,
+            why=joined.rank_reason,
             examples=loaded.num_examples,
             adapter_kb=round(size_bytes / 1000, 1),
             device=loaded.device,
             **more,
         )
-        for warning in place.warnings:
+        for warning in joined.warnings:
             log.warning("the coordinator warns", why=warning)
-        self._log_status(place.status_sentence)
+        self._log_status(joined.status_sentence)
 
     async def _serve(self, terms: JoinTerms) -> None:
         """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
@@ -360,8 +352,7 @@ class Agent:
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
         try:
-            await self._check_budget(task)
-            outcome = await _assignment_for(task, terms)(self._context, terms, task).carry_out()
+            outcome = await TaskRunner(self._context, terms, task).run()
         except (LeaseLost, LeaseSuperseded) as error:
             log.info("dropped", why=str(error))
             return False
@@ -383,34 +374,17 @@ class Agent:
         return True
 
     async def _report_failure(self, task: Task, reason: str, message: str, *, is_upload: bool = False) -> None:
-        client, retrier = self._context.client, self._context.retrier
         log.warning("task failed", round=task.round, reason=reason, message=message)
         message = printable(message)
         if reason in _REFUSED:
             await record_refusal(self._context, egress.Refusal(reason, message, task.round, task.attempt))
         reported = _message_or_placeholder(message if reason in _SHAREABLE_REASONS else "")
-        departure = egress.EgressEntry(
-            kind="failure",
-            round=task.round,
-            attempt=task.attempt,
-            lora_rank=task.lora_rank,
-            words=f"{reason}: {reported}",
-        )
         try:
-            await record_egress(self._context, departure)
-            await retrier.run(lambda: client.fail_task(task.lease_token, reason, reported, is_upload=is_upload))
+            await notices.send_failure(self._context, task, reason, reported, is_upload=is_upload)
         except _WORKER_LEVEL_ERRORS:
             raise
         except RafloraError as error:
             log.info("the coordinator wants that task no more", why=str(error))
-
-    async def _check_budget(self, task: Task) -> None:
-        """Raise PolicyRefused if an egress limit is reached. A secure aggregation round in progress may finish."""
-        site_policy = self._context.config.policy
-        is_begun = task.masked is not None and task.masked.step is not MaskedStep.WORK
-        if policy.has_budget(site_policy) and not is_begun:
-            spent = await asyncio.to_thread(self._egress_count.spent, self._context.clock.wall_time())
-            policy.check_budget(site_policy, task, spent)
 
     async def _refuse_unless(self, check: Callable[[], None], *, is_shared: bool = False) -> None:
         """Run a check. If it fails, record the refusal and re-raise the error.
@@ -434,24 +408,13 @@ class Agent:
         may_share = error is self._shared_refusal or reason in _SHAREABLE_REASONS - {"policy_refused"}
         report = f"{reason}: {_message_or_placeholder(message if may_share else '')}"
         with suppress(RafloraError, OSError):  # a failure to report must not hide the original error
-            await record_egress(self._context, egress.EgressEntry(kind="failure", words=report))
-            await self._context.client.leave(LEAVE_SECONDS, report)
+            await notices.send_leave(self._context, report)
 
     def _log_status(self, status: str) -> None:
         """Log why the worker is waiting, unless the status is unchanged."""
         if status and status != self._last_status:
             log.info("waiting", why=status)
         self._last_status = status
-
-
-def _assignment_for(task: Task, terms: JoinTerms) -> type[Assignment]:
-    if task.kind is TaskKind.EVALUATE and task.evaluation.method == LEAKAGE:
-        return LeakageAssignment
-    if task.kind is TaskKind.EVALUATE:
-        return Assignment if not terms.is_summing else NoisedEvaluation if terms.has_noised_sums else SummedEvaluation
-    return (
-        NoisedSum if terms.has_noised_sums else StatisticsAssignment if task.kind is TaskKind.STATISTICS else Assignment
-    )
 
 
 def _message_or_placeholder(message: str) -> str:
@@ -477,16 +440,16 @@ def _profile_of(
     )
 
 
-def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
-    profile, spec = enrolment.profile, enrolment.spec
+def _join_entry(details: JoinDetails, offers: str) -> egress.EgressEntry:
+    profile, spec = details.profile, details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
     more += HEAD_STATISTICS.mark if profile.sends_statistics else ""
     more += offers
-    if enrolment.preprocessing is not None:
-        settings = (f"{name} {value!r}" for name, value in vars(enrolment.preprocessing).items() if value)
+    if details.preprocessing is not None:
+        settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)
         more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
-    more += "".join(f"; {what} {digest}" for what, digest in enrolment.reading.items())
+    more += "".join(f"; {what} {digest}" for what, digest in details.reading.items())
     more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
     more += f" per {profile.privacy.unit}" if profile.privacy and profile.privacy.unit else ""
     if (measured := profile.measured) is not None:
@@ -496,10 +459,10 @@ def _join_entry(enrolment: JoinDetails, offers: str) -> egress.EgressEntry:
         )
     return egress.EgressEntry(
         kind="join",
-        digest=enrolment.base_model_digest,
+        digest=details.base_model_digest,
         num_tensors=len(spec.modules) + len(spec.tensors),
         lora_rank=profile.max_rank,
         num_examples=profile.num_examples,
         words=f"device {profile.device}, {profile.memory_bytes} bytes of memory{more}",
-        report={} if enrolment.data is None else asdict(enrolment.data),
+        report={} if details.data is None else asdict(details.data),
     )

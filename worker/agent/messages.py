@@ -9,6 +9,7 @@ from enum import Enum
 
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import SumRequest
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
@@ -94,10 +95,25 @@ class HandshakeResult:
         object.__setattr__(self, "software_version", printable(self.software_version))
 
     @property
+    def protection(self) -> Protection:
+        """What the coordinator sees of a site's updates."""
+        return Protection.of(is_masked=self.min_organisations > 0, is_noised=bool(self.epsilon))
+
+    @property
+    def trained_parts(self) -> TrainedParts:
+        """What the sites train."""
+        return TrainedParts.of(trains_core=self.trains_core, has_extra_core=self.has_extra_core)
+
+    @property
     def asked_sums(self) -> tuple[str, ...]:
         """The names of the sums over sites that the federation asks for."""
-        reports = self.wants_reports and not self.epsilon
-        return asked_sums(self.model.task, statistics=self.wants_statistics, reports=reports, others=self.wants_sums)
+        return asked_sums(
+            self.model.task,
+            statistics=self.wants_statistics,
+            reports=self.wants_reports,
+            others=self.wants_sums,
+            protection=self.protection,
+        )
 
     @property
     def extra_core_rank(self) -> int:
@@ -119,7 +135,7 @@ class HandshakeResult:
             prefers_chat=model.prefers_chat,
             chat_template=model.chat_template,
             has_reference=model.has_reference,
-            has_noised_sums=bool(self.epsilon),
+            has_noised_sums=self.protection is Protection.PRIVATE,
         )
 
 

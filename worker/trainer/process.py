@@ -16,7 +16,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypeVar
@@ -347,6 +347,7 @@ class _Trainer:
             TestData,
             counts_by,
             evaluate_by,
+            example_sums,
             outcomes_by,
         )
 
@@ -361,7 +362,9 @@ class _Trainer:
             if request.by_record:
                 return outcomes_by(request.plan, session.model, tests, pace)
             if request.counting is not None or request.wants_sums:
-                return counts_by(request.plan, session.model, tests, pace, request.counting)
+                found = counts_by(request.plan, session.model, tests, pace, request.counting)
+                further = example_sums(request.plan, session.model, tests, pace, request.quantities)
+                return replace(found, sums={**found.sums, **further})
             return Evaluated(*evaluate_by(request.plan, session.model, tests, pace))
 
         evaluated, _ = session.evaluating.fit(
@@ -413,7 +416,8 @@ class _Trainer:
         session, query, path = self._load_slice(request.given), Query(request.query), Path(request.statistics_path)
         data, device, whitening = session.data, session.model.device, path.with_suffix(".whitening").read_bytes()
         examples, units = (data.test, data.test_units) if query is Query.TEST else (data.train, data.train_units)
-        summed = Summed(examples, units.of(len(examples), per_person=request.per_person), session.preparation.collator)
+        by_unit = units.of(len(examples), per_person=request.per_person)
+        summed = Summed(examples, by_unit, session.preparation.collator, request.given.quantities)
         progress = Progress(self._say, f"summing {query}", self._stopping, device)
         values, _ = (session.training if query is Query.GRADIENTS else session.evaluating).fit(
             lambda batch: clipped_sum(session.model, summed, SumRequest(query, 1.0, whitening), batch, progress),

@@ -3,21 +3,24 @@
 from collections.abc import Iterable
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.modes import Protection
+from raflora.common.reports.sums import LEAKAGE
 from raflora.coordinator.federation.events import AuditRequested, RoundOpened
 from raflora.coordinator.federation.ranks import cohort_of
 from raflora.coordinator.federation.requests import NOTHING, Decision, Outcome, RequestAudit
-from raflora.coordinator.federation.rounds import FIRST_AUDIT, Kind
+from raflora.coordinator.federation.rounds import FIRST_REQUESTED_ATTEMPT, Kind
 from raflora.coordinator.federation.state import Client, Phase, State
 
 
 def request_audit(state: State, request: RequestAudit, now: float) -> Decision:
     """Note the request. If the test can open at once, it also waits for the sites whose workers have exited."""
     rules = state.known_rules
-    if rules.epsilon or (rules.masks_updates and not rules.sums_reports):
-        why = "would spend the sites' privacy budgets" if rules.epsilon else "need aggregation.secure_reports"
+    is_private = rules.protection is Protection.PRIVATE
+    if is_private or (rules.masks_updates and not rules.sums_reports):
+        why = "would spend the sites' privacy budgets" if is_private else "need aggregation.secure_reports"
         raise InvalidRequest(f"histograms of training records {why}; each site can run `raflora audit` by itself")
     has_result = _is_idle(state) and any(audit.round == state.adapter_round for audit in state.audits)
-    if state.wants_audit or (state.open is not None and state.open.is_audit) or (has_result and not request.again):
+    if state.wants_audit or (state.open is not None and state.open.quantity) or (has_result and not request.again):
         return NOTHING
     sites = (client for _, client in sorted(state.clients.items()) if not client.is_shut_out)
     return Outcome.ACCEPTED, (_opened(state, sites, now) if _is_idle(state) else AuditRequested(),)
@@ -33,6 +36,6 @@ def _is_idle(state: State) -> bool:
 
 
 def _opened(state: State, sites: Iterable[Client], now: float) -> RoundOpened:
-    rules, attempt = state.known_rules, FIRST_AUDIT + len(state.audits)
+    rules, attempt = state.known_rules, FIRST_REQUESTED_ATTEMPT + len(state.audits)
     cohort = cohort_of(rules, [client for client in sites if client.rounds_contributed])
-    return RoundOpened(Kind.EVALUATE, state.round, attempt, now, now + rules.round_deadline_seconds, cohort)
+    return RoundOpened(Kind.EVALUATE, state.round, attempt, now, now + rules.round_deadline_seconds, cohort, LEAKAGE)

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.modes import Protection
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import RolledBack, RulesChanged, TrainingChanged
 from raflora.coordinator.federation.head import Head, Retraining
@@ -97,7 +98,7 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
         return NOTHING
     candidates = sorted(state.lineage_of(state.adapter_round).intersection(request.kept), reverse=True)
     number = next(filter(is_clean, candidates), 0)
-    if state.known_rules.epsilon and (drops_head or not number):
+    if state.known_rules.protection is Protection.PRIVATE and (drops_head or not number):
         raise InvalidRequest(
             "a private federation cannot start again, because its sites have spent their privacy budgets; remove the "
             "site without --retrain, which leaves its noised sums in the adapter, or start a new federation"

@@ -17,7 +17,7 @@ def due_in_evaluation(
 ) -> Event | None:
     """Return the next event of the open evaluation, or None. `is_awaiting`: an active client has yet to answer."""
     tally, fewest = opened.tally, threshold_of(opened.roster_size)
-    if opened.is_audit and opened.step is MaskedStep.WORK:
+    if opened.quantity and opened.step is MaskedStep.WORK:
         is_awaiting = tally.outstanding > 0  # sites start their workers for it
     if opened.step is not MaskedStep.WORK and tally.done < fewest:
         is_awaiting = tally.done + tally.outstanding >= fewest  # the sum depends on the lost clients too

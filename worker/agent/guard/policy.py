@@ -12,7 +12,8 @@ from raflora.common.errors import RafloraError
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.core_matrix import lora_rank_like
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.reports.quantities import QUANTITIES
+from raflora.common.modes import Protection
+from raflora.common.reports.quantities import SWITCHED
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
 from raflora.worker.config import PrivacyPolicy, SitePolicy
@@ -35,7 +36,7 @@ class PolicyRefused(RafloraError):
 
 def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
     """Return the policy that allows only what both policies allow. The argument order does not matter."""
-    switches = (quantity.setting for quantity in QUANTITIES.values())
+    switches = (quantity.setting for quantity in SWITCHED)
     return SitePolicy(
         **dict[str, Any]({key: _if_both(getattr(one, key), getattr(other, key)) for key in switches}),
         allowed_federations=_in_both(one.allowed_federations, other.allowed_federations),
@@ -87,7 +88,7 @@ def check_handshake(policy: SitePolicy, handshake: HandshakeResult) -> None:
 
 def check_secure_aggregation(policy: SitePolicy, handshake: HandshakeResult) -> None:
     """Raise PolicyRefused unless the federation's secure aggregation meets this site's requirements."""
-    if policy.demands_masks and not handshake.min_organisations:
+    if policy.demands_masks and not handshake.protection.is_masked:
         raise PolicyRefused(
             "site policy: secure aggregation is required, but this federation's coordinator sees every site's "
             "update; the operator can set aggregation.masked when initializing a federation"
@@ -147,19 +148,25 @@ def check_task(
     num_test_examples: int,
     evaluates_only: bool = False,
     core_rank: int = 0,
+    protection: Protection = Protection.PLAIN,
 ) -> None:
     """Raise PolicyRefused unless the task is within the site's limits.
 
     `max_rank` is the rank that this worker offered. `core_rank` is the rank of the core matrices fixed at join time, or
     0 if LoRA factors are trained. `num_examples` and `num_test_examples` are the sizes of the training and test splits.
-    With `evaluates_only`, every training task is refused.
+    With `evaluates_only`, every task but an evaluation is refused. `protection` is that of the task's values.
     """
     check_rank(policy, task, max_rank=max_rank, core_rank=core_rank)
+    is_noised = protection is Protection.PRIVATE
     if task.kind is TaskKind.EVALUATE:
-        _check_evaluation(policy, task, num_test_examples)
-        return
-    if evaluates_only:
+        (_check_noised_evaluation if is_noised else _check_evaluation)(policy, task, num_test_examples)
+    elif evaluates_only:
         raise PolicyRefused(f"site policy: round {task.round} asks for training; this worker is an evaluator")
+    elif task.kind is TaskKind.TRAIN and not is_noised:  # a noised sum of gradients takes no local steps
+        _check_training(policy, task, num_examples)
+
+
+def _check_training(policy: SitePolicy, task: Task, num_examples: int) -> None:
     if task.steps_changed and policy.privacy is not None and policy.allowed_manifests is not None:
         # The privacy accounting assumes steps that do not depend on earlier results.
         raise PolicyRefused(
@@ -198,6 +205,25 @@ def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) ->
         raise PolicyRefused(
             f"site policy: round {task.round} asks for an evaluation, but there are {found} test examples "
             f"here and min_examples is {fewest}; metrics over fewer examples do not leave this site"
+        )
+
+
+def _check_noised_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) -> None:
+    if not policy.sends_noised_counts:
+        raise PolicyRefused(f"site policy: round {task.round} asks for an evaluation; no metrics leave this site")
+    if num_test_examples < policy.min_examples:
+        raise PolicyRefused(
+            f"site policy: round {task.round} asks for an evaluation; it has fewer than {policy.min_examples} test "
+            "records (policy.min_examples); to be scored, give the site more with data.test"
+        )
+
+
+def check_summed(task: Task, min_organisations: int, what: str) -> None:
+    """Raise PolicyRefused unless the task is a secure sum over `min_organisations`. `what` names its values."""
+    if task.masked is None or task.masked.min_organisations < min_organisations:
+        raise PolicyRefused(
+            f"site policy: round {task.round} asks for {what} that are not summed over {min_organisations} "
+            "organizations, as this worker was promised when it joined"
         )
 
 

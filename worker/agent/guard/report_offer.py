@@ -8,10 +8,18 @@ import structlog
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
 from raflora.common.lora.statistics_file import MAX_WIDTH
+from raflora.common.modes import Protection
 from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names, explain_status
 from raflora.common.reports.data_summary import DataSummary, disclosed
 from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, Preprocessing
-from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Quantity
+from raflora.common.reports.quantities import (
+    CLASS_COUNTS,
+    DATA_SUMMARY,
+    HEAD_STATISTICS,
+    QUANTITIES,
+    SWITCHED,
+    Quantity,
+)
 from raflora.common.reports.vectors import MAX_SUMMED_CLASSES
 from raflora.common.tasks import Input, task_spec
 from raflora.worker import egress
@@ -50,7 +58,7 @@ class ReportOffer:
 
 def is_summing(config: WorkerConfig, handshake: HandshakeResult) -> bool:
     """Return whether this site's evaluations and data summary leave it only in secure sums."""
-    is_offered = handshake.sums_reports and handshake.min_organisations > 0
+    is_offered = handshake.sums_reports and handshake.protection.is_masked
     return is_offered and not config.evaluator and config.policy.may_send_own_results is not True
 
 
@@ -62,7 +70,7 @@ def offer_by_settings(config: WorkerConfig, handshake: HandshakeResult) -> Repor
 def offered_reports(config: WorkerConfig, handshake: HandshakeResult) -> ReportOffer:
     """Return the offer for a join. Reads the egress log: an unset permission does not extend earlier terms."""
     offer = offer_by_settings(config, handshake)
-    new = [one for name in offer.sent if _extends_terms(config, (one := QUANTITIES[name]).mark, one.setting)]
+    new = [one for one in SWITCHED if one.name in offer.sent and _extends_terms(config, one.mark, one.setting)]
     return _offer({one.name: CountsStatus.POLICY if one in new else status for one, status in offer.statuses.items()})
 
 
@@ -148,13 +156,19 @@ def _offer(statuses: dict[str, CountsStatus]) -> ReportOffer:
 
 
 def _status_in(handshake: HandshakeResult, config: WorkerConfig, quantity: Quantity) -> CountsStatus:
-    if (status := _status(config, quantity, is_noised=bool(handshake.epsilon))) is not CountsStatus.SENT:
+    is_private = handshake.protection is Protection.PRIVATE
+    if is_private and quantity is not HEAD_STATISTICS:  # any other quantity leaves only in a noised evaluation
+        if not (is_summing(config, handshake) and config.policy.sends_noised_counts):
+            return CountsStatus.POLICY
+        if quantity not in SWITCHED:
+            return CountsStatus.SENT
+    if (status := _status(config, quantity, is_noised=is_private)) is not CountsStatus.SENT:
         return status
     if quantity is HEAD_STATISTICS:
         return status
     if config.policy.may_send_own_results is False and not is_summing(config, handshake):
         return CountsStatus.POLICY
-    if handshake.min_organisations and quantity.is_sensitive and not handshake.sums_reports:
+    if handshake.protection.is_masked and quantity.is_sensitive and not handshake.sums_reports:
         return CountsStatus.SECURE_AGGREGATION
     most = MAX_SUMMED_CLASSES if is_summing(config, handshake) else MAX_CLASSES
     is_large = quantity is CLASS_COUNTS and len(class_names(handshake.model.task, handshake.model.labels)) > most

@@ -10,10 +10,11 @@ from collections.abc import Sequence
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.modes import Protection, TrainedParts
 from raflora.common.recipe.rules import MAX_MUON_STEP
 from raflora.common.recipe.versions import VERSIONS
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
-from raflora.common.reports.sums import LEAKAGE
+from raflora.common.reports.quantities import REQUESTED
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.worker.agent.messages import (
@@ -61,7 +62,7 @@ def check_handshake(handshake: HandshakeResult) -> None:
         raise _invalid("handshake: batch_size", handshake.batch_size, f"up to {MAX_BATCH_SIZE}")
     if not 0 <= handshake.lora_dropout < 1:
         raise _invalid("handshake: lora_dropout", handshake.lora_dropout, "at least 0 and below 1")
-    if handshake.trains_core and handshake.model.global_rank > MAX_RANK:
+    if handshake.trained_parts is TrainedParts.CORE and handshake.model.global_rank > MAX_RANK:
         raise _invalid("handshake: a core of rank", handshake.model.global_rank, f"up to {MAX_RANK}")
     if len(handshake.rank_levels) > MAX_RANK_LEVELS:
         raise InvalidRequest(f"handshake: {len(handshake.rank_levels)} rank levels; the limit is {MAX_RANK_LEVELS}")
@@ -111,9 +112,8 @@ def check_result(result: FinalAdapter) -> None:
 
 
 def _check_epsilon(handshake: HandshakeResult) -> None:
-    if handshake.epsilon and not (
-        0 < handshake.epsilon <= 100 and handshake.trains_core and handshake.min_organisations
-    ):
+    is_possible = 0 < handshake.epsilon <= 100 and handshake.trains_core and handshake.min_organisations
+    if handshake.protection is Protection.PRIVATE and not is_possible:
         raise _invalid("handshake: epsilon", handshake.epsilon, "up to 100, with cores and secure aggregation")
 
 
@@ -142,7 +142,7 @@ def _check_plan(plan: TrainingPlan, whose: str) -> None:
 
 
 def _check_evaluation(plan: EvaluationPlan, whose: str) -> None:
-    if plan.method not in (*METHODS, LEAKAGE):
+    if plan.method not in (*METHODS, *REQUESTED):
         raise _invalid(f"{whose} evaluation method", plan.method, ", ".join(METHODS))
     if plan.match not in MATCHES:
         raise _invalid(f"{whose} evaluation match", plan.match, ", ".join(MATCHES))

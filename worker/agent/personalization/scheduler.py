@@ -12,10 +12,11 @@ import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.common.telemetry.metric_names import CUSTOM_SCORE
-from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress
+from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result
 from raflora.worker.agent.gpu_sharing.scheduler import POLL_SECONDS
 from raflora.worker.agent.messages import FinalAdapter, PollResult
+from raflora.worker.agent.notices import send_gain
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of
@@ -24,7 +25,6 @@ from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRI
 from raflora.worker.agent.personalization.pipeline import Gain, personalize_adapter
 from raflora.worker.agent.privacy.disclosure import reported_metrics
 from raflora.worker.agent.supervision.custom_script import JoinedScript
-from raflora.worker.egress import EgressEntry
 from raflora.worker.trainer_protocol import Loaded
 
 _ROUNDOFF = 1e-9  # by which a mean of scores may miss 0 or 1
@@ -128,16 +128,15 @@ class PersonalizationScheduler:
             history.answer(self._worker.config.state_dir)
 
     async def _report_gain(self, gain: Gain) -> None:
-        """Report the gain to the coordinator if the policy allows it. Tries once, as the coordinator may be gone."""
+        """Report the gain to the coordinator if the policy allows it."""
         policy = self._worker.config.policy
         shares = reported_metrics(policy, gain_fractions(gain))
         if not (policy.may_send_gain and shares and gain.num_records):
             return
         # Without a custom script, only a result stored by an earlier release has no metric.
         metric = gain.metric or (CUSTOM_SCORE if self._is_custom_script else "")
-        await record_egress(self._worker, EgressEntry("gain", metrics=shares, words=metric))
         try:
-            await self._worker.client.report_gain(shares, gain.kept.value, metric)
+            await send_gain(self._worker, shares, gain.kept.value, metric)
         except RafloraError as error:
             log.info("the coordinator was not told of it", why=str(error))
 

@@ -92,7 +92,7 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
         class_counts=sum("confusion" in entry.get("report", ()) for entry in entries),
         data_summaries=sum(bool(entry.get("report", {}).get("num_records")) for entry in entries),
         other_sums=tuple(
-            n for n, one in QUANTITIES.items() if one.size and any(n in e.get("report", ()) for e in entries)
+            n for n, one in QUANTITIES.items() if one.size and any(n in e.get("report", ()) for e in exact)
         ),
     )
 

@@ -26,9 +26,21 @@ _MAX_NOISE_RATIO = 5.0  # over the first round's or evaluation's; only what roun
 log = structlog.get_logger()
 
 
+def check_private_site(config: WorkerConfig, proposed: float) -> None:
+    """Raise PolicyRefused if this site cannot compute noised sums. Warn about what it leaves out of them."""
+    if config.launch.is_group or config.data.packing:
+        raise PolicyRefused("a private federation clips each record in one process; remove [launch] and data.packing")
+    if config.policy.privacy is None:
+        log.warning(
+            "this site adds no noise", why=f"policy.privacy.epsilon is not set; the federation proposes {proposed:g}"
+        )
+    elif not config.policy.sends_noised_counts:
+        log.warning("this site withholds a report", why='set policy.privacy.metrics = "noised" to add to the score')
+
+
 @dataclass(frozen=True)
 class NoisedSumBudget:
-    """One noised sum of this site's records."""
+    """The part of the privacy budget that one noised sum of this site's records takes."""
 
     config: WorkerConfig
     task: Task
@@ -44,16 +56,16 @@ class NoisedSumBudget:
         if (policy := config.policy.privacy) is None:
             return None
         known, split = trainings_in(config.state_dir), _split_of(config.data)
-        bearing = entries_for_split(known, split, is_test=query is Query.TEST)
+        relevant = entries_for_split(known, split, is_test=query is Query.TEST)
         own = [
-            each for each in bearing if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
+            each for each in relevant if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
         ]
         steps = [each.noise for each in own if each.query == query and query not in HEAD_QUERIES]
         if policy.rounds is not None and query is Query.GRADIENTS:
             share = min(share, 1 / max(1, policy.rounds - len(steps)))
         # The noise is public, so it must not depend on the exact number of records.
         delta = sum_delta(policy, reported_examples(config.policy, self.num_examples))
-        noise = max([sum_noise(policy.epsilon, delta, [each.cost for each in bearing], share), *steps[:1]])
+        noise = max([sum_noise(policy.epsilon, delta, [each.cost for each in relevant], share), *steps[:1]])
         if math.isinf(noise) or (steps and noise > _MAX_NOISE_RATIO * steps[0]):
             raise self._used_up(policy.epsilon)
         where = task.manifest_digest, task.round, task.attempt
@@ -65,8 +77,8 @@ class NoisedSumBudget:
         known, policy = trainings_in(self.config.state_dir), self.config.policy.privacy
         if paid := next((each for each in known if entry.sum_key and each.sum_key == entry.sum_key), None):
             return paid
-        bearing = entries_for_split(known, entry.split, is_test=entry.query == Query.TEST)
-        spent = compute_epsilon([each.cost for each in (*bearing, entry)], entry.delta)
+        relevant = entries_for_split(known, entry.split, is_test=entry.query == Query.TEST)
+        spent = compute_epsilon([each.cost for each in (*relevant, entry)], entry.delta)
         if spent > (budget := min(entry.epsilon, policy.epsilon) if policy else entry.epsilon) * (1 + 1e-9):
             raise self._used_up(budget)
         append_entry(self.config.state_dir, known, entry)

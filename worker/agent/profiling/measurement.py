@@ -13,6 +13,7 @@ import structlog
 from pydantic import Field, ValidationError
 
 from raflora.common.errors import ConfigError
+from raflora.common.modes import TrainedParts
 from raflora.common.settings import Section
 from raflora.common.system.durable import write_durably
 from raflora.common.validation import format_errors
@@ -257,7 +258,7 @@ def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedCon
     A probe made for other settings or another federation is ignored with a warning, or raises ConfigError if the rank
     depends on it. A core-only federation always uses its global rank.
     """
-    if handshake.trains_core:
+    if handshake.trained_parts is TrainedParts.CORE:
         config = config.model_copy(update={"rank": handshake.model.global_rank})
     check_rank(config)
     if config.evaluator:

@@ -8,7 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from raflora.common.reports.sums import LEAKAGE, Sums
+from raflora.common.reports.quantities import REQUESTED
+from raflora.common.reports.sums import Sums
 from raflora.common.reports.vectors import FIXED, OF_TEST_RECORDS
 from raflora.common.secure_aggregation.messages import read_offer
 from raflora.common.secure_aggregation.report_roster import MAX_PARTS, PART_NAME, RESAMPLED, ReportRoster, tag_of
@@ -32,7 +33,8 @@ class ReportParticipant(Participant):
     @property
     def report_name(self) -> str:
         """What the record of sums calls this adapter's results."""
-        return f"{LEAKAGE if self.task.evaluation.method == LEAKAGE else 'evaluation'}/{self.task.adapter.digest}"
+        method = self.task.evaluation.method
+        return f"{method if method in REQUESTED else 'evaluation'}/{self.task.adapter.digest}"
 
     def offer_report(self, values: Sums) -> bytes:
         """Store the values and return the offer. Raises PolicyRefused if they were already summed for this adapter."""

@@ -4,7 +4,7 @@ No unit moves a sum by more than 1. The agent adds the noise.
 """
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -12,7 +12,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 import structlog
-import torch
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.core_matrix import name_of_core
@@ -20,16 +19,17 @@ from raflora.common.lora.head_statistics import Numbers, output_layer_for
 from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
 from raflora.common.privacy.queries import MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest, gradient_size
 from raflora.common.privacy.scores import num_rows
+from raflora.common.reports.quantities import NOISED_COUNTS, QUANTITIES, Quantity
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.trainer.dp.dp_sgd import check_model, check_quantization
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
 from raflora.worker.trainer.dp.training import LEAST_TRIED, ClippedGradients
+from raflora.worker.trainer.measuring.example_values import EXAMPLE_VALUES, logits_and_labels
 from raflora.worker.trainer.measuring.head_statistics import features_as_logits
-from raflora.worker.trainer.measuring.record_scores import entities_in
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
-from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report
@@ -48,6 +48,7 @@ class Summed:
     examples: Sequence[Example]
     units: Sequence[Sequence[int]]  # the indices of each unit's examples
     collator: Collator
+    quantities: Sequence[str] = ()  # those that a sum over the test split holds after its counts
 
 
 def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_size: int, report: Report) -> Numbers:
@@ -73,7 +74,8 @@ def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_
         return _gradients(model, summed, by_unit)
     with evaluation_mode(model.live):
         if request.query is Query.TEST:
-            return _test_counts(model, summed.collator, by_unit)
+            wanted = (NOISED_COUNTS, *(QUANTITIES[name] for name in summed.quantities))
+            return np.concatenate([_test_sum(model, summed.collator, one, by_unit) for one in wanted])
         return _head_sum(model, summed.collator, request, by_unit)
 
 
@@ -113,7 +115,7 @@ def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, by_u
     total = HeadSum(request.query, layer, Whitening.from_bytes(request.whitening, layer.num_features))
 
     def vectors(examples: list[Example]) -> list[tuple[Numbers, Numbers]]:
-        pairs = zip(*_logits(model, collator(examples)), strict=True)
+        pairs = zip(*logits_and_labels(model, collator(examples)), strict=True)
         if target is Target.TAGS:
             return [(features[labels >= 0], labels[labels >= 0]) for features, labels in pairs]
         return [(features[None], labels[None]) for features, labels in pairs]
@@ -125,45 +127,13 @@ def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, by_u
     return total.values()
 
 
-def _test_counts(model: AdaptedModel, collator: Collator, by_unit: _ByUnit) -> Numbers:
-    rows = num_rows(model.task.name, model.labels)
-    total = np.zeros((rows, 2))
-    for answers in by_unit(lambda examples: _answers(model, collator(examples), rows)):
-        counts = np.zeros_like(total)
-        for row, *right_and_wrong in answers:
-            counts[row] += right_and_wrong
-        total += counts / max(1.0, float(np.linalg.norm(counts)))
-    return total.ravel()
-
-
-def _answers(model: AdaptedModel, batch: Mapping[str, Any], rows: int) -> list[tuple[int, float, float]]:
-    """Return each example's row, and how much of it is right and wrong. For an F1, an error counts half."""
-    target = task_spec(model.task.name).target
-    if target in (Target.TEXT, Target.PREFERENCE):
-        inputs = {name: value.to(model.device) for name, value in batch.items()}
-        losses, reference = model.task.example_losses(model.live, inputs), torch.tensor(math.log(2))
-        if target is Target.TEXT:
-            with adapters_off(model.live):
-                reference = model.task.example_losses(model.live, inputs)
-        wins = (torch.sign(reference.to(losses) - losses).nan_to_num(-1.0) + 1) / 2
-        return [(0, win, 1 - win) for win in wins.tolist()]
-    found = []
-    for logits, labels in zip(*_logits(model, batch), strict=True):
-        if target is Target.TAGS:
-            true, given = (
-                set(entities_in(tags[labels >= 0].tolist(), model.labels)) for tags in (labels, logits.argmax(-1))
-            )
-            found.append((0, float(len(true & given)), len(true ^ given) / 2))
-        elif target is Target.LABEL_SET:
-            is_given = (logits > 0) & (labels >= 0)
-            found.append((0, float(np.sum(is_given & (labels > 0))), float(np.sum(is_given ^ (labels > 0))) / 2))
-        else:
-            error = np.fmin(1, abs(logits[0] - labels[0]) / 4) if target is Target.NUMBER else logits.argmax() != labels
-            found.append((int(labels) if rows > 1 else 0, 1 - float(error), float(error)))
-    return found
-
-
-def _logits(model: AdaptedModel, batch: Mapping[str, Any]) -> tuple[Numbers, Numbers]:
-    """Return a batch's logits and labels."""
-    logits = model.live(**{name: value.to(model.device) for name, value in batch.items() if name != "labels"}).logits
-    return logits.cpu().double().numpy(), batch["labels"].numpy()
+def _test_sum(model: AdaptedModel, collator: Collator, quantity: Quantity, by_unit: _ByUnit) -> Numbers:
+    """Return the sum of the units' values, each clipped to `quantity.clip` and measured in units of it."""
+    compute = EXAMPLE_VALUES[quantity.name]
+    total = np.zeros(quantity.size or 2 * num_rows(model.task.name, model.labels))
+    for rows in by_unit(lambda examples: list(compute(model, collator(examples)))):
+        own = sum(rows, start=np.zeros_like(total))
+        length = float(np.linalg.norm(own))
+        if math.isfinite(length):
+            total += own / max(quantity.clip, length)
+    return total

@@ -17,12 +17,14 @@ from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts, entity_types
-from raflora.common.reports.quantities import CALIBRATION
+from raflora.common.reports.quantities import CALIBRATION, QUANTITIES
+from raflora.common.reports.sums import Sums
 from raflora.common.tasks import task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
+from raflora.worker.trainer.measuring.example_values import EXAMPLE_VALUES
 from raflora.worker.trainer.measuring.generation import (
     DecodingOptions,
     PromptedAnswer,
@@ -39,6 +41,7 @@ from raflora.worker.trainer.measuring.record_scores import (
     token_scores,
 )
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
@@ -152,6 +155,24 @@ def counts_by(
     labels = float(found.num_labels)
     sums = {CALIBRATION.name: (labels, *(labels * loss for loss in found.tempered_losses))} if labels else {}
     return Evaluated(len(seen[0].label_ids), dict(found.metrics), counts=b64encode(content).decode(), sums=sums)
+
+
+def example_sums(
+    plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions, names: Sequence[str]
+) -> Sums:
+    """Return the exact sums over the evaluated examples, for those of these quantities that are in `EXAMPLE_VALUES`."""
+    examples = _Evaluation(plan, model, tests, pace).chosen(tests.data.test)
+    starts = range(0, len(examples), pace.batch)
+    sums = {}
+    for name in sorted(EXAMPLE_VALUES.keys() & names):
+        total = np.zeros(QUANTITIES[name].size)
+        with evaluation_mode(model.live):
+            for step, start in enumerate(starts, start=1):
+                batch = [examples[number] for number in range(start, min(start + pace.batch, len(examples)))]
+                total += EXAMPLE_VALUES[name](model, tests.preparation.collator(batch)).sum(axis=0)
+                pace.report(step, len(starts), 0.0)
+        sums[name] = tuple(total.tolist())
+    return sums
 
 
 def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:

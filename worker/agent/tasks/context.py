@@ -1,0 +1,135 @@
+"""What task kinds and senders know of one task: its terms, its lease, its downloads and its trainer."""
+
+import asyncio
+import math
+from collections.abc import AsyncIterator, Coroutine, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, TypeVar
+
+from raflora.common.lora.codec import Layout
+from raflora.common.system.durable import write_durably
+from raflora.worker.agent.context import JoinTerms, WorkerContext
+from raflora.worker.agent.lease import Lease
+from raflora.worker.agent.messages import Blob, Progress, Task
+from raflora.worker.agent.privacy.disclosure import reported_metrics, reported_progress
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.agent.transport.downloads import SliceCache
+from raflora.worker.config import SitePolicy
+from raflora.worker.egress import EgressEntry
+from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, to_line
+
+Result = TypeVar("Result")
+
+
+@dataclass(frozen=True)
+class TaskContext:
+    """One task at this site."""
+
+    worker: WorkerContext
+    terms: JoinTerms
+    task: Task
+    lease: Lease
+
+    @property
+    def policy(self) -> SitePolicy:
+        """The site policy."""
+        return self.worker.config.policy
+
+    @property
+    def state_dir(self) -> Path:
+        """The site's state folder, as an absolute path for the trainer."""
+        return self.worker.config.state_dir.absolute()
+
+    @cached_property
+    def slice_layout(self) -> Layout:
+        """The file layout of the task's slice."""
+        return self.terms.layout(self.task.lora_rank)
+
+    @cached_property
+    def update_layout(self) -> Layout:
+        """The file layout of an update of the task's rank."""
+        return self.terms.update_layout(self.task.lora_rank)
+
+    async def fetch_slice(self) -> Evaluate:
+        """Download only the task's slice, and return its location."""
+        return await self._fetch((self.worker.slices, self.task.adapter), (self.worker.remainders, None))
+
+    async def fetch_adapter(self) -> Evaluate:
+        """Download the task's slice, its remainder and DPO's reference, and return the location of the first two."""
+        worker = self.worker
+        task = self.task
+        if task.reference is not None:
+            file = self.state_dir / REFERENCE_FILE
+            cache = SliceCache(file.parent, worker.transfers, worker.retrier, "reference")
+            reference = await self._fetch((cache, task.reference), (cache, task.reference_remainder))
+            await asyncio.to_thread(write_durably, file, to_line(reference))
+        return await self._fetch((worker.slices, task.adapter), (worker.remainders, task.remainder))
+
+    @asynccontextmanager
+    async def trainer(self, purpose: str, activity: str) -> AsyncIterator[TrainerProcess]:
+        """Wait for this worker's turn on the device, report the activity, and yield the trainer."""
+        async with self.worker.trainer.turn(purpose, self.lease.seconds_left, self.lease.wait_for):
+            self.lease.set_activity(Progress(activity))
+            yield self.worker.trainer
+
+    def on_progress(self, report: ProgressMade) -> None:
+        """Show the trainer's progress at the site, and put the part that may leave it into the heartbeats."""
+        progress = Progress(report.activity, report.step, report.total_steps, report.train_loss)
+        reports_loss = self.task.masked is None  # secure aggregation reveals only the mean loss, as part of the sum
+        reported = reported_metrics(self.policy, {"loss": report.train_loss}) if reports_loss else {}
+        self.lease.progress = replace(
+            reported_progress(self.policy, self.task, progress), train_loss=reported.get("loss", 0.0)
+        )
+        self.worker.curve_logger.at(self.task, progress)
+        self.worker.meter.at(self.task, report)
+
+    def egress_entry(self, kind: str, **fields: Any) -> EgressEntry:
+        """Return an entry of the egress log that names this task, with these further fields."""
+        return EgressEntry(
+            kind=kind,
+            round=self.task.round,
+            attempt=self.task.attempt,
+            num_tensors=len(self.slice_layout.shapes) if kind == "update" else 0,
+            dtype=self.terms.wire_dtype.value,
+            lora_rank=self.task.lora_rank,
+            **fields,
+        )
+
+    async def within_time_limit(
+        self, transfer: Coroutine[Any, Any, Result], what: str, failure: type[TaskFailed] = TaskFailed
+    ) -> Result:
+        """Await a transfer. Raises `failure` at the time limit, so that a slow peer cannot block the worker."""
+        limit_seconds = self.policy.max_task_seconds
+        try:
+            async with asyncio.timeout(limit_seconds):
+                return await transfer
+        except TimeoutError:
+            raise failure("time_limit", f"{what} took longer than {limit_seconds:g} s") from None
+
+    async def _fetch(self, own: tuple[SliceCache, Blob], rest: tuple[SliceCache, Blob | None]) -> Evaluate:
+        slices, adapter = own
+        remainders, remainder = rest
+        slice_path = await self.within_time_limit(slices.fetch(adapter), "download")
+        remainder_file = None
+        if remainder is not None:
+            path = await self.within_time_limit(remainders.fetch(remainder), "download")
+            remainder_file = RemainderFile(str(path.absolute()), self.terms.global_rank)
+        return Evaluate(
+            slice_path=str(slice_path.absolute()),
+            lora_rank=self.task.lora_rank,
+            scaling=self.task.scaling,
+            wire_dtype=self.terms.wire_dtype.value,
+            remainder=remainder_file,
+            trains_core=self.terms.trains_core,
+        )
+
+
+def check_finite(metrics: Mapping[str, float]) -> None:
+    """Raise TaskFailed if any of the trainer's metrics is NaN or infinite."""
+    for name, value in metrics.items():
+        if not math.isfinite(value):
+            raise TaskFailed("diverged", f"the trainer reports {name} = {value}")

@@ -1,0 +1,95 @@
+"""The task kind that evaluates the slice on the test split. Its values are metrics, class counts and sums."""
+
+import asyncio
+from base64 import b64decode
+from dataclasses import replace
+
+import structlog
+
+from raflora.common.reports.counts import CountLimits, CountsStatus, decode_counts
+from raflora.common.reports.quantities import CLASS_COUNTS
+from raflora.common.reports.vectors import counts_vector, metric_vectors, summary_vectors
+from raflora.worker.agent.guard.counts_release import counting_for, release_of, sums_to_send
+from raflora.worker.agent.guard.report_offer import limits_of
+from raflora.worker.agent.personalization import history
+from raflora.worker.agent.privacy.disclosure import reported_evaluation, reported_examples
+from raflora.worker.agent.tasks.context import TaskContext, check_finite
+from raflora.worker.agent.tasks.kinds import Report, ReportKind
+from raflora.worker.trainer_protocol import Evaluated
+
+log = structlog.get_logger()
+
+
+class SliceEvaluation(ReportKind):
+    """The evaluation of a round's adapter."""
+
+    def __init__(self, site: TaskContext) -> None:
+        self._site = site
+
+    async def compute(self, *, is_summed: bool) -> Report:
+        """See ReportKind."""
+        return await (self._for_a_sum() if is_summed else self._in_the_clear())
+
+    async def _in_the_clear(self) -> Report:
+        terms = self._site.terms
+        policy = self._site.policy
+        counting = counting_for(terms.class_counts, policy, self._site.task.max_count_bytes)
+        evaluated = await self._evaluate(counting)
+        own = {} if policy.may_send_own_results is False else evaluated.metrics
+        num_examples = reported_examples(policy, evaluated.num_examples)
+        counts = await asyncio.to_thread(release_of, terms.class_counts, counting, evaluated.counts)
+        sums = sums_to_send(evaluated.sums, num_examples, terms.sums, limits_of(policy))
+        return Report(
+            num_examples=num_examples,
+            sums=sums,
+            logged={**counts.logged, **sums},
+            metrics=reported_evaluation(policy, own, evaluated.num_examples),
+            class_counts=counts.content,
+            counts_status=counts.status,
+        )
+
+    async def _for_a_sum(self) -> Report:
+        terms = self._site.terms
+        policy = self._site.policy
+        limits = CountLimits(min_cell_size=policy.min_cell_size)  # the sum hides a small class
+        counting = limits if terms.class_counts is CountsStatus.SENT else None
+        evaluated = await self._evaluate(counting)
+        metrics = reported_evaluation(policy, evaluated.metrics, evaluated.num_examples)
+        num_examples = reported_examples(policy, evaluated.num_examples)
+        counts = await asyncio.to_thread(release_of, terms.class_counts, counting, evaluated.counts)
+        sums = sums_to_send(evaluated.sums, num_examples, terms.sums, limits)
+        summary = summary_vectors(terms.summary) if terms.summary and terms.summary.num_records else {}
+        values = {**metric_vectors(metrics, num_examples, terms.scale), **sums, **summary}
+        # Counts that min_cell_size has emptied are offered too, or the coordinator would learn of a small class.
+        has_counts = bool(counts.content) or counts.status == CountsStatus.TOO_FEW
+        if has_counts:
+            own = decode_counts(b64decode(evaluated.counts))
+            values[CLASS_COUNTS.name] = await asyncio.to_thread(counts_vector, own, num_examples)
+        return Report(
+            num_examples=num_examples,
+            sums=values,
+            logged={**counts.logged, **sums, **summary, "parts": sorted(values)},
+            metrics=metrics,
+            counts_status=CountsStatus.SUMMED.value if has_counts else counts.status,
+        )
+
+    async def _evaluate(self, counting: CountLimits | None) -> Evaluated:
+        """Evaluate the slice, and show the results to this site."""
+        site = self._site
+        task = site.task
+        request = replace(
+            await site.fetch_adapter(),
+            plan=task.evaluation,
+            round=task.round,
+            counting=counting,
+            wants_sums=bool(site.terms.sums),
+            quantities=site.terms.sums,
+        )
+        async with site.trainer("evaluate", "evaluating") as trainer:
+            evaluated = await trainer.evaluate(request, site.on_progress)
+        await asyncio.to_thread(history.record_task, site.state_dir, task)
+        check_finite(evaluated.metrics)
+        site.worker.curve_logger.done(task, evaluated.metrics, {"examples": float(evaluated.num_examples)})
+        site.worker.meter.done(task)
+        log.info("evaluated", round=task.round, **{name: round(value, 4) for name, value in evaluated.metrics.items()})
+        return evaluated

@@ -1,0 +1,158 @@
+"""The task kind that trains the rank slice. Its values are the update."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TypeAlias
+
+import structlog
+
+from raflora.common.lora.codec import check_file
+from raflora.common.modes import TrainedParts
+from raflora.common.secure_aggregation.quantization import usual_change
+from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in
+from raflora.common.system.failpoints import reach
+from raflora.worker import egress
+from raflora.worker.agent.drift_store import DriftStore
+from raflora.worker.agent.guard.policy import steps_of
+from raflora.worker.agent.personalization import history
+from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_speed
+from raflora.worker.agent.result_cache import TrainingResult, blob_of, load_result, save_result, work_digest
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining, has_trained_cores
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.tasks.context import TaskContext, check_finite
+from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
+from raflora.worker.config import PrivacyPolicy
+from raflora.worker.trainer_protocol import Privacy, Train
+
+# Records one round of DP-SGD in the ledger, and returns its parameters and the digest of the entry.
+PayForTraining: TypeAlias = Callable[[PrivacyPolicy], Awaitable[tuple[Privacy, str]]]
+
+log = structlog.get_logger()
+
+
+class Training(UploadKind):
+    """A round's training. With DP-SGD the trainer adds the noise, so `pay` is called just before it starts."""
+
+    def __init__(self, site: TaskContext, pay: PayForTraining) -> None:
+        self._site = site
+        self._pay = pay
+        self._path = site.state_dir / "update.safetensors"
+        self._has_extra_core = site.terms.trained_parts is TrainedParts.FACTORS_AND_CORE
+
+    @property
+    def upload_bytes(self) -> int:
+        """See UploadKind."""
+        return self._site.update_layout.size_bytes
+
+    async def compute(self) -> tuple[Path, Description]:
+        """See UploadKind."""
+        done = await self._train_or_reuse()
+        words = egress.PRIVATE if done.trained.is_private else ""
+        return self._path, self._describe(done, words, reported_metrics(self._site.policy, done.trained.metrics))
+
+    async def compute_summand(self) -> Summand:
+        """See UploadKind."""
+        site = self._site
+        done = await self._train_or_reuse()
+        trained_cores = True
+        if self._has_extra_core:
+            trained_cores = await asyncio.to_thread(has_trained_cores, self._path, site.update_layout)
+        may_say = self._has_extra_core or site.terms.sums_reports  # any other federation may have older workers
+        has_loss = not may_say or "train_loss" in reported_metrics(site.policy, done.trained.metrics)
+        num_examples = reported_examples(site.policy, done.trained.num_examples)
+        return Summand(done.update.digest, num_examples, trained_cores, has_loss)
+
+    async def load_summand(self, identity: str) -> tuple[KeptTraining, Description]:
+        """See UploadKind."""
+        site = self._site
+        plan = site.task.plan
+        done = await asyncio.to_thread(load_result, site.state_dir, None, self._path)
+        if done is None or done.update.digest != identity:
+            raise TaskFailed("update_lost", "the update trained for secure aggregation is no longer on disk")
+        steps = steps_in(plan, done.trained.num_examples)
+        trained = KeptTraining(
+            slice=Path((await site.fetch_slice()).slice_path),
+            update=self._path,
+            layout=site.slice_layout,
+            scaling=site.task.scaling,
+            train_loss=reported_metrics(site.policy, done.trained.metrics).get("train_loss"),
+            usual=usual_change(plan.learning_rate, steps),
+            max_change=site.task.max_change,
+            freezes_head=plan.freezes_head,
+            update_layout=site.update_layout,
+            muon_reach=muon_reach(plan, steps),
+        )
+        return trained, self._describe(done, egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED, {})
+
+    def _describe(self, done: TrainingResult, words: str, metrics: Mapping[str, float]) -> Description:
+        site = self._site
+        entry = site.egress_entry(
+            "update",
+            num_examples=reported_examples(site.policy, done.trained.num_examples),
+            metrics=metrics,
+            words=words,
+            training=done.training,
+        )
+        shown = {"round": site.task.round, "rank": site.task.lora_rank, "seconds": round(done.trained.seconds, 1)}
+        return Description(entry, "trained", shown, reported_speed(site.policy, done.trained.seconds))
+
+    async def _train_or_reuse(self) -> TrainingResult:
+        """Download the slice and train it, or reuse the unsent result of the same task from before a restart."""
+        site = self._site
+        task = site.task
+        given = await site.fetch_adapter()
+        work = work_digest(task, site.terms.data_stamp)
+        if site.terms.data_stamp:
+            cached = await asyncio.to_thread(load_result, site.state_dir, work, self._path)
+            if cached is not None and (cached.trained.is_private or site.policy.privacy is None):
+                log.info("trained already; sent now", round=task.round)
+                return cached
+        request = Train(
+            slice_path=given.slice_path,
+            update_path=str(self._path),
+            lora_rank=task.lora_rank,
+            scaling=task.scaling,
+            wire_dtype=given.wire_dtype,
+            plan=task.plan,
+            remainder=given.remainder,
+            round=task.round,
+            trains_core=given.trains_core,
+            extra_core_rank=site.terms.extra_core_rank,
+        )
+        done = await self._train(request)
+        await asyncio.to_thread(save_result, site.state_dir, work, done)
+        return done
+
+    async def _train(self, request: Train) -> TrainingResult:
+        site = self._site
+        task = site.task
+        budget = site.policy.privacy
+        drift = DriftStore(site.state_dir, site.terms, task)
+        corrects_drift = task.plan.corrects_drift and self._has_extra_core and budget is None
+        if corrects_drift:
+            request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
+        mark = ""
+        async with site.trainer("train", "training") as trainer:
+            shown: dict[str, object] = {"drift_correction": bool(request.drift_path)} if corrects_drift else {}
+            shown |= {"why": task.rank_reason} if task.rank_reason else {}
+            log.info("training", round=task.round, rank=task.lora_rank, examples=site.terms.num_examples, **shown)
+            if budget is not None:
+                privacy, mark = await self._pay(budget)
+                request = replace(request, privacy=privacy)
+            reach("task.training")
+            trained = await trainer.train(request, site.on_progress)
+            steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
+            await asyncio.to_thread(history.record_task, site.state_dir, task, steps, trained.seconds)
+            reach("task.trained")
+        if budget is not None and not trained.is_private:
+            raise TaskFailed("not_private", "this site's trainer does not train under differential privacy")
+        check_finite(trained.metrics)
+        counted = {"seconds": trained.seconds, "examples": float(trained.num_examples)}
+        site.worker.curve_logger.done(task, trained.metrics, counted)
+        site.worker.meter.done(task, trained.seconds)
+        await asyncio.to_thread(check_file, self._path, site.update_layout, "own update")
+        if corrects_drift:
+            await asyncio.to_thread(drift.keep, request)
+        return TrainingResult(trained, await asyncio.to_thread(blob_of, self._path), mark)
