@@ -49,7 +49,7 @@ from raflora.coordinator.global_adapter.merging import make_pool, merge
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, StepCost, load_dry_run_setup, measure
+from raflora.worker.trainer.dry_run import WARM_UP_STEPS, StepCost, load_dry_run_setup, measure
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
 

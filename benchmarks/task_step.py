@@ -24,7 +24,7 @@ from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.trainer.measuring.dry_run import DryRunSetup, load_dry_run_setup
+from raflora.worker.trainer.dry_run import DryRunSetup, load_dry_run_setup
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder

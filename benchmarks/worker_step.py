@@ -33,7 +33,7 @@ from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
 from raflora.common.lora.adapter import initial_adapter
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
-from raflora.worker.trainer.measuring.dry_run import WARM_UP_STEPS, DryRunSetup, load_dry_run_setup, measure
+from raflora.worker.trainer.dry_run import WARM_UP_STEPS, DryRunSetup, load_dry_run_setup, measure
 from raflora.worker.trainer.model.adapter import write_adapter
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import DryRun, ModelOrder

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.custom.federate import federate
     from raflora.worker.trainer.custom.join import Round, Site, join
     from raflora.worker.trainer.prediction.predictor import Predictor
-    from raflora.worker.trainer.prediction.results import Entity, Prediction
+    from raflora.worker.trainer.tasks.predictions import Entity, Prediction
 
     __version__: str
 
@@ -49,8 +49,8 @@ _HOMES = {
     "Site": "raflora.worker.trainer.custom.join",
     "load": "raflora.cli.prediction.loading",
     "Predictor": "raflora.worker.trainer.prediction.predictor",
-    "Prediction": "raflora.worker.trainer.prediction.results",
-    "Entity": "raflora.worker.trainer.prediction.results",
+    "Prediction": "raflora.worker.trainer.tasks.predictions",
+    "Entity": "raflora.worker.trainer.tasks.predictions",
 }
 
 

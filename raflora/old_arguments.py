@@ -117,7 +117,7 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "worker.agent.tasks.runner": {"TaskRunner": _MEANS},
     "worker.agent.transport.downloads": {"SliceCache": _RETRIER},
     "worker.agent.transport.uploads": {"send": _RETRIER, "submit": _RETRIER},
-    "worker.trainer.measuring.dry_run": {"put_adapter": _HAS_CORE},
+    "worker.trainer.dry_run": {"put_adapter": _HAS_CORE},
     "worker.trainer.model.adapter": {"write_adapter": _HAS_CORE, "read_update": _CORE_RANK},
     "worker.trainer.tasks.columns.detection": {"DetectedColumns": {"learnt": "target"}},
     "worker.trainer.tasks.language.conversations": {"RenderedConversation": {"learnt": "target_spans"}},

@@ -65,8 +65,22 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
     ),
 }
 
-# The trainer process loads torch but not gRPC. The rest of worker/ is the agent, which loads gRPC but not torch.
+# The trainer process loads torch but not gRPC. The agent, and the files that both share, load no torch.
 TRAINER_SIDE = "worker/trainer/"
+AGENT_SIDE = "worker/agent/"
+# Folders whose files and subfolders import each other in one direction only.
+LAYERED = ("worker/", AGENT_SIDE, TRAINER_SIDE)
+
+_RUNNER = "worker/agent/tasks/runner.py"
+_NOTICES = "worker/agent/notices.py"
+# The calls by which something leaves a site or its privacy budget is spent, and the files that may make them.
+CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
+    ("*.submit_evaluation", "*.answer_step", "*uploads.send", "*uploads.submit"): (_RUNNER,),
+    ("*ledger.spend", "*.charge"): (_RUNNER,),
+    ("*.submit_update", "*.begin_upload", "*client.upload", "*transfers.upload"): ("worker/agent/transport/*",),
+    ("*client.join", "*client.leave", "*.fail_task", "*.report_gain"): (_NOTICES,),
+    ("*.heartbeat",): ("worker/agent/lease.py",),
+}
 
 PURE = "coordinator/federation/*"
 # The state machine shares the wire's typed errors, the formatting of sizes, the rules of secure aggregation, and the
@@ -208,6 +222,9 @@ def worker_breaches(sources: Sequence[Source]) -> Iterator[Breach]:
         is_trainer = source.path.startswith(TRAINER_SIDE)
         forbidden = GRPC if is_trainer else HEAVY
         side = "the trainer process, which speaks no gRPC" if is_trainer else "the agent, which loads no torch"
+        for found in imports_of(source):
+            if found.name.startswith("raflora.worker.agent") and not source.path.startswith(AGENT_SIDE):
+                yield Breach(source.path, found.line, f"is outside the agent, but imports {found.name}")
         for chain in reached(source, sources, top_only=False):
             if chain[-1].package in forbidden:
                 yield Breach(source.path, chain[0].line, f"is part of {side}, but imports {_story(chain)}")
@@ -278,6 +295,52 @@ def circle_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
         circle = error.args[1][::-1]
         first = graph[circle[0]][circle[1]]
         yield Breach(first.path, first.line, "a circle of imports: " + " > ".join(circle))
+
+
+def upward_breaches(sources: Iterable[Source], folder: str) -> Iterator[Breach]:
+    """Yield a cycle among the files and subfolders directly in `folder`, each subfolder counting as one."""
+    by_module = {source.module: source for source in sources}
+    graph: dict[str, dict[str, Import]] = {}
+    for source in by_module.values():
+        for found in imports_of(source):
+            target = target_of(found, by_module)
+            if target and source.path.startswith(folder) and by_module[target].path.startswith(folder):
+                own = source.path.removeprefix(folder).partition("/")[0]
+                other = by_module[target].path.removeprefix(folder).partition("/")[0]
+                if own != other:
+                    graph.setdefault(own, {}).setdefault(other, found)
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        circle = error.args[1][::-1]
+        first = graph[circle[0]][circle[1]]
+        yield Breach(first.path, first.line, f"parts of {folder} import each other: {' > '.join(circle)}")
+
+
+def sending_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
+    """Yield the worker's uses of a call that sends or spends something, outside the files that CALLED_ONLY_IN names."""
+    for source in sources:
+        if not source.path.startswith("worker/"):
+            continue
+        used = [(found.line, ".".join(found.name.split(".")[-2:])) for found in imports_of(source)]
+        used += [(node.lineno, ast.unparse(node)) for node in ast.walk(source.tree) if isinstance(node, ast.Attribute)]
+        for line, name in used:
+            for calls, patterns in CALLED_ONLY_IN.items():
+                if _matches(name, calls) and not _matches(source.path, patterns):
+                    yield Breach(source.path, line, f"{name} is called only in {', '.join(patterns)}")
+
+
+def assignment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
+    """Yield each `a, b = x, y` that could be one assignment per line, which a swap cannot."""
+    for source in sources:
+        for node in ast.walk(source.tree):
+            match node:
+                case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+                    assigned = {ast.unparse(target) for target in targets}
+                    read = {ast.unparse(inner) for value in values[1:] for inner in ast.walk(value)}
+                    is_unpacking = any(isinstance(each, ast.Starred) for each in (*targets, *values))
+                    if not is_unpacking and assigned.isdisjoint(read):
+                        yield Breach(source.path, node.lineno, "write one assignment per line")
 
 
 def peft_key_breaches(sources: Iterable[Source]) -> Iterator[Breach]:

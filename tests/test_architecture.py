@@ -61,6 +61,19 @@ def test_the_state_machine_imports_only_pure_parts_of_the_standard_library() -> 
     _hold(rules.purity_breaches(PRODUCT))
 
 
+@pytest.mark.parametrize("folder", rules.LAYERED)
+def test_the_worker_has_no_upward_import(folder: str) -> None:
+    _hold(rules.upward_breaches(PRODUCT, folder))
+
+
+def test_only_the_task_runner_and_the_notices_send() -> None:
+    _hold(rules.sending_breaches(PRODUCT))
+
+
+def test_there_is_one_assignment_per_line() -> None:
+    _hold(rules.assignment_breaches(PRODUCT))
+
+
 def test_there_are_no_import_cycles() -> None:
     _hold(rules.circle_breaches(PRODUCT))
 
@@ -244,6 +257,37 @@ def test_a_cycle_is_caught_even_if_one_import_is_inside_a_function() -> None:
     assert "a circle of imports" in breach.sentence
     assert {f"raflora.common.{name}" for name in "abc"} <= set(breach.sentence.split(": ")[1].split(" > "))
     assert not _sentences(rules.circle_breaches([a, b]))
+
+
+def test_folders_that_import_each_other_are_caught_without_a_cycle_of_files() -> None:
+    down = parse("worker/a/one.py", "from raflora.worker.b.one import x\n")
+    up = parse("worker/b/two.py", "from raflora.worker.a.one import y\n")
+    low = parse("worker/b/one.py", "")
+    assert len(_sentences(rules.upward_breaches([down, up, low], "worker/"))) == 1
+    assert not _sentences(rules.upward_breaches([down, low], "worker/"))
+
+
+def test_a_trainer_that_imports_the_agent_is_caught() -> None:
+    planted = parse("worker/trainer/process.py", "from raflora.worker.agent.messages import Task\n")
+    assert len(_sentences(rules.worker_breaches([planted]))) == 1
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "site.worker.client.submit_evaluation(found)",
+        "to_thread(budget.charge, entry)",
+        "from raflora.worker.agent.transport.uploads import send",
+    ],
+)
+def test_a_task_kind_that_sends_or_spends_is_caught(line: str) -> None:
+    assert len(_sentences(rules.sending_breaches([parse("worker/agent/tasks/leakage.py", line)]))) == 1
+    assert not _sentences(rules.sending_breaches([parse("worker/agent/tasks/runner.py", line)]))
+
+
+def test_two_assignments_on_a_line_are_caught_unless_they_depend_on_each_other() -> None:
+    planted = parse("common/a.py", "a, b = 1, 2\na, b = b, a\na, b = pair\n")
+    assert [breach.line for breach in rules.assignment_breaches([planted])] == [1]
 
 
 def test_peft_keys_elsewhere_are_caught_in_f_strings_too() -> None:

@@ -10,10 +10,10 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
+from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.tasks.columns.checks import Table, check_class_order, filled_records
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.labels import LabelColumn
-from raflora.worker.trainer.tasks.legacy_labels import read_with_legacy_labels
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")
 _MOST_ROWS = 10_000  # per file; the remaining rows are checked only by the worker

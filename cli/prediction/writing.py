@@ -17,7 +17,7 @@ from typing import Any
 from raflora.common.errors import ConfigError
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.prediction.results import Prediction
+from raflora.worker.trainer.tasks.predictions import Prediction
 
 _SEPARATORS = {".csv": ",", ".tsv": "\t", ".jsonl": ""}
 _FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # a spreadsheet evaluates a cell that starts so

@@ -9,9 +9,9 @@ from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, VIT_ORDER, save_bert, sa
 
 from raflora.common.errors import InvalidRequest
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.trainer import dry_run
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
-from raflora.worker.trainer.measuring import dry_run
-from raflora.worker.trainer.measuring.dry_run import DryRunSetup, load_dry_run_setup, longest_example, measure
+from raflora.worker.trainer.dry_run import DryRunSetup, load_dry_run_setup, longest_example, measure
 from raflora.worker.trainer.model.adapter import read_adapter
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 from raflora.worker.trainer_protocol import (

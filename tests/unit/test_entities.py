@@ -21,7 +21,7 @@ from raflora.coordinator.config import BaseModelConfig
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer import process
-from raflora.worker.trainer.measuring.dry_run import load_dry_run_setup, measure
+from raflora.worker.trainer.dry_run import load_dry_run_setup, measure
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation, TokenClassification, as_iob2

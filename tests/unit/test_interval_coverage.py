@@ -9,7 +9,7 @@ from raflora.common.reports.counting import count_label_sets, count_predictions
 from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.common.reports.report import report_of
 from raflora.worker.agent.personalization.selection import difference, difference_of_counts
-from raflora.worker.trainer.measuring.record_scores import class_scores
+from raflora.worker.trainer.tasks.record_scores import class_scores
 
 pytestmark = pytest.mark.search
 

@@ -12,7 +12,7 @@ from transformers import AutoTokenizer, RobertaConfig, RobertaForSequenceClassif
 
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.measuring.dry_run import longest_example
+from raflora.worker.trainer.dry_run import longest_example
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.task import longest_input
 

@@ -16,7 +16,7 @@ from raflora.worker.agent.personalization.pipeline import Gain, gain_for_data
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Outcomes, difference
 from raflora.worker.config import DataConfig
-from raflora.worker.trainer.measuring.record_scores import class_scores, entities_in, entity_scores, token_scores
+from raflora.worker.trainer.tasks.record_scores import class_scores, entities_in, entity_scores, token_scores
 from raflora.worker.trainer_protocol import Evaluated
 
 

@@ -21,7 +21,7 @@ from tiny_models import (
 from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.site_data.preprocessing import preprocessing_digests
+from raflora.worker.trainer.model.preprocessing import preprocessing_digests
 from raflora.worker.trainer_protocol import ModelOrder
 
 

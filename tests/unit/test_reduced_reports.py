@@ -24,7 +24,7 @@ from raflora.coordinator.federation.state import StoppingRules
 from raflora.coordinator.servicers.reports_view import report_message
 from raflora.coordinator.watching.model_quality import baseline_warning
 from raflora.worker.agent.personalization.selection import Outcomes, is_better_baseline
-from raflora.worker.trainer.measuring.record_scores import class_scores
+from raflora.worker.trainer.tasks.record_scores import class_scores
 
 RECORD = RoundRecord(1, 1, "adapter", 0.0, 0.0, 0.0, ())
 

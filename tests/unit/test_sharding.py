@@ -16,8 +16,8 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.distributed.options import FullyShard, LaunchOptions, WrapPolicy
 from raflora.worker.trainer.distributed.fsdp import Sharding
 from raflora.worker.trainer.distributed.group import Group
-from raflora.worker.trainer.distributed.launched import saved_bytes
 from raflora.worker.trainer.distributed.shard_units import shared_parameters, units_of
+from raflora.worker.trainer.launched import saved_bytes
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, write_adapter
 from raflora.worker.trainer.model.base_model import load_base
 from raflora.worker.trainer.tasks.task import ModelError

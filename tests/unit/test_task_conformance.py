@@ -23,8 +23,8 @@ from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
+from raflora.worker.trainer.dry_run import longest_example
 from raflora.worker.trainer.measuring import evaluation
-from raflora.worker.trainer.measuring.dry_run import longest_example
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.prediction.model import ExportedModel
 from raflora.worker.trainer.prediction.predictor import Inference

@@ -1,4 +1,4 @@
-"""Temporary modes of a model, and the dtype in which a model computes."""
+"""Temporary modes of a model, and the precision in which a model computes."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -49,3 +49,8 @@ def computing_dtype(model: nn.Module) -> torch.dtype:
     Quantized weights are integers, so the unquantized weights next to them determine the result.
     """
     return min((p for p in model.parameters() if p.is_floating_point()), key=lambda p: p.requires_grad).dtype
+
+
+def is_quantized(base: Any) -> bool:
+    """Return whether the weights are quantized, by the site or in the checkpoint. Quantized weights are never moved."""
+    return bool(getattr(base, "is_quantized", False))

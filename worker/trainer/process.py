@@ -69,7 +69,7 @@ from raflora.worker.trainer_protocol import (
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.distributed.group import Group
-    from raflora.worker.trainer.measuring.dry_run import DryRunSetup
+    from raflora.worker.trainer.dry_run import DryRunSetup
     from raflora.worker.trainer.model.adapter import AdaptedModel
     from raflora.worker.trainer.tasks.data import LocalData
     from raflora.worker.trainer.tasks.task import Preparation
@@ -195,11 +195,11 @@ class _Trainer:
 
     def _load(self, request: Load) -> Loaded:
         config = self._reset(request.config_json, request.federation)
-        from raflora.worker.trainer.distributed import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
+        from raflora.worker.trainer import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
         from raflora.worker.trainer.dp.dp_sgd import check_quantization  # noqa: PLC0415
+        from raflora.worker.trainer.legacy_labels import prepare_data  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.legacy_labels import prepare_data  # noqa: PLC0415
-        from raflora.worker.trainer.tasks.site_data.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
+        from raflora.worker.trainer.model.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
 
         config, asked = launched.process_settings(config, self._group)
         is_private = config.policy.privacy is not None and not config.evaluator
@@ -273,7 +273,7 @@ class _Trainer:
         return config
 
     def _dry_run(self, request: DryRun) -> DryRunDone:
-        from raflora.worker.trainer.measuring.dry_run import load_dry_run_setup, measure  # noqa: PLC0415
+        from raflora.worker.trainer.dry_run import load_dry_run_setup, measure  # noqa: PLC0415
 
         if self._bench is None or self._bench[:2] != (request.config_json, request.order):
             config = self._reset(request.config_json)

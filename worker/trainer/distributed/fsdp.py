@@ -22,7 +22,7 @@ from raflora.worker.distributed.options import FullyShard, Zero3
 from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer.distributed.shard_units import kept_by_name, shared_parameters, units_of
 from raflora.worker.trainer.distributed.zero3 import shard_with_deepspeed
-from raflora.worker.trainer.model.base_model import is_quantized
+from raflora.worker.trainer.modes import is_quantized
 from raflora.worker.trainer.tasks.task import ModelError
 
 _C10D: Any = distributed  # torch exports its process groups, but types them as optional

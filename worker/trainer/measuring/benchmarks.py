@@ -159,7 +159,8 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     from peft import PeftModel  # noqa: PLC0415
     from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: PLC0415
 
-    from raflora.worker.trainer.model.base_model import emulates_bfloat16, is_quantized  # noqa: PLC0415
+    from raflora.worker.trainer.model.base_model import emulates_bfloat16  # noqa: PLC0415
+    from raflora.worker.trainer.modes import is_quantized  # noqa: PLC0415
 
     fixed: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
     model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=benchmark.dtype, use_safetensors=True, **fixed)

@@ -32,7 +32,12 @@ from raflora.worker.trainer.measuring.generation import (
     log_likelihoods,
     write_texts,
 )
-from raflora.worker.trainer.measuring.record_scores import (
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.tasks.classification import ScoredTask
+from raflora.worker.trainer.tasks.data import Example, LocalData
+from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
+from raflora.worker.trainer.tasks.record_scores import (
     Numbers,
     RecordScores,
     class_scores,
@@ -40,11 +45,6 @@ from raflora.worker.trainer.measuring.record_scores import (
     entity_scores,
     token_scores,
 )
-from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.modes import evaluation_mode
-from raflora.worker.trainer.tasks.classification import ScoredTask
-from raflora.worker.trainer.tasks.data import Example, LocalData
-from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan

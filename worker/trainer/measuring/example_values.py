@@ -14,9 +14,9 @@ from raflora.common.lora.head_statistics import Numbers
 from raflora.common.privacy.scores import num_rows
 from raflora.common.reports import quantities
 from raflora.common.tasks import Target, task_spec
-from raflora.worker.trainer.measuring.record_scores import entities_in
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off
+from raflora.worker.trainer.tasks.record_scores import entities_in
 
 # Takes a model in evaluation mode and a collated batch, and returns [examples, values]. An example's values must not
 # depend on the rest of the batch.

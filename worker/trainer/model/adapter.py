@@ -30,7 +30,6 @@ from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
     emulates_bfloat16,
-    is_quantized,
     load_base,
     resolve_folder,
     set_current_gpu,
@@ -41,7 +40,7 @@ from raflora.worker.trainer.model.digest_cache import remembered_digest
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
-from raflora.worker.trainer.modes import computing_dtype
+from raflora.worker.trainer.modes import computing_dtype, is_quantized
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError, TaskType

@@ -28,6 +28,7 @@ from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
 from raflora.worker.trainer.model.targets import is_linear, is_under, layers_of_the_base
+from raflora.worker.trainer.modes import is_quantized
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
@@ -298,11 +299,6 @@ def _whole_modules(base: Any, uninitialized: Sequence[str]) -> list[str]:
         around = (".".join(parts[:length]) for length in range(1, len(parts) + 1))
         found.add(next(name for name in around if not any(other.startswith(f"{name}.") for other in others)))
     return sorted(found)
-
-
-def is_quantized(base: Any) -> bool:
-    """Return whether the weights are quantized, by the site or in the checkpoint. Quantized weights are never moved."""
-    return bool(getattr(base, "is_quantized", False))
 
 
 def _check_quantization(base: Any, config: ModelConfig) -> None:

@@ -8,7 +8,6 @@ from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null, parse_literal
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
 from raflora.worker.trainer.prediction.model import InferenceModel
-from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import AnswerTally
 from raflora.worker.trainer.tasks.language.answers import normalize_answer
 from raflora.worker.trainer.tasks.language.conversations import (
@@ -23,6 +22,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
 )
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.task import longest_input
 
 DEFAULT_NEW_TOKENS = 256

@@ -12,11 +12,11 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.prediction.batches import by_length, logits_of
 from raflora.worker.trainer.prediction.model import InferenceModel
-from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import ClassTally, TermTally
 from raflora.worker.trainer.tasks.classification import HeadTask
 from raflora.worker.trainer.tasks.columns.label_map import with_mapped_labels
 from raflora.worker.trainer.tasks.images.reading import check_image
+from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
 from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader, target_reader

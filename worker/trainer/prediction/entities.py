@@ -15,13 +15,13 @@ from raflora.common.reports.counting import Probabilities, softmax
 from raflora.common.reports.counts import entity_types
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
-from raflora.worker.trainer.measuring.record_scores import entities_in
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.prediction.batches import by_length, logits_of
 from raflora.worker.trainer.prediction.model import InferenceModel
-from raflora.worker.trainer.prediction.results import Entity, Prediction
 from raflora.worker.trainer.prediction.tally import EntityTally
 from raflora.worker.trainer.tasks.entities.recognition import OUTSIDE, EntityPreparation, is_a_text, types_of_tags
+from raflora.worker.trainer.tasks.predictions import Entity, Prediction
+from raflora.worker.trainer.tasks.record_scores import entities_in
 
 
 @dataclass(frozen=True)

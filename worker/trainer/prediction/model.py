@@ -19,12 +19,12 @@ from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
     from_checkpoint,
-    is_quantized,
     not_under,
     resolve_folder,
 )
 from raflora.worker.trainer.model.merge import check_taken
 from raflora.worker.trainer.model.precision import with_gpu_dtype
+from raflora.worker.trainer.modes import is_quantized
 from raflora.worker.trainer.tasks.task import ModelError
 
 _SHOWN = 5  # names in an error message

@@ -29,11 +29,11 @@ from raflora.worker.trainer.prediction.records import (
     rows_in,
     warn_unread_files,
 )
-from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, EntityTally, TermTally
 from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.labels import Labels
+from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
 

@@ -8,10 +8,10 @@ from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null
 from raflora.worker.trainer.measuring.generation import CutTexts, write_texts
 from raflora.worker.trainer.prediction.model import InferenceModel
-from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.prediction.tally import TermTally
 from raflora.worker.trainer.tasks.language.conversations import prompt_in
 from raflora.worker.trainer.tasks.language.translation import in_language
+from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.seq2seq import REFERENCE
 

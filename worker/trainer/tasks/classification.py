@@ -25,8 +25,6 @@ from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.measuring.record_scores import RecordScores
-from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.images.reading import (
@@ -43,6 +41,8 @@ from raflora.worker.trainer.tasks.images.sets import (
     warn_low_contrast,
     warn_replaced_windows,
 )
+from raflora.worker.trainer.tasks.predictions import Prediction
+from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths

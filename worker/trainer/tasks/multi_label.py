@@ -11,9 +11,9 @@ from transformers import EvalPrediction
 from raflora.common.reports.combined_metrics import LABELS_PER_RECORD
 from raflora.common.reports.counting import THRESHOLD, UNKNOWN, Probabilities, count_label_sets, sigmoid
 from raflora.common.reports.counts import ClassCounts, CountLimits
-from raflora.worker.trainer.measuring.record_scores import RecordScores, match_scores
-from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.tasks.classification import ImageInput, ScoredTask, TextInput
+from raflora.worker.trainer.tasks.predictions import Prediction
+from raflora.worker.trainer.tasks.record_scores import RecordScores, match_scores
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
 

@@ -25,7 +25,6 @@ from trl.trainer.utils import disable_dropout_in_model
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, is_null
-from raflora.worker.trainer.measuring.record_scores import RecordScores
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
@@ -33,6 +32,7 @@ from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, La
 from raflora.worker.trainer.tasks.language.conversations import prompt_in, response_in
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, turns_in
+from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer

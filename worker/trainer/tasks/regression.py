@@ -11,9 +11,9 @@ from transformers import EvalPrediction
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.lora.target_range import target_range
 from raflora.common.reports.combined_metrics import TARGET_MEAN, TARGET_SD
-from raflora.worker.trainer.measuring.record_scores import RecordScores, linearized
-from raflora.worker.trainer.prediction.results import Prediction
 from raflora.worker.trainer.tasks.classification import ImageInput, ScoredTask, TextInput
+from raflora.worker.trainer.tasks.predictions import Prediction
+from raflora.worker.trainer.tasks.record_scores import RecordScores, linearized
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
 

@@ -17,12 +17,12 @@ from raflora.common.lora.head_statistics import Numbers
 from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.measuring.record_scores import RecordScores
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.language.answers import normalize_answer
 from raflora.worker.trainer.tasks.language.conversations import check_language_settings, prompt_in, response_in
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
+from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated, warn_unknown_tokens, warn_unwritable
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths

@@ -15,8 +15,8 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import whisper_suppression
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.measuring.record_scores import RecordScores, linearized
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
+from raflora.worker.trainer.tasks.record_scores import RecordScores, linearized
 from raflora.worker.trainer.tasks.seq2seq import REFERENCE, Seq2Seq, Seq2SeqCollator
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
