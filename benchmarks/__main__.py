@@ -53,7 +53,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def measure(only: tuple[str, str | None] | None, repetitions: int) -> BenchReport:
     """Run all parts in order, or only the selected part or case."""
-    before, figures = setting(), list[Figure]()
+    before = setting()
+    figures = list[Figure]()
     # Both sides get one BLAS thread, because multi-threaded timings are unreliable on a busy machine.
     with Console(stderr=True).status("") as status, threadpool_limits(limits=1):
         for part in PARTS if only is None else (only[0],):

@@ -40,8 +40,10 @@ class BrokenWork:
     """A wrapper around the clients' training that multiplies one client's change by FACTOR."""
 
     def __init__(self, work: TorchWork) -> None:
-        self.spec, self.base_model_digest = work.spec, work.base_model_digest
-        self.evaluate, self.put_base = work.evaluate, work.put_base
+        self.spec = work.spec
+        self.base_model_digest = work.base_model_digest
+        self.evaluate = work.evaluate
+        self.put_base = work.put_base
         self._work = work
 
     def train(self, task: LocalTask) -> LocalUpdate:
@@ -49,7 +51,8 @@ class BrokenWork:
         trained = self._work.train(task)
         if task.client.client_id != BROKEN:
             return trained
-        begun, ended = task.adapter, trained.adapter
+        begun = task.adapter
+        ended = trained.adapter
         modules = {
             name: Factors(_off(f.lora_A, ended.modules[name].lora_A), _off(f.lora_B, ended.modules[name].lora_B))
             for name, f in begun.modules.items()

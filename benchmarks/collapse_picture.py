@@ -25,8 +25,10 @@ TITLES = {
     "flexlora": "FlexLoRA: average over all sites",
 }
 # Viridis from its dark end: the even steps in lightness are distinguishable without color vision.
-LOWEST_SHADE, HIGHEST_SHADE = 0.12, 0.95
-WIDTH_INCHES, HEIGHT_INCHES = 9.0, 3.9
+LOWEST_SHADE = 0.12
+HIGHEST_SHADE = 0.95
+WIDTH_INCHES = 9.0
+HEIGHT_INCHES = 3.9
 DOTS_PER_INCH = 160
 LEAST_SHARE_WITH_A_NAME = 0.03
 MANY_ROUNDS = 9  # from this many rounds on, one tick per round does not fit

@@ -54,7 +54,8 @@ from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
 
 WIDTHS = (768, 3072)
-GLOBAL_RANK, SITE_RANK = 64, 8  # ranks of the full adapter and of the measured site
+GLOBAL_RANK = 64  # of the full adapter
+SITE_RANK = 8  # of the measured site
 CENSUS = {4: 20, 8: 8, 16: 4, 32: 4, 64: 4}  # sites by rank
 ROUND = (4, 4, 4, 4, 8, 16, 32, 64)  # the ranks of one round's cohort
 LAYERS = 24
@@ -87,7 +88,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     torch.set_num_threads(1)
     rows = []
     for width in given.widths:
-        steps, merges = step_costs(width, given.turns), merge_turns(width, given.turns)
+        steps = step_costs(width, given.turns)
+        merges = merge_turns(width, given.turns)
         for core in CORES:
             seconds, peaks = ([getattr(step, what) for step in steps[core]] for what in ("seconds", "peak_bytes"))
             whole = steps[SLICES]
@@ -137,7 +139,8 @@ def step_costs(width: int, turns: int) -> dict[Core, list[StepCost]]:
 
 def traffic(width: int, core: Core) -> int:
     """Count the bytes that all sites download and upload in a round."""
-    manifest, total = manifest_of(width, core), 0
+    manifest = manifest_of(width, core)
+    total = 0
     for own, count in CENSUS.items():
         rank = core.rank if manifest.trains_core else own
         down = manifest.layout(rank).size_bytes + manifest.remainder_bytes(rank)
@@ -162,7 +165,8 @@ def merge_turns(width: int, turns: int) -> dict[Core, list[Turn]]:
 
 def uploaded(manifest: Manifest, blobs: FileBlobs) -> Aggregate:
     """Build a round in which all sites have uploaded their updates."""
-    rng, rank = np.random.default_rng(0), manifest.adapter.global_rank
+    rng = np.random.default_rng(0)
+    rank = manifest.adapter.global_rank
     first = manifest.first_adapter() if manifest.trains_core else learnt_adapter(manifest.spec, rank)
 
     def trained(own: int) -> Adapter:

@@ -32,7 +32,10 @@ from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder
 
-LAYERS, CLASSES, PIXELS, RECORDS = 12, 10, 98, 64
+LAYERS = 12
+CLASSES = 10
+PIXELS = 98
+RECORDS = 64
 PLAN = TrainingPlan(
     learning_rate=1e-3,
     local_steps=5,

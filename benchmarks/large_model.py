@@ -108,7 +108,8 @@ def measure(folder: Path, shape: str, variant: Variant, given: argparse.Namespac
     overrides = (*variant.overrides, f"training.batch_size={given.batch}")
     config = settings_of(CoordinatorConfig, folder / "federation.toml", overrides=overrides)
     manifest = Manifest.of(config, model.spec, "")
-    request, found = _download(folder, manifest), {}
+    request = _download(folder, manifest)
+    found = {}
     found["download"] = sum(path.stat().st_size for path in folder.glob("*.download"))
     if variant.trains and manifest.corrects_drift and not variant.uses_dp_sgd:
         request, drift = _correct_drift(folder, manifest, request)
@@ -142,7 +143,8 @@ def _zero_model(folder: Path, shape: str, given: argparse.Namespace) -> AdaptedM
 
 def _download(folder: Path, manifest: Manifest) -> Train:
     """Write the files that a coordinator would send. Layers of one shape share their random factors."""
-    adapter, rank = manifest.adapter, manifest.adapter.global_rank if manifest.trains_core else RANK
+    adapter = manifest.adapter
+    rank = manifest.adapter.global_rank if manifest.trains_core else RANK
 
     @cache
     def parts_of(out_features: int, in_features: int) -> tuple[Factors, Mapping[str, Any]]:
@@ -154,7 +156,8 @@ def _download(folder: Path, manifest: Manifest) -> Train:
 
     parts = {each.name: parts_of(each.out_features, each.in_features) for each in manifest.spec.modules}
     own = Adapter({name: factors for name, (factors, _) in parts.items()}, {})
-    path, rest = folder / "slice.download", folder / "remainder.download"
+    path = folder / "slice.download"
+    rest = folder / "remainder.download"
     path.write_bytes(encode(manifest.first_adapter() if manifest.trains_core else own, adapter.wire_dtype))
     plan = replace(manifest.plan(2, "site"), local_steps=2, local_epochs=0.0)
     request = Train(str(path), str(folder / "update"), rank, manifest.scaling(rank), adapter.wire_dtype.value, plan)
@@ -170,7 +173,8 @@ def _download(folder: Path, manifest: Manifest) -> Train:
 
 def _correct_drift(folder: Path, manifest: Manifest, request: Train) -> tuple[Train, dict[str, int]]:
     """Store the results of two rounds as the agent does, and return the third round's request with its drift."""
-    layout, rank = manifest.update_layout(RANK), manifest.extra_core_rank
+    layout = manifest.update_layout(RANK)
+    rank = manifest.extra_core_rank
     Path(request.update_path).write_bytes(layout.header.ljust(layout.size_bytes, b"\0"))
     terms = JoinTerms(manifest.spec, manifest.digest, layout.dtype, RANK, 1, 1, 1.0, rank, extra_core_rank=rank)
     task = Task(TaskKind.TRAIN, 1, 1, 1, RANK, request.scaling, Blob("", 0), request.plan, manifest.digest)
@@ -189,7 +193,9 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
     collator = model.task.prepare(model.folder, model.base, (), DataConfig(train="none")).collator
     examples = [{"input_ids": [3] * given.tokens, "labels": [3] * given.tokens}] * max(2, 2 * given.batch)
     frozen = [parameter for parameter in model.live.parameters() if not parameter.requires_grad]
-    meter, calls, found = TensorMeter(frozen, skips_products=True), {}, {}
+    meter = TensorMeter(frozen, skips_products=True)
+    calls = {}
+    found = {}
 
     def report(step: int, *_: Any) -> None:
         calls.setdefault(step, meter.calls)
@@ -227,7 +233,8 @@ def _planned(folder: Path, variant: Variant, overrides: Sequence[str], given: ar
     options += ["--gradient-checkpointing"] * given.gradient_checkpointing
     output = _output_of("plan", str(folder / "federation.toml"), f"--sites={RANK}x3", "--format=json", *options)
     (level,) = json.loads(output)["levels"]
-    exact, estimated = level["exact"], level["estimated"]
+    exact = level["exact"]
+    estimated = level["estimated"]
     return {
         "download": exact["slice_bytes"] + exact["remainder_bytes"],
         "upload": exact["update_bytes"],

@@ -27,15 +27,20 @@ from raflora.worker.trainer.tasks.data import LocalData
 def findings_on(name: str, data: Path) -> Findings | None:
     """Test the default's finished run of one experiment."""
     chosen = resolve_experiment(name, ExperimentOptions((), (), data, ()))
-    experiment, place = chosen.config, ExperimentPaths(chosen.folder, (RESULTS / name).absolute(), CACHE.absolute())
+    experiment = chosen.config
+    place = ExperimentPaths(chosen.folder, (RESULTS / name).absolute(), CACHE.absolute())
     [run] = (each for each in place.folder.glob("runs/*/default_*_0") if each.parent.name != "tuning")
-    state, blobs = replay(name, SqlJournal(f"sqlite:///{run / 'journal.sqlite'}"))[0], FileBlobs(run / "blobs")
-    prepared, rank = ResourceCache(place, lambda *_: None).prepared(experiment), state.known_rules.global_rank
+    state = replay(name, SqlJournal(f"sqlite:///{run / 'journal.sqlite'}"))[0]
+    blobs = FileBlobs(run / "blobs")
+    prepared = ResourceCache(place, lambda *_: None).prepared(experiment)
+    rank = state.known_rules.global_rank
     model = load_model(prepared.model_config, prepared.order(lora_rank=rank, seed=0))
     adapter = decode(blobs.verify(state.adapter_digest).read_bytes(), Layout(model.spec, rank), name)
-    collator, total = prepared.collator_for(model), []
+    collator = prepared.collator_for(model)
+    total = []
     write_adapter(model, adapter, scaling=1.0)
-    labels, held_out = prepared.train_labels.tolist(), experiment.data.validation
+    labels = prepared.train_labels.tolist()
+    held_out = experiment.data.validation
     for site in make_population(labels, prepared.train_groups, experiment.clients, validation=held_out, test=0, seed=0):
         train, test = ([prepared.train_examples[n] for n in own.tolist()] for own in (site.train, site.validation))
         measured = measure_leakage(model, LocalData(train, test), collator, 16, lambda *_: None)

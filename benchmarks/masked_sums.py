@@ -79,13 +79,16 @@ def _prepared(folder: Path) -> _LargeSum:
     roster = Roster(_ATTEMPT, members, limit=0.1)
     shared = {name: share(secrets, roster) for name, secrets in kept.items()}
     messages = {member.client_id: read_shares(shared[member.client_id].shares, roster, member) for member in members}
-    slice_path, update, vector = folder / "slice", folder / "update", folder / "vector"
+    slice_path = folder / "slice"
+    update = folder / "update"
+    vector = folder / "vector"
     start = initial_adapter(LARGE, RANK, seed=0)
     slice_path.write_bytes(encode(start))
     moved = {name: Factors(f.lora_A + np.float32(1e-3), f.lora_B) for name, f in start.modules.items()}
     update.write_bytes(encode(Adapter(moved, {})))
     trained = KeptTraining(slice_path, update, Layout(LARGE, RANK), 1.0, train_loss=None)
-    first, arrived = agree_on_sharers(shared[names[0]], roster, names), names[1:]
+    first = agree_on_sharers(shared[names[0]], roster, names)
+    arrived = names[1:]
     write_vector(vector, trained, first, roster, frozenset(names))
     openings = {}
     for name in arrived:

@@ -32,7 +32,8 @@ from raflora.cli.one_machine.processes import ForkServers
 from raflora.cli.one_machine.screen import LocalScreen
 from raflora.worker.trainer.quiet import silence_libraries
 
-WORKER, OWN = "raflora worker", "raflora.federate"
+WORKER = "raflora worker"
+OWN = "raflora.federate"
 TASKS = {WORKER: "causal-lm", OWN: "custom"}
 
 
@@ -78,7 +79,8 @@ def _turn(folder: Path, who: str, given: argparse.Namespace) -> UsualRound:
 
 
 def _files(folder: Path, who: str, given: argparse.Namespace) -> Files:
-    model, texts = folder.parent / "model", folder.parent / "texts.jsonl"
+    model = folder.parent / "model"
+    texts = folder.parent / "texts.jsonl"
     adapter = {"target_modules": ["q_proj", "v_proj"], "global_rank": given.rank}
     federation = write_federation(folder, given, adapter, task=TASKS[who], sites=1)
     training = built_in_training(given, model, texts, "float32")

@@ -30,7 +30,9 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.trainer.model.base_model import digest_of_weights
 from raflora.worker.trainer.quiet import silence_libraries
 
-BATCH, MAX_LENGTH, LABELS = 32, 64, ("a", "b", "c", "d")
+BATCH = 32
+MAX_LENGTH = 64
+LABELS = ("a", "b", "c", "d")
 _WORDS = 1000
 
 
@@ -63,7 +65,9 @@ def exported(folder: Path) -> Any:
 
 def compare(folder: Path, texts: Sequence[str], repetitions: int) -> None:
     """Check that the results agree, then print each contender's speed and its ratio to the pipeline's."""
-    stock, loaded, source = exported(folder), raflora.load(folder / "adapter", device="cpu"), folder / "texts.jsonl"
+    stock = exported(folder)
+    loaded = raflora.load(folder / "adapter", device="cpu")
+    source = folder / "texts.jsonl"
     source.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts), encoding="utf-8")
     options = {"batch_size": BATCH, "truncation": True, "max_length": MAX_LENGTH, "top_k": None}
     for theirs, ours in zip(stock(list(texts[:BATCH]), **options), loaded.predict(texts[:BATCH]), strict=True):

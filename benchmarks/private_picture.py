@@ -19,7 +19,8 @@ from raflora.simulation.report.plotting import INK, PAPER, new_figure, styles_fo
 from raflora.worker.config import PrivacyPolicy
 
 RESULTS = Path(__file__).resolve().parents[1] / "docs" / "results"
-SITES, EPSILONS = (2, 5, 20), {8.0: "solid", 3.0: "dashed"}
+SITES = (2, 5, 20)
+EPSILONS = {8.0: "solid", 3.0: "dashed"}
 RECORDS = np.geomspace(100, 30_000, 60).astype(int).tolist()
 
 

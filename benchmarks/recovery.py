@@ -32,7 +32,8 @@ from raflora.coordinator.stores.replay import replay
 from raflora.simulation.data import digits
 
 RANKS = {"a": 4, "b": 16, "c": 32}
-TEXTS_PER_SITE, TEST_TEXTS = 400, 600
+TEXTS_PER_SITE = 400
+TEST_TEXTS = 600
 
 
 def main() -> None:

@@ -53,7 +53,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         parser.error(f"{given.url} is in use, and would be emptied: name a prefix with nothing below it")
     set_up()
     raise_limit()
-    where, arms = setting(), given.only or [arm for arm in _ARMS if given.journal or arm != "journal"]
+    where = setting()
+    arms = given.only or [arm for arm in _ARMS if given.journal or arm != "journal"]
     asked = {(clients, arm): _federation(given, clients, arm) for clients in given.clients for arm in arms}
     costs = {case: _measured(federation, case[1], bucket) for case, federation in asked.items()}
     update_bytes = next(iter(asked.values())).update_bytes

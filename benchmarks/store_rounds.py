@@ -33,7 +33,8 @@ from raflora.worker.agent.transport.object_store import Transfers
 from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.agent.transport.uploads import Upload, send
 
-RANK, SIDE = 16, 768
+RANK = 16
+SIDE = 768
 ENDPOINT = "AWS_ENDPOINT_URL"
 _SITE = b"User-Agent: Python-urllib"  # identifies a worker's requests to the object store
 _HEARTBEAT_SECONDS = 10.0  # the coordinator's interval, unless leases are very short
@@ -93,9 +94,11 @@ class _Round:
     """One round of all sites, of which at most AT_ONCE transfer data at the same time."""
 
     def __init__(self, clients: int, tell: Callable[[str], None]) -> None:
-        self._places, self._have_fetched = asyncio.Semaphore(AT_ONCE), asyncio.Barrier(clients)
+        self._places = asyncio.Semaphore(AT_ONCE)
+        self._have_fetched = asyncio.Barrier(clients)
         self._tell = tell
-        self._began_at, self._accepted = time.monotonic(), 0
+        self._began_at = time.monotonic()
+        self._accepted = 0
         self.fetching_seconds = 0.0
 
     async def play(self, sites: Sequence[_Site], tasks: Sequence[Task], payloads: Sequence[Payload]) -> list[Task]:
@@ -126,7 +129,8 @@ class _Round:
 
 async def measure(folder: Path, federation: Federation, tell: Callable[[str], None]) -> RoundCost:
     """Measure the federation in an empty folder. Its data in the object store and the database is not deleted."""
-    inward, outward = Way(federation.line_bytes_per_second), Way(federation.line_bytes_per_second)
+    inward = Way(federation.line_bytes_per_second)
+    outward = Way(federation.line_bytes_per_second)
     async with AsyncExitStack() as stack:
 
         async def way_to(address: str) -> str:
@@ -181,7 +185,8 @@ async def _watch(coordinator: Coordinator) -> None:
 def _updates(folder: Path, federation: Federation, number: int) -> list[Payload]:
     """Create all clients' updates for one round."""
     learnt = learnt_adapter(layers_of(federation.modules, SIDE), RANK)
-    rng, updates = np.random.default_rng(number), []
+    rng = np.random.default_rng(number)
+    updates = []
     for i in range(federation.clients):
         path = folder / f"update-{i}"
         path.write_bytes(encode(trained_adapter(learnt, RANK, rng)))

@@ -29,12 +29,11 @@ from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder
 
-RANK, LEARNING_RATE = 8, 1e-4
-_BERT, _HEAD, _PROJECTIONS = (
-    "distilbert/distilbert-base-uncased",
-    ("pre_classifier", "classifier"),
-    ("q_proj", "v_proj"),
-)
+RANK = 8
+LEARNING_RATE = 1e-4
+_BERT = "distilbert/distilbert-base-uncased"
+_HEAD = ("pre_classifier", "classifier")
+_PROJECTIONS = ("q_proj", "v_proj")
 # The model, the labels, the adapted layers and the head of each task.
 SETTINGS: Mapping[str, tuple[str, tuple[str, ...], tuple[str, ...], tuple[str, ...]]] = {
     "multi-label-classification": (_BERT, tuple("abcdefgh"), ("q_lin", "v_lin"), _HEAD),
@@ -121,7 +120,8 @@ def _trl_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:
         def on_step_end(self, *_: Any, **__: Any) -> None:
             tick()
 
-    ids, middle = bench.example["input_ids"], bench.example["middle"]
+    ids = bench.example["input_ids"]
+    middle = bench.example["middle"]
     pair = {"prompt_ids": ids[:1], "chosen_ids": ids[1:middle], "rejected_ids": ids[middle + 1 :]}
     with tempfile.TemporaryDirectory() as folder:
         settings: Any = {"use_cpu": bench.model.device.type == "cpu", "bf16": False, "gradient_checkpointing": None}

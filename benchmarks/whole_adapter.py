@@ -85,7 +85,8 @@ async def _round(manifest: Manifest) -> tuple[float, float]:
 
 def _uploaded(manifest: Manifest, blobs: FileBlobs) -> Aggregate:
     """Build a round in which all clients have uploaded their updates."""
-    learnt, rng = learnt_adapter(manifest.spec, max(CENSUS)), np.random.default_rng(0)
+    learnt = learnt_adapter(manifest.spec, max(CENSUS))
+    rng = np.random.default_rng(0)
     contributions = []
     for number, rank in enumerate(ROUND, 1):
         pieces = encoded_pieces(trained_adapter(learnt, rank, rng), manifest.adapter.wire_dtype)

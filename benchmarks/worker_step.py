@@ -39,7 +39,8 @@ from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer_protocol import DryRun, ModelOrder
 
 TARGETS = ("q_proj", "v_proj")
-MAX_GRAD_NORM, LEARNING_RATE = 1.0, 1e-4
+MAX_GRAD_NORM = 1.0
+LEARNING_RATE = 1e-4
 SWAPS = 10
 
 

@@ -100,13 +100,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         result = app(tokens, exit_on_error=False, print_error=False)
         sys.stdout.flush()
     except MissingArgumentError as error:
-        command, missing = " ".join(error.command_chain or ()), error.argument.name if error.argument else "an argument"
+        command = " ".join(error.command_chain or ())
+        missing = error.argument.name if error.argument else "an argument"
         value = " with a value" if missing.startswith("-") else ""
         return _report_error(
             f"raflora {command}: {missing}{value} is required; `raflora {command} --help`", ExitCode.USAGE
         )
     except UnusedCliTokensError as error:
-        command, words = " ".join(error.command_chain or ()), " ".join(error.unused_tokens or ())
+        command = " ".join(error.command_chain or ())
+        words = " ".join(error.unused_tokens or ())
         message = (
             f"raflora {command}: {words!r} is an unexpected argument; `raflora {command} --help` lists the options"
         )

@@ -181,7 +181,8 @@ def _section(text: str, anchor: str) -> str:
 
 def _headings(lines: Sequence[str]) -> list[tuple[int, int, str]]:
     """Return the line number, level and title of each heading outside code blocks."""
-    found, is_code = [], False
+    found = []
+    is_code = False
     for number, line in enumerate(lines):
         is_code ^= line.startswith("```")
         if not is_code and (heading := re.match(r"(#+) (.+)", line)):

@@ -397,7 +397,8 @@ class ProxyFailed(Unavailable):
 
     def __init__(self, cause: str = "", cure: str = "") -> None:
         super().__init__(f"{cause}: {cure}" if cure else cause)
-        self.cause, self.cure = cause, cure
+        self.cause = cause
+        self.cure = cure
 
 
 def by_reason(reason: str) -> type[RafloraError]:

@@ -399,7 +399,8 @@ def _typeset(text: str, message: str) -> str:
     place = re.search(r"line (\d+), column (\d+)", message)
     if not (text and place):
         return ""
-    line, column = text.split("\n")[int(place[1]) - 1], int(place[2]) - 1
+    line = text.split("\n")[int(place[1]) - 1]
+    column = int(place[2]) - 1
     # For an unterminated string, the error points past the end of the line.
     found = line[column] if column < len(line) else line.rstrip()[-1:]
     if found not in _TYPESET:

@@ -36,7 +36,8 @@ def format_errors(
         is_plain = isinstance(problem["input"], str | int | float | bool | list | tuple)
         shows_input = is_plain and problem["type"] not in {"missing", "extra_forbidden"}
         found = f", found {problem['input']!r:.80}" if shows_input else ""
-        source, key = _source_of(keys, sources or {}) or where, ".".join(keys)
+        source = _source_of(keys, sources or {}) or where
+        key = ".".join(keys)
         parts = source, "" if source.endswith(f" {key}") else key, message + found  # --set names the key itself
         lines.append(": ".join(part for part in parts if part))
     return "\n".join(lines)

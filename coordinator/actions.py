@@ -70,8 +70,10 @@ class ActionLog:
             handler.close()
 
     def _send_new_actions(self) -> None:
-        file, mark = self._folder / ACTIONS_FILE, self._config.state_dir / _FORWARDED_FILE
-        size, sent = file.stat().st_size if file.exists() else 0, mark.read_text() if mark.exists() else ""
+        file = self._folder / ACTIONS_FILE
+        mark = self._config.state_dir / _FORWARDED_FILE
+        size = file.stat().st_size if file.exists() else 0
+        sent = mark.read_text() if mark.exists() else ""
         start = int(sent) if sent.isdigit() and int(sent) <= size else 0
         if start < size:
             with file.open("rb") as actions:
@@ -86,5 +88,6 @@ def _handler_for(address: str) -> SysLogHandler:
     host, _, port = address.rpartition(":")
     target = address if address.startswith("/") else (host.strip("[]"), int(port))
     handler = SysLogHandler(target, SysLogHandler.LOG_AUTH, socket.SOCK_DGRAM)
-    handler.ident, handler.append_nul = "raflora: ", False
+    handler.ident = "raflora: "
+    handler.append_nul = False
     return handler

@@ -72,7 +72,8 @@ def budget_warning(transition: Transition, request: ChangeTraining) -> str:
 
 def kept_rounds(state: State, keep_rounds: int) -> list[int]:
     """Return the rounds whose adapters are not deleted, in ascending order."""
-    required, records = state.required_blobs, (state.initial, *state.history)
+    required = state.required_blobs
+    records = (state.initial, *state.history)
     kept = (r.number for r in records if r and (r.number > state.round - keep_rounds or r.adapter_digest in required))
     return [number for number in kept if may_return_to(state, number)]
 
@@ -107,7 +108,8 @@ async def roll_back(context: CoordinatorContext, number: int) -> Transition:
 @asynccontextmanager
 async def retraining_without(context: CoordinatorContext, clients: tuple[str, ...]) -> AsyncIterator[Retrain]:
     """Yield the request to go on without these clients, and keep the adapters that it may choose meanwhile."""
-    state, kept = context.engine.state, []
+    state = context.engine.state
+    kept = []
     start = await context.on_disk(_start_without_head, context, state)
     with ExitStack() as pins:
         pins.enter_context(context.pinned(sha256(start).hexdigest()))
@@ -123,7 +125,8 @@ async def retraining_without(context: CoordinatorContext, clients: tuple[str, ..
 def _start_without_head(context: CoordinatorContext, state: State) -> bytes:
     """Return the initial adapter. That of a warm start keeps all but an output layer that was computed."""
     manifest = context.known_manifest
-    start, layer = manifest.first_adapter(), manifest.closed_form_layer
+    start = manifest.first_adapter()
+    layer = manifest.closed_form_layer
     if manifest.warm_start is not None and state.initial is not None:
         warm = read_global_adapter(context.blobs, manifest, state.initial.adapter_digest)
         was_computed = state.freezes_head or any(each.dropped_head for each in state.retrainings)

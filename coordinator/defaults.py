@@ -108,12 +108,19 @@ def default_sections(
     """
     has_head = task_spec(task).has_head
     is_large = per_rank >= LARGE_MODEL and not is_warm
-    masks, learning_rate, optimizer, final = _MASKED if masked else "", "1e-3", _ADAMW, 0.1
+    masks = _MASKED if masked else ""
+    learning_rate = "1e-3"
+    optimizer = _ADAMW
+    final = 0.1
     if method == "core":
-        ranks, max_rank, aggregation = _CORE_RANK, 256, f'method = "core"\n{masks}'
+        ranks = _CORE_RANK
+        max_rank = 256
+        aggregation = f'method = "core"\n{masks}'
         learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
     else:
-        ranks, max_rank, aggregation = _RANKS, 128, _SHRINKAGE + _MOMENTUM
+        ranks = _RANKS
+        max_rank = 128
+        aggregation = _SHRINKAGE + _MOMENTUM
         aggregation = f'method = "raflora-factors"\n{masks}{aggregation}' if masked else aggregation
         optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)
         if task_spec(task).corrects_drift:
@@ -123,7 +130,8 @@ def default_sections(
     rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
     remainder = _COARSE if is_large else _FINE
     if is_large and method != "core" and rank > _TERNARY_RANK:
-        rank, remainder = _TERNARY_RANK, _TERNARY
+        rank = _TERNARY_RANK
+        remainder = _TERNARY
     return {
         "adapter": ranks.format(rank=rank, remainder=remainder) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
@@ -133,7 +141,8 @@ def default_sections(
 
 def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = "", per_rank: int = 0) -> dict[str, str]:
     """Return the same sections for a private federation."""
-    rank, head = _fitting_rank(32, narrowest_layer, per_rank), _HEAD if task_spec(task).has_head or not task else ""
+    rank = _fitting_rank(32, narrowest_layer, per_rank)
+    head = _HEAD if task_spec(task).has_head or not task else ""
     return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
 
 

@@ -231,10 +231,12 @@ class Engine:
 
     def _liveness_requests(self) -> Iterable[NoteSilence]:
         """Yield requests for clients that were lost or came back. Runs often, so it scans only when one may exist."""
-        rules, now = self.state.rules, self.now
+        rules = self.state.rules
+        now = self.now
         if rules is None or now - self._all_heard_since <= rules.lease_ttl_seconds:
             return
-        heard_since, found = now, False
+        heard_since = now
+        found = False
         for client_id, client in self.state.clients.items():
             heard_at = self._heard_at.get(client_id)
             if heard_at is None:

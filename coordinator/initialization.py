@@ -118,7 +118,8 @@ class CoordinatorContext:
     @property
     def reference_digest(self) -> str:
         """The digest of the global adapter that is DPO's reference, or an empty string."""
-        start, initial = self.warm_start, self.engine.state.initial
+        start = self.warm_start
+        initial = self.engine.state.initial
         return initial.adapter_digest if start and start.is_reference and initial else ""
 
     @property
@@ -292,7 +293,8 @@ class CoordinatorContext:
             self.blobs.delete(digest)
 
     def _adopt(self, manifest: Manifest) -> None:
-        self.manifest, self._given = manifest, None
+        self.manifest = manifest
+        self._given = None
         self._slices = Slices(self.blobs, manifest, self._granted_ranks, self._drop, self.on_disk)
 
 
@@ -355,7 +357,8 @@ def check_spec(manifest: Manifest, spec: AdapterSpec, whose: str) -> None:
         return
     expected = {**{m.name: m for m in manifest.spec.modules}, **{t.name: t for t in manifest.spec.tensors}}
     have = {**{m.name: m for m in spec.modules}, **{t.name: t for t in spec.tensors}}
-    missing, extra = sorted(expected.keys() - have.keys()), sorted(have.keys() - expected.keys())
+    missing = sorted(expected.keys() - have.keys())
+    extra = sorted(have.keys() - expected.keys())
     if missing or extra:
         difference = f"missing {missing[:3] or 'none'}, unexpected {extra[:3] or 'none'}"
     else:

@@ -263,7 +263,8 @@ class Manifest:
     def first_adapter(self) -> Adapter:
         """Return the untrained initial adapter. Raises WrongRank if the global rank does not fit the layers."""
         begin = initial_cores if self.trained_parts is TrainedParts.CORE else initial_adapter
-        adapter, layer = begin(self.spec, self.adapter.global_rank, self.rounds.seed), self.closed_form_layer
+        adapter = begin(self.spec, self.adapter.global_rank, self.rounds.seed)
+        layer = self.closed_form_layer
         return adapter if layer is None else with_identity_hidden_layers(adapter, layer, self.recipe)
 
     @cached_property
@@ -392,7 +393,8 @@ class Manifest:
         """
         again = f"/{attempt}" if self.protection.is_masked and attempt > 1 else ""
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
-        head, training = head or Head(), training or training_of(self.training)
+        head = head or Head()
+        training = training or training_of(self.training)
         rate = head.skew_factor * self.learning_rate(round_number, num_rounds=num_rounds, training=training)
         plan = build_plan(
             self.training,
@@ -442,13 +444,16 @@ def build_plan(training: TrainingConfig, *, learning_rate: float, seed: int, fre
 
 def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     """Build the state machine's rules from a manifest or from the settings."""
-    rounds, ranks, evaluation = source.rounds, source.ranks, source.evaluation
+    rounds = source.rounds
+    ranks = source.ranks
+    evaluation = source.evaluation
     metric = evaluation.metric_of(source.model.task)
     is_private = source.aggregation.protection is Protection.PRIVATE
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
     counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
     has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
-    tries, usual = source.recovery.max_rollbacks, source.recovery.usual_learning_rate
+    tries = source.recovery.max_rollbacks
+    usual = source.recovery.usual_learning_rate
     return Rules(
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,
@@ -531,7 +536,8 @@ def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
             f"{f'adapter {started_from[:12]}' if started_from else 'the base model'}; for a warm start, use a "
             f"state_dir other than {config.state_dir}"
         )
-    before, now = _frozen_settings(manifest), _frozen_settings(config)
+    before = _frozen_settings(manifest)
+    now = _frozen_settings(config)
     for section, settings in now.items():
         for key in {**before[section], **settings}:
             value, found = (
@@ -553,7 +559,8 @@ def check_unchanged(manifest: Manifest, config: CoordinatorConfig) -> None:
 
 def as_founded(manifest: Manifest, config: CoordinatorConfig) -> CoordinatorConfig:
     """Return `config` with every frozen setting reset to its value in the manifest."""
-    before, now = _frozen_settings(manifest), _frozen_settings(config)
+    before = _frozen_settings(manifest)
+    now = _frozen_settings(config)
     sections = {}
     for name in _FROZEN_SECTIONS:
         fixed = {key for key in {**before[name], **now[name]} if (name, key) not in _MAY_CHANGE}

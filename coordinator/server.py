@@ -125,7 +125,8 @@ class _RunOptions:
 
 
 async def _run_as_leader(config: CoordinatorConfig, given: _RunOptions) -> None:
-    journal, stopping = SqlJournal(config.store.journal), _stop_on_signals()
+    journal = SqlJournal(config.store.journal)
+    stopping = _stop_on_signals()
     given = replace(given, stopping=stopping)
     try:
         waiting = LeaderCandidate(config, journal, lambda server: _bind(server, config.server.listen, given.security))
@@ -157,7 +158,8 @@ async def _run(
     resources: LeaderResources | None = None,
 ) -> None:
     """Serve from a state folder that no other process writes to."""
-    blobs, leadership = FileBlobs(folder / "blobs"), resources.leadership if resources else None
+    blobs = FileBlobs(folder / "blobs")
+    leadership = resources.leadership if resources else None
     owner = Owner(config.name, leadership.journal_name) if leadership is not None else _owner_of(config)
     claim_state_folder(folder, owner, blobs)
     blobs.sweep()
@@ -199,8 +201,10 @@ async def _serve(
     given: _RunOptions,
 ) -> None:
     trackers = trackers_of(config)
-    gate, issuer = service.security.gate, service.security.issuer
-    access, actions = AccessInterceptor(gate), ActionLog(config)
+    gate = service.security.gate
+    issuer = service.security.issuer
+    access = AccessInterceptor(gate)
+    actions = ActionLog(config)
     confirm = None if service.leadership is None else service.leadership.confirm
     server = grpc.aio.server(
         interceptors=[ErrorInterceptor(service.engine.end_with, confirm), access],
@@ -253,7 +257,8 @@ async def _in_object_store(
     Raises ConfigError if obstore is not installed, or if the location belongs to another federation, including the one
     that this federation is a copy of.
     """
-    bucket, digest = Bucket(config.store.blobs), state.manifest_digest
+    bucket = Bucket(config.store.blobs)
+    digest = state.manifest_digest
     bucket.connect()
     here = f"{socket.gethostname()}:{config.state_dir.absolute()}"
     owner = Owner(config.name, owner.journal or here, state.copy_id)

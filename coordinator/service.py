@@ -201,7 +201,8 @@ class CoordinatorService:
         self, client_id: str, enrol_key: str, profile: Profile, spec: AdapterSpec, base_model_digest: str
     ) -> Client:
         """Enroll a client and return it with its granted rank. The first client may initialize the federation."""
-        request, whose = Join(client_id, enrol_key, profile), f"client {client_id[:80]!r}"
+        request = Join(client_id, enrol_key, profile)
+        whose = f"client {client_id[:80]!r}"
         check_join(request)  # validate before the request can initialize the federation
         self.intake.ledger.check_examples(
             client_id, max(request.profile.num_examples, request.profile.num_eval_examples)
@@ -328,7 +329,8 @@ class CoordinatorService:
         """Check that the client may download this blob, and return its digest. Raises UnknownBlob."""
         await self.known_member(client_id, enrol_key)
         check_digest(digest, f"client {client_id!r}")
-        state, slices = self.engine.state, self.context.slices
+        state = self.engine.state
+        slices = self.context.slices
         assignment = state.open.assignment_of(client_id) if state.open else None
         # An assigned slice stays valid after a restart, when the slice cache is still empty.
         is_own = assignment is not None and (
@@ -362,7 +364,8 @@ class CoordinatorService:
 
     def forecast(self) -> CollapseForecast:
         """Forecast the rank collapse that rank-agnostic averaging would cause with the current clients."""
-        clients, rounds = self.engine.state.enrolled_to_train, self.config.rounds
+        clients = self.engine.state.enrolled_to_train
+        rounds = self.config.rounds
         cohort = max(rounds.min_clients, part_of(rounds.fraction, len(clients)))
         return forecast_collapse([(c.rank, c.profile.num_examples) for c in clients], cohort)
 
@@ -371,19 +374,23 @@ class CoordinatorService:
 
         Raises NothingPublished, NoBestAdapter, InvalidRequest or WrongRank.
         """
-        manifest, state = self.context.known_manifest, self.engine.state
+        manifest = self.context.known_manifest
+        state = self.engine.state
         if state.round == 0 and manifest.warm_start is None:
             raise NothingPublished("round 1 is not finished, so there is no trained adapter yet")
         if best and state.best is None:
             raise NoBestAdapter(explain_no_best(state))
-        digest, number = state.adapter_digest, state.adapter_round
+        digest = state.adapter_digest
+        number = state.adapter_round
         if best and state.best is not None:
-            digest, number = state.best.adapter_digest, state.best.round
+            digest = state.best.adapter_digest
+            number = state.best.round
         if round:
             if round not in (kept := kept_rounds(state, self.config.store.keep_rounds)):
                 listed = ", ".join(map(str, filter(None, kept)))
                 raise InvalidRequest(f"round {round} is not among the kept rounds, {listed} (store.keep_rounds)")
-            digest, number = state.history[round - 1].adapter_digest, round
+            digest = state.history[round - 1].adapter_digest
+            number = round
         rank = rank or manifest.adapter.global_rank
         return PublishedSlice(await self.context.slices.to_keep(digest, rank), rank, number)
 
@@ -422,12 +429,14 @@ class CoordinatorService:
     async def _claim(
         self, opened: OpenRound, assignment: Assignment, session: str, takes_configured: bool
     ) -> Task | None:
-        manifest, client_id = self.context.known_manifest, assignment.client_id
+        manifest = self.context.known_manifest
+        client_id = assignment.client_id
         held_token = self.sessions.lease_of(client_id, session)
         is_first = not assignment.lease_token and not assignment.failures
         if not is_first and assignment.lease_token != held_token:
             self._check_rate_limit(client_id)
-        state, slices = self.engine.state, self.context.slices
+        state = self.engine.state
+        slices = self.context.slices
         reference = await slices.slice_of(state.start_digest, assignment.rank)
         is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
         remainder = None

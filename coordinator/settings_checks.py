@@ -53,7 +53,8 @@ def check_ranks(config: CoordinatorConfig) -> None:
 
 def check_private(config: CoordinatorConfig) -> None:
     """Raise ConfigError if the settings of a private federation lack what its noised sums need."""
-    aggregation, adapter = config.aggregation, config.adapter
+    aggregation = config.aggregation
+    adapter = config.adapter
     needs = {
         'aggregation.method = "core"': aggregation.method == "core",
         "aggregation.masked and aggregation.secure_reports": aggregation.masked and aggregation.secure_reports,
@@ -68,7 +69,8 @@ def check_private(config: CoordinatorConfig) -> None:
 
 def check_secure_aggregation(config: CoordinatorConfig) -> None:
     """Raise ConfigError for settings that are incompatible with secure aggregation."""
-    fewest, rounds = config.aggregation.min_organisations, config.rounds
+    fewest = config.aggregation.min_organisations
+    rounds = config.rounds
     if config.aggregation.method not in _SUM_ONLY_METHODS:
         raise ConfigError(
             f"aggregation.masked: {config.aggregation.method} needs the individual updates; "

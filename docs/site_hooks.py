@@ -26,7 +26,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         source = pending.pop()
         text = _markdown_of(source)
         if not source.is_relative_to(DOCS):
-            uri, level = _site_path(source), InclusionLevel.NOT_IN_NAV
+            uri = _site_path(source)
+            level = InclusionLevel.NOT_IN_NAV
             if uri in files.src_uris:
                 continue
             files.append(File.generated(config, uri, content=_relink(text, source), inclusion=level))

@@ -28,7 +28,8 @@ def refers_to_raflora(package: str, moved: Container[str]) -> bool:
         # `import common.errors` imports `common` first; the full name is in a frame further up the stack.
         if any(_is_submodule(frame.f_locals.get(word), package, moved) for word in _NAME_VARIABLES):
             return True
-        outermost, frame = str(frame.f_globals["__name__"]), frame.f_back
+        outermost = str(frame.f_globals["__name__"])
+        frame = frame.f_back
     is_statement = outermost in ("_frozen_importlib", "importlib._bootstrap")
     return is_statement and frame is not None and _imports_raflora(frame, package, moved)
 

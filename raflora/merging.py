@@ -192,7 +192,8 @@ def _check_same(adapters: Sequence[PeftAdapter], base_model: str | None) -> None
     shapes = _shapes_of(first.factors)
     for other in adapters[1:]:
         found = _shapes_of(other.factors)
-        missing, more = sorted(shapes.keys() - found.keys()), sorted(found.keys() - shapes.keys())
+        missing = sorted(shapes.keys() - found.keys())
+        more = sorted(found.keys() - shapes.keys())
         if missing or more:
             raise AdapterMismatch(
                 f"{other.name}: layers differ from {first.name}: missing {missing[:_SHOWN] or 'none'}, "
@@ -260,7 +261,8 @@ def _canonical(factors: Factors, fresh: Factors) -> Factors:
         products = factors.lora_A.astype(np.float64) @ factors.lora_A.T
         if np.abs(products - np.eye(factors.rank)).max() < _ORTHONORMAL:
             return factors  # the result of an earlier merge: keep it bit for bit
-    left, right = factors.lora_B.astype(np.float64), factors.lora_A.astype(np.float64)
+    left = factors.lora_B.astype(np.float64)
+    right = factors.lora_A.astype(np.float64)
     return canonical(truncate_product(left, right, reserve=fresh.lora_A.astype(np.float64))).factors
 
 

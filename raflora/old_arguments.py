@@ -154,7 +154,8 @@ def accept_old_arguments(module: ModuleType) -> None:
         parent, _, name = path.rpartition(".")
         owner = getattr(module, parent) if parent else module
         if isinstance(found := getattr(owner, name), type):
-            owner, name = found, "__init__"
+            owner = found
+            name = "__init__"
             _add_aliases(owner, replacements)
         setattr(owner, name, _translating(getattr(owner, name), replacements))
 

@@ -6,12 +6,23 @@ from typing import Any
 from raflora.common.recipe.versions import FIRST
 from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, HEAD_STATISTICS
 
-CORE_STEP, MUON_STEP, MOMENTUM = FIRST.core_step, FIRST.muon_ratio, FIRST.muon_momentum
-MIN_SLOPE, MAX_SLOPE, MAX_AUTO = FIRST.min_slope, FIRST.max_slope, FIRST.max_momentum
-SHARE, SLICE_RATE, SMOOTHING = FIRST.drift_share, FIRST.corrected_slice_rate, FIRST.prior_smoothing
-SHRINKAGE, MAX_GAP, MIN_SKEW_FACTOR = FIRST.head_shrinkage, FIRST.label_gap, FIRST.min_skew_factor
-MAX_MARGIN, MAX_TOKEN_MARGIN = FIRST.few_classes_margin, FIRST.token_margin
-OFFERED, OFFERS_COUNTS, OFFERS_SUMMARY = HEAD_STATISTICS.mark, CLASS_COUNTS.mark, DATA_SUMMARY.mark
+CORE_STEP = FIRST.core_step
+MUON_STEP = FIRST.muon_ratio
+MOMENTUM = FIRST.muon_momentum
+MIN_SLOPE = FIRST.min_slope
+MAX_SLOPE = FIRST.max_slope
+MAX_AUTO = FIRST.max_momentum
+SHARE = FIRST.drift_share
+SLICE_RATE = FIRST.corrected_slice_rate
+SMOOTHING = FIRST.prior_smoothing
+SHRINKAGE = FIRST.head_shrinkage
+MAX_GAP = FIRST.label_gap
+MIN_SKEW_FACTOR = FIRST.min_skew_factor
+MAX_MARGIN = FIRST.few_classes_margin
+MAX_TOKEN_MARGIN = FIRST.token_margin
+OFFERED = HEAD_STATISTICS.mark
+OFFERS_COUNTS = CLASS_COUNTS.mark
+OFFERS_SUMMARY = DATA_SUMMARY.mark
 
 
 def step_scale(tensor: str, cores: Set[str]) -> float:

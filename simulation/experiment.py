@@ -417,7 +417,8 @@ class ExperimentConfig(Section):
                 )
         if arm.preset:
             changes = {"training": preset_settings(arm.preset, self.model.task)["training"]} | changes
-        source, rank = f"arm {arm.name!r}", arm.rank
+        source = f"arm {arm.name!r}"
+        rank = arm.rank
         if arm.pooled and not rank:
             rank = max(self._with_overrides(changes, source).clients.ranks)
         if rank:

@@ -222,7 +222,9 @@ def read_rows(path: Path, kind: type[AnyRow]) -> tuple[AnyRow, ...]:
         reader = csv.reader(file)
         found = next(reader, [])
         if found == names[: len(names) - sum(each.default is not MISSING for each in fields(kind))]:
-            columns, names = columns[: len(found)], found  # an earlier release wrote none of the columns with a default
+            # An earlier release wrote none of the columns with a default.
+            columns = columns[: len(found)]
+            names = found
         if found != names:
             raise ConfigError(f"{path}: its columns are {', '.join(found) or 'none'}; expected {', '.join(names)}")
         for texts in reader:

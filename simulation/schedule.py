@@ -22,7 +22,9 @@ from raflora.simulation.experiment import Arm, ExperimentConfig
 from raflora.simulation.presets import preset_settings
 from raflora.simulation.results import WITHOUT_FEDERATION, Results, RunKey
 
-SAME, TUNING, BEST = "same", "tuning", "best"
+SAME = "same"
+TUNING = "tuning"
+BEST = "best"
 FINISHED = "finished"
 _KINDS = {
     "alone": "a local-only arm does not aggregate",

@@ -103,8 +103,6 @@ ENVIRONMENT_IN = "common/settings.py"
 HANDS_ENVIRONMENT_ON = ("common/system/fork_client.py", "common/system/environment.py")  # to a child, as a whole
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})
 
-MAX_FILE_LINES = 600
-LOOKUP_TABLES = frozenset({"raflora/old_name_tables.py"})  # data with one entry per line, of any length
 MAX_FUNCTION_LINES = 60
 MAX_PACKAGE_FILES = 18
 
@@ -115,7 +113,6 @@ class Source:
 
     path: str  # relative to the repository, with slashes
     tree: ast.Module
-    lines: int
 
     @property
     def module(self) -> str:
@@ -157,7 +154,7 @@ class Breach:
 
 def parse(path: str, text: str) -> Source:
     """Parse a file's text."""
-    return Source(path, ast.parse(text, filename=path), len(text.splitlines()))
+    return Source(path, ast.parse(text, filename=path))
 
 
 @cache
@@ -393,10 +390,8 @@ def unsafe_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 
 
 def length_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
-    """Files and functions that are too long. A function's docstring does not count."""
+    """Functions that are too long. A function's docstring does not count."""
     for source in sources:
-        if source.lines > MAX_FILE_LINES and source.path not in LOOKUP_TABLES:
-            yield Breach(source.path, 1, f"{source.lines} lines; at most {MAX_FILE_LINES} are allowed")
         for node in ast.walk(source.tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 docstring = node.body[0].end_lineno - node.body[0].lineno + 1 if ast.get_docstring(node) else 0

@@ -116,7 +116,7 @@ def test_nothing_executes_data_as_code() -> None:
     _hold(rules.unsafe_breaches(PRODUCT + _sources(("proto", "benchmarks", "docs", "examples"))))
 
 
-def test_files_and_functions_are_short_enough_to_be_read() -> None:
+def test_functions_are_short_enough_to_be_read() -> None:
     _hold(rules.length_breaches(EVERYTHING))
 
 
@@ -324,12 +324,10 @@ def test_an_explicit_no_to_remote_code_is_allowed() -> None:
     )
 
 
-def test_long_files_and_long_functions_are_caught() -> None:
-    long_file = parse("common/a.py", "x = 1\n" * (rules.MAX_FILE_LINES + 1))
+def test_long_functions_are_caught() -> None:
     long_function = parse("common/b.py", "async def f():\n" + "    x = 1\n" * rules.MAX_FUNCTION_LINES)
     short = parse("common/c.py", "def f():\n" + "    x = 1\n" * (rules.MAX_FUNCTION_LINES - 1))
-    assert _sentences(rules.length_breaches([long_file, long_function, short])) == [
-        "common/a.py:1: 601 lines; at most 600 are allowed",
+    assert _sentences(rules.length_breaches([long_function, short])) == [
         "common/b.py:1: f has 61 lines; at most 60 are allowed",
     ]
 

@@ -135,9 +135,11 @@ class EgressCount:
     def _count(self, line: bytes, now: datetime) -> None:
         try:
             entry = json.loads(line)
-            kinds, time = {entry["kind"]}, datetime.fromisoformat(entry["time"])
+            kinds = {entry["kind"]}
+            time = datetime.fromisoformat(entry["time"])
         except (ValueError, KeyError, TypeError):
-            kinds, time = set(_RESULTS), now
+            kinds = set(_RESULTS)
+            time = now
         counted = kinds.intersection(_RESULTS)
         if counted:
             self._counts.update(counted)

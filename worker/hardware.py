@@ -16,8 +16,11 @@ _GPU_DEVICES = ("/dev/nvidiactl", "/dev/nvmap", "/dev/kfd", "/dev/dxg")  # NVIDI
 _AMPERE: Capability = (8, 0)
 _TORCH = "pip install --force-reinstall torch==2.13.0 --index-url https://download.pytorch.org/whl/"
 # From PYTORCH_RELEASES_CODE_CC in torch/cuda/__init__.py.
-_OLDEST_IN_CUDA_12, _OLDEST_IN_CUDA_13, _NEEDS_CUDA_13 = (5, 0), (7, 5), (10, 0)
-_DRIVER_OF_CUDA_12, _DRIVER_OF_CUDA_13 = 525, 580
+_OLDEST_IN_CUDA_12 = (5, 0)
+_OLDEST_IN_CUDA_13 = (7, 5)
+_NEEDS_CUDA_13 = (10, 0)
+_DRIVER_OF_CUDA_12 = 525
+_DRIVER_OF_CUDA_13 = 580
 _FIRST_L4T_OF_JETPACK_7 = 38
 OLDER_GPU_ADVICE = f"for an NVIDIA GPU before the RTX 20 series, or a driver before {_DRIVER_OF_CUDA_13}: {_TORCH}cu126"
 

@@ -49,7 +49,8 @@ class PeftAdapter:
 
 def read_adapter_folder(folder: Path) -> PeftAdapter:
     """Read an adapter folder written by PEFT's `save_pretrained`. Raises AdapterMismatch or NotFinite."""
-    config_path, weights_path = folder / CONFIG_FILE, folder / WEIGHTS_FILE
+    config_path = folder / CONFIG_FILE
+    weights_path = folder / WEIGHTS_FILE
     if not weights_path.is_file() and (folder / _PICKLED).is_file():
         raise AdapterMismatch(
             f"{folder}: holds {_PICKLED}, a pickle, which can run code and is never read; save the adapter again "

@@ -24,7 +24,8 @@ CONFIG_FILE = "adapter_config.json"
 WEIGHTS_FILE = "adapter_model.safetensors"
 CHAT_TEMPLATE_FILE = "chat_template.jinja"  # transformers prefers it to a template in tokenizer_config.json
 PREFIX = "base_model.model."
-_LORA_A, _LORA_B = ".lora_A.weight", ".lora_B.weight"
+_LORA_A = ".lora_A.weight"
+_LORA_B = ".lora_B.weight"
 # LoraConfig options with which a layer computes something other than scaling * lora_B @ lora_A.
 _MORE_THAN_LORA = (
     *("use_dora", "use_qalora", "use_bdlora", "lora_bias", "layer_replication", "target_parameters"),
@@ -66,7 +67,8 @@ def from_state(state: Mapping[str, Array], spec: AdapterSpec) -> Adapter:
     expected = {key_of_tensor(t.name) for t in spec.tensors}
     for module in spec.modules:
         expected |= {key_of_lora_A(module.name), key_of_lora_B(module.name)}
-    missing, unexpected = sorted(expected - state.keys()), sorted(state.keys() - expected)
+    missing = sorted(expected - state.keys())
+    unexpected = sorted(state.keys() - expected)
     if missing or unexpected:
         raise AdapterMismatch(
             f"PEFT state: missing {missing[:_SHOWN] or 'none'}, unexpected {unexpected[:_SHOWN] or 'none'}"
@@ -145,7 +147,8 @@ def read_peft_folder(folder: Path) -> tuple[Adapter, float]:
     try:
         config = json.loads((folder / CONFIG_FILE).read_text(encoding="utf-8"))
         state = load((folder / WEIGHTS_FILE).read_bytes())
-        rank, alpha = int(config["r"]), float(config["lora_alpha"])
+        rank = int(config["r"])
+        alpha = float(config["lora_alpha"])
     except OSError as error:
         raise AdapterMismatch(f"{error.filename}: cannot be read: {error.strerror}; pass a PEFT folder") from None
     except (ValueError, KeyError, TypeError, SafetensorError) as error:

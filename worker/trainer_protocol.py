@@ -309,7 +309,9 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
         case "Preview":
             return Preview(order=_order(content.pop("order")), **content)
         case "Train":
-            plan, remainder, privacy = TrainingPlan(**content.pop("plan")), _remainder(content), _privacy(content)
+            plan = TrainingPlan(**content.pop("plan"))
+            remainder = _remainder(content)
+            privacy = _privacy(content)
             examples = tuple(content.pop("examples", ()))
             return Train(plan=plan, remainder=remainder, privacy=privacy, examples=examples, **content)
         case "Evaluate":
@@ -326,7 +328,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
 
 
 def _evaluate(content: dict[str, Any]) -> Evaluate:
-    plan, limits = EvaluationPlan(**content.pop("plan")), content.pop("counting", None)
+    plan = EvaluationPlan(**content.pop("plan"))
+    limits = content.pop("counting", None)
     counting = None if limits is None else CountLimits(**limits)
     quantities = tuple(content.pop("quantities", ()))
     return Evaluate(plan=plan, remainder=_remainder(content), counting=counting, quantities=quantities, **content)

@@ -18,7 +18,9 @@ from raflora.coordinator.aggregation.round import AggregationJob, aggregate
 from raflora.coordinator.global_adapter.merging import MAX_THREADS, make_pool
 
 PART = "aggregation"
-_FEW, _MANY = 10, 1000  # clients of the rounds whose memory is compared
+# Clients of the rounds whose memory is compared.
+_FEW = 10
+_MANY = 1000
 _CPU = "CPU seconds of one thread through aggregate_adapters, theirs over ours"
 _WAYS: Mapping[str, Callable[[Cohort], object]] = {
     "ours": raflora,
@@ -33,7 +35,8 @@ Turns: TypeAlias = Mapping[str, list[Turn]]
 
 def _square(say: Say, repetitions: int) -> list[Figure]:
     """Time a 3072 x 3072 layer. Both cohorts share the slow full SVD, whose time depends only on the shape."""
-    cohorts, machine = {clients: cohort_of(CohortShape(3072, 3072, clients)) for clients in (50, 10)}, MachineSpeed()
+    cohorts = {clients: cohort_of(CohortShape(3072, 3072, clients)) for clients in (50, 10)}
+    machine = MachineSpeed()
     svd = partial(full_svd, dense_product(cohorts[50]))
     turns = _turns(say, repetitions, cohorts, svd=svd, multiply=machine.multiply, read=machine.read)
     shared = "; one full SVD a round for both cohorts"
@@ -58,7 +61,8 @@ def _small(say: Say, repetitions: int) -> list[Figure]:
 
 
 def _wide(say: Say, repetitions: int) -> list[Figure]:
-    cohort, machine = cohort_of(CohortShape(8192, 3072, 50)), MachineSpeed()
+    cohort = cohort_of(CohortShape(8192, 3072, 50))
+    machine = MachineSpeed()
     others: dict[str, Callable[[], object]] = {
         "ours 50": partial(raflora, cohort),
         "multiply": machine.multiply,
@@ -101,7 +105,8 @@ def _memory(say: Say, _: int) -> list[Figure]:
         "peak growth through aggregate from files, on as many threads as a coordinator has by default (its cores, at "
         f"most {MAX_THREADS}); {LAYERS} of LLaMA-3B's 28 layers' q and v, once"
     )
-    same, bound = f"{note}; the clients share ten distinct files", at_most(512, 256)
+    same = f"{note}; the clients share ten distinct files"
+    bound = at_most(512, 256)
     return [
         once(PART, f"memory, {_MANY} clients over {_FEW}", many / few, "x", at_most(1.2, 1.1), note=same),
         once(PART, f"memory, {_MANY} clients", many, "MiB", bound, note=same),
@@ -115,7 +120,8 @@ def _bytes(say: Say, repetitions: int) -> list[Figure]:
         folder = Path(name)
         write_inputs(folder, layers=1)
         job = job_of(folder, 30, layers=1)
-        expected, same = _digest(job), []
+        expected = _digest(job)
+        same = []
         for turn in range(repetitions):
             shuffled = replace(job, inputs=(*job.inputs[turn::2], *job.inputs[:turn], *job.inputs[turn + 1 :: 2]))
             with make_pool(turn % 4) as pool:

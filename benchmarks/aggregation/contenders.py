@@ -54,7 +54,8 @@ def stacked_qr(cohort: Cohort) -> Factors:
 def padded_mean(cohort: Cohort) -> Factors:
     """Aggregate like FedIT: average each zero-padded factor separately, which is not the average of the products."""
     total = sum(cohort.num_examples)
-    lora_A, lora_B = np.zeros_like(cohort.previous.lora_A), np.zeros_like(cohort.previous.lora_B)
+    lora_A = np.zeros_like(cohort.previous.lora_A)
+    lora_B = np.zeros_like(cohort.previous.lora_B)
     for update, n in zip(cohort.updates, cohort.num_examples, strict=True):
         lora_A[: update.rank] += np.float32(n / total) * update.lora_A
         lora_B[:, : update.rank] += np.float32(n / total) * update.lora_B

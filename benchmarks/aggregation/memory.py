@@ -37,7 +37,8 @@ def spec_of(layers: int) -> AdapterSpec:
 
 def write_inputs(folder: Path, layers: int = LAYERS) -> None:
     """Write the global adapter and the clients' updates."""
-    learnt, rng = learnt_adapter(spec_of(layers), GLOBAL_RANK), np.random.default_rng(0)
+    learnt = learnt_adapter(spec_of(layers), GLOBAL_RANK)
+    rng = np.random.default_rng(0)
     (folder / "previous").write_bytes(encode(learnt))
     for rank in RANKS:
         for variant in range(VARIANTS):
@@ -52,7 +53,8 @@ def job_of(folder: Path, clients: int, layers: int = LAYERS) -> AggregationJob:
         path = folder / f"{rank}-{k // len(RANKS) % VARIANTS}"
         inputs.append(AggregationInput(f"client-{k:05}", path, rank, scaling=1.0, num_examples=100 + k % 7))
     options = MethodOptions("raflora")
-    spec, previous = spec_of(layers), folder / "previous"
+    spec = spec_of(layers)
+    previous = folder / "previous"
     return AggregationJob(spec, WireDtype.FLOAT32, GLOBAL_RANK, previous, tuple(inputs), options, RANKS)
 
 

@@ -119,14 +119,17 @@ def _tell(contenders: Sequence[str], speeds: Mapping[str, Sequence[float]]) -> N
     """Print the clients per second, the speedup from the second worker, and raFLoRA's ratio to the other systems."""
     rows = []
     for name in contenders:
-        one, two = speeds[f"{name}, 1"], speeds[f"{name}, 2"]
+        one = speeds[f"{name}, 1"]
+        two = speeds[f"{name}, 2"]
         ahead = f"{Median.of_ratios(speeds[f'{OURS}, 2'], two):.2f}" if OURS in contenders else ""
         rows.append(
             (name, f"{Median.of(one):.1f}", f"{Median.of(two):.1f}", f"{Median.of_ratios(two, one):.2f}", ahead)
         )
     print_table(("clients per second", "one worker", "two workers", "speedup", "raflora / system, two workers"), rows)
     if OURS in contenders:
-        apart, one, two = speeds[_APART], speeds[f"{OURS}, 1"], speeds[f"{OURS}, 2"]
+        apart = speeds[_APART]
+        one = speeds[f"{OURS}, 1"]
+        two = speeds[f"{OURS}, 2"]
         print(
             f"\n{_APART}, a worker each: {Median.of(apart):.1f} together, {Median.of_ratios(apart, one):.2f} times one "
             f"alone; with two workers one run does {Median.of_ratios(two, apart):.2f} of that"

@@ -10,7 +10,10 @@ import numpy as np
 from raflora.simulation.data.population import make_population
 from raflora.simulation.experiment import ExperimentConfig
 
-RANK, BATCH, RATE, SEED = 8, 10, 4e-3, 0
+RANK = 8
+BATCH = 10
+RATE = 4e-3
+SEED = 0
 
 
 @dataclass(frozen=True)

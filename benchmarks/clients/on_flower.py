@@ -17,7 +17,8 @@ _LOOK_SECONDS = 0.2
 _STORE_BYTES = 100_000_000
 
 server = ServerApp()
-folder, workers = sys.argv[1], int(sys.argv[2])
+folder = sys.argv[1]
+workers = int(sys.argv[2])
 round_seconds: list[float] = []
 
 
@@ -25,7 +26,8 @@ round_seconds: list[float] = []
 def main(grid: Grid, _: Context) -> None:
     """Run the rounds with FedAvg."""
     client = client_in(folder)
-    setting, weights = client.setting, client.weights()
+    setting = client.setting
+    weights = client.weights()
     while len(nodes := sorted(grid.get_node_ids())) < setting["clients"]:
         time.sleep(_LOOK_SECONDS)
     for _ in range(setting["rounds"]):

@@ -56,7 +56,8 @@ class Clock(TrainingProcessCallback):
 
 
 client = client_in(sys.argv[1])
-setting, clock = client.setting, Clock()
+setting = client.setting
+clock = Clock()
 classifier = Classifier(client.model)
 model = PyTorchModel(
     model=classifier,

@@ -18,11 +18,13 @@ class Client:
         torch.set_num_threads(1)
         self.setting = json.loads((folder / "setting.json").read_text(encoding="utf-8"))
         found = np.load(folder / "pictures.npz")
-        pixels, labels = torch.from_numpy(found["pixel_values"]), torch.from_numpy(found["labels"])
+        pixels = torch.from_numpy(found["pixel_values"])
+        labels = torch.from_numpy(found["labels"])
         own = [found["indices"][found["owners"] == number] for number in range(self.setting["clients"])]
         self.pictures = [(pixels[indices], labels[indices]) for indices in own]
         base = AutoModelForImageClassification.from_pretrained(self.setting["model"])
-        rank, targets = self.setting["rank"], self.setting["targets"]
+        rank = self.setting["rank"]
+        targets = self.setting["targets"]
         named = targets[0] if targets == ["all-linear"] else targets
         self.model: Any = get_peft_model(base, LoraConfig(r=rank, lora_alpha=rank, target_modules=named))
         self.trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]

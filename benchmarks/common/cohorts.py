@@ -73,7 +73,8 @@ def _learnt(out_features: int, in_features: int, rank: int, rng: np.random.Gener
 
 
 def _trained(past: Past, previous: Factors, rank: int, rng: np.random.Generator) -> Factors:
-    A, B = previous.lora_A[:rank], previous.lora_B[:, :rank]
+    A = previous.lora_A[:rank]
+    B = previous.lora_B[:, :rank]
     match past:
         case "real":
             return Factors(_moved(A, rng), _moved(B, rng))

@@ -141,7 +141,9 @@ class Coordinator:
         `program` is what Python runs with the settings file as its last argument, if not `raflora coordinator`.
         """
         folder.mkdir(exist_ok=True)
-        self.folder, self.state, self.address = folder, folder / "state", ""
+        self.folder = folder
+        self.state = folder / "state"
+        self.address = ""
         self._command = (sys.executable, *(program or ("-m", "raflora.cli.main", "coordinator", "--config")))
         self._settings = settings
         self._program: Program | None = None

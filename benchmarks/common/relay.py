@@ -34,7 +34,8 @@ async def relayed(address: str, *, there: Way, back: Way, but_from: bytes = b"")
 
     On exit, the relay closes all open connections, so that a failed benchmark does not wait for its clients.
     """
-    (host, port), connections = address.rsplit(":", 1), set[asyncio.Task[None]]()
+    (host, port) = address.rsplit(":", 1)
+    connections = set[asyncio.Task[None]]()
 
     async def relay(caller: asyncio.StreamReader, to_caller: asyncio.StreamWriter) -> None:
         with suppress(ConnectionError), closing(to_caller):

@@ -23,7 +23,8 @@ Say: TypeAlias = Callable[[str], None]  # a progress callback
 DOCS = Path(__file__).parents[2] / "docs"
 _WIDE = 170
 NOT_MEASURED = Median(math.nan, math.nan, math.nan)
-_BEGIN, _END = "<!-- bench:{part}: begin; measured, not written by hand -->", "<!-- bench:{part}: end -->"
+_BEGIN = "<!-- bench:{part}: begin; measured, not written by hand -->"
+_END = "<!-- bench:{part}: end -->"
 
 
 @dataclass(frozen=True)
@@ -210,7 +211,8 @@ def write_part(docs: Path, part: str, *, markdown: str, csv_content: str) -> Non
 def with_tables(page: str, tables: Mapping[str, str]) -> str:
     """Replace the text between each part's markers with its table. Raises ValueError if a marker is missing."""
     for part, table in tables.items():
-        begin, end = _BEGIN.format(part=part), _END.format(part=part)
+        begin = _BEGIN.format(part=part)
+        end = _END.format(part=part)
         before, found, rest = page.partition(begin)
         _, closed, after = rest.partition(end)
         if not (found and closed):
@@ -227,7 +229,8 @@ def number(value: float) -> str:
 
 
 def _cells(figure: Figure) -> Sequence[str]:
-    limits, value = figure.goal.limits if figure.goal else ("", ""), figure.value
+    limits = figure.goal.limits if figure.goal else ("", "")
+    value = figure.value
     if not figure.is_measured:
         return ("", "", *limits, figure.verdict)
     # A quantity that was taken once, such as an error, has no spread.

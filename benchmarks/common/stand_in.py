@@ -103,7 +103,8 @@ class StandIn(CoordinatorClient):
         where = CoordinatorAddress(address=address, rpc_timeout_seconds=_RPC_SECONDS, encoding=encoding)
         super().__init__(where, Credentials(client_id, f"key-of-{client_id}", "0"))
         home.mkdir(exist_ok=True)
-        self.home, self.rank = home, rank
+        self.home = home
+        self.rank = rank
         self._retrier = Retrier(home, Clock())
         self._slices = SliceCache(home / "slices", self, self._retrier)
 

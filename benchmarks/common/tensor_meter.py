@@ -35,7 +35,8 @@ class TensorMeter(TorchDispatchMode):
                 weakref.finalize(storage, self._add, -storage.nbytes())
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = func.overloadpacket.__name__, kwargs or {}
+        name = func.overloadpacket.__name__
+        kwargs = kwargs or {}
         self.calls += func.namespace == "aten" and not func.is_view and name not in _WITHOUT_KERNEL
         if not (self._skips_products and name in _SKIPPED):
             found = func(*args, **kwargs)

@@ -69,7 +69,8 @@ class Stopwatch:
     """A timer that starts on creation. Its CPU time includes this process and its finished children."""
 
     def __init__(self) -> None:
-        self._wall, self._cpu = time.perf_counter(), _cpu_seconds()
+        self._wall = time.perf_counter()
+        self._cpu = _cpu_seconds()
 
     def turn(self) -> Turn:
         """Return the time elapsed so far."""

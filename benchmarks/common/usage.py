@@ -90,7 +90,9 @@ class Observed:
 
 async def observed(pid: int, work: Awaitable[Answer]) -> tuple[Observed, Answer]:
     """Run the work while sampling the process, and return the usage and the result. The peak is reset first."""
-    before, tree_seconds, watch = usage_of(pid), tree_cpu_seconds(pid), Stopwatch()
+    before = usage_of(pid)
+    tree_seconds = tree_cpu_seconds(pid)
+    watch = Stopwatch()
     forget_peak(pid)
     seen = [before]
     looking = asyncio.create_task(_look(pid, seen))

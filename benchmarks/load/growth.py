@@ -62,7 +62,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the sweeps and print the results."""
     given = _parser().parse_args(arguments)
     set_up()
-    where, asked = setting(), sweeps(given.clients, given.ranks, given.modules)
+    where = setting()
+    asked = sweeps(given.clients, given.ranks, given.modules)
     costs = _measured(asked, given.seconds, given.rounds)
     if given.format == "json":
         rows = {name: [asdict(costs[size]) for size in sizes if size in costs] for name, sizes in asked.items()}
@@ -100,7 +101,8 @@ def cells_of(cost: SizeCost) -> list[str]:
 
 def _measured(asked: Sweeps, seconds: float, rounds: int) -> dict[FederationSize, SizeCost]:
     """Measure each size once, including the base size that all sweeps share."""
-    ends_at, costs = time.monotonic() + seconds, dict[FederationSize, SizeCost]()
+    ends_at = time.monotonic() + seconds
+    costs = dict[FederationSize, SizeCost]()
     with _SAYS.status("") as status:
         for name, sizes in asked.items():
             for size in sizes:

@@ -67,20 +67,24 @@ async def measure(folder: Path, size: FederationSize, num_rounds: int) -> SizeCo
     settings = {**settings_of(size.global_rank, size.clients, num_rounds=1000), "store": {"keep_rounds": 1}}
     (folder / "payloads").mkdir()
     with Coordinator(folder, settings) as coordinator:
-        pid, address, names = coordinator.pid, coordinator.address, [f"client-{i:06}" for i in range(size.clients)]
+        pid = coordinator.pid
+        address = coordinator.address
+        names = [f"client-{i:06}" for i in range(size.clients)]
         idle = usage_of(pid)
         clients = [StandIn(address, name, size.rank_of(i), folder / "clients") for i, name in enumerate(names)]
         async with closing(clients), observing(address) as observer:
             joining = Stopwatch()
             tasks = await first_tasks(clients, size.spec)
-            joining_seconds, played = joining.turn().wall_seconds, []
+            joining_seconds = joining.turn().wall_seconds
+            played = []
             for number in range(num_rounds + 1):
                 payloads = await asyncio.to_thread(_payloads, folder / "payloads", size, number)
                 last, tasks = await observed(pid, _round(clients, tasks, payloads))
                 played.append(last)
             request = status_pb2.ListRoundsRequest(page_size=100, after_round=1)
             summaries = (await observer.stub.ListRounds(request, timeout=60)).rounds
-    counted, seen = played[1:], [usage for one in played[1:] for usage in one.seen]
+    counted = played[1:]
+    seen = [usage for one in played[1:] for usage in one.seen]
     return SizeCost(
         size=size,
         rounds=num_rounds,
@@ -114,7 +118,9 @@ def _payloads(folder: Path, size: FederationSize, number: int) -> list[Payload]:
 
     Pure noise would be unrealistically hard to aggregate, because its spectrum does not decay as a trained one does.
     """
-    learnt, rng, payloads = learnt_adapter(size.spec, size.global_rank), np.random.default_rng(number), []
+    learnt = learnt_adapter(size.spec, size.global_rank)
+    rng = np.random.default_rng(number)
+    payloads = []
     for i in range(size.clients):
         path = folder / f"{i:06}"
         path.write_bytes(encode(trained_adapter(learnt, size.rank_of(i), rng)))

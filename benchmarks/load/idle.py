@@ -24,7 +24,8 @@ from raflora.worker.agent.messages import Task
 KIB_A_WORKER = 100.0
 IDLE_CPU_PERCENT = 1.0  # of one core, for every 1,000 workers
 STATUS_MS = 100.0
-SPEC, RANK = layers_of(1, 16), 4
+SPEC = layers_of(1, 16)
+RANK = 4
 _SETTLING_SECONDS = 2.0  # until every poll has arrived
 _LOOKING_SECONDS = 10.0
 _PUBLISH_SECONDS = 600.0
@@ -40,7 +41,8 @@ async def measure(folder: Path, num_workers: int, rest_seconds: float) -> BenchR
             last, *workers = everybody
             await last.take_place(SPEC)  # initializes the federation and leaves, so the round waits for it
             await last.leave(_PUBLISH_SECONDS)
-            empty, watch = usage_of(coordinator.pid), Stopwatch()
+            empty = usage_of(coordinator.pid)
+            watch = Stopwatch()
             await crowd(lambda worker: worker.take_place(SPEC), workers)
             join_seconds = watch.turn().wall_seconds
             waiting = [asyncio.create_task(worker.next_task()) for worker in workers]
@@ -52,7 +54,8 @@ async def measure(folder: Path, num_workers: int, rest_seconds: float) -> BenchR
                 await asyncio.sleep(_LOOKING_SECONDS)
             round_figures = await _round(part, observer, everybody, waiting)
             ended = usage_of(coordinator.pid)
-    figure, idle_seconds = partial(once, part), rested.cpu_seconds - joined.cpu_seconds
+    figure = partial(once, part)
+    idle_seconds = rested.cpu_seconds - joined.cpu_seconds
     memory = (rested.rss_bytes - empty.rss_bytes) / num_workers / 1024
     cpu_bound = max(1.0, num_workers / 1000) * IDLE_CPU_PERCENT
     figures = (

@@ -59,7 +59,8 @@ class Soak:
 
 async def run(folder: Path, given: argparse.Namespace) -> BenchReport:
     """Run the soak test in an empty folder."""
-    answers, watch = Answers(), Stopwatch()
+    answers = Answers()
+    watch = Stopwatch()
     with Coordinator(folder, _settings(given.workers)) as coordinator:
         workers = [TirelessWorker(coordinator.address, i, folder, answers) for i in range(given.workers)]
         soak = Soak(coordinator, workers, answers, random.Random(given.seed))  # noqa: S311 - repeatable, not secret

@@ -73,9 +73,11 @@ def check_promises(journal_file: Path, federation: str, acknowledged: set[Key]) 
     number = attempt = entries = 0
     try:
         for entry in journal.read(federation):
-            event, entries = event_of(entry), entries + 1
+            event = event_of(entry)
+            entries = entries + 1
             if isinstance(event, RoundOpened):
-                number, attempt = event.number, event.attempt
+                number = event.number
+                attempt = event.attempt
             elif isinstance(event, UpdateAccepted):
                 found[number, attempt, event.client_id, event.update.digest] += 1
     finally:
@@ -109,11 +111,13 @@ def slope(samples: Sequence[Sample], x: Callable[[Sample], float], y: Callable[[
     for life in {sample.life for sample in samples}:
         warm = [s for s in samples if s.life == life and s.life_seconds >= WARM_UP_SECONDS]
         if len(warm) > 1:
-            xs, ys = np.array([x(s) for s in warm]), np.array([y(s) for s in warm])
+            xs = np.array([x(s) for s in warm])
+            ys = np.array([y(s) for s in warm])
             across += list(xs - xs.mean())
             up += list(ys - ys.mean())
             lives += 1
-    spread, freedom = float(np.dot(across, across)), len(across) - lives - 1
+    spread = float(np.dot(across, across))
+    freedom = len(across) - lives - 1
     if not spread or freedom < 1:
         return Slope(0.0, 0.0)
     rise = float(np.dot(across, up)) / spread
@@ -125,7 +129,8 @@ def figures_of(
     part: str, samples: Sequence[Sample], promises: Promises, start_seconds: Sequence[float]
 ) -> list[Figure]:
     """Report the slopes with their bounds, the journal check, and the quantities that grow by design."""
-    last, figure = samples[-1], partial(once, part)
+    last = samples[-1]
+    figure = partial(once, part)
     contributions = promises.acknowledged / max(1, last.rounds)  # a round
     # Quantities on disk survive restarts, so a single line is fitted to them.
     one_life = [replace(sample, life=0, life_seconds=sample.at_seconds) for sample in samples]

@@ -35,7 +35,8 @@ from raflora.coordinator.incoming.intake import CHUNK_WAIT_SECONDS
 from raflora.worker.agent.messages import Task
 
 STATUS_MS = 100.0
-SPEC, RANK = layers_of(1, 8192), 32  # 2 MiB per client: two chunks, of which one is sent
+SPEC = layers_of(1, 8192)
+RANK = 32  # 2 MiB per client: two chunks, of which one is sent
 _BEFORE_SECONDS = 2.0  # of status calls before anybody stalls
 _WATCH_SECONDS = 20.0  # of status calls while all are stalled
 _GRACE_SECONDS = 30.0  # beyond CHUNK_WAIT_SECONDS
@@ -84,7 +85,8 @@ async def _play(folder: Path, num_streams: int, payload: Payload, *, has_room: b
             kept = [stall for stall in stalls if stall.call and not stall.call.done()]
             refused = Counter([await stall.end() for stall in stalls if stall not in kept])
             taken_back = await _ends(kept) if has_room else Counter()
-    figure, count = partial(once, part), max(1, len(kept))
+    figure = partial(once, part)
+    count = max(1, len(kept))
     refusal_seconds = [stall.seconds for stall in stalls if stall.refusal]
     busy = refused.pop("too_busy", 0)
     found = [

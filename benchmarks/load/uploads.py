@@ -33,7 +33,8 @@ from raflora.common.lora.codec import Layout
 from raflora.worker.agent.messages import Outcome, Progress, Task
 
 GROWTH_MIB = 64.0
-RANK, SIDE = 64, 4096
+RANK = 64
+SIDE = 4096
 
 
 def spec_of(megabytes: float, number_bytes: int = 4) -> AdapterSpec:
@@ -82,14 +83,18 @@ async def measure(folder: Path, num_clients: int, megabytes: int) -> BenchReport
     """Run the test in an empty folder."""
     async with ready_to_send(folder, num_clients, megabytes) as ready, observing(ready.coordinator.address) as observer:
         await observer.look()
-        pid, before = ready.coordinator.pid, usage_of(ready.coordinator.pid)
+        pid = ready.coordinator.pid
+        before = usage_of(ready.coordinator.pid)
         async with observer.looking() as looks:
             sending, _ = await observed(pid, crowd(StandIn.send, *ready.each))
             submitting, outcomes = await observed(pid, crowd(StandIn.submit, *ready.each))
         assert set(outcomes) == {Outcome.ACCEPTED}, outcomes
-    size_bytes, seen = ready.payloads[0].blob.size_bytes, [*sending.seen, *submitting.seen]
-    part, gigabytes = f"{num_clients} uploads of {size_bytes / 1e6:,.0f} MB at once", num_clients * size_bytes / 1e9
-    figure, bound = partial(once, part), at_most(GROWTH_MIB)
+    size_bytes = ready.payloads[0].blob.size_bytes
+    seen = [*sending.seen, *submitting.seen]
+    part = f"{num_clients} uploads of {size_bytes / 1e6:,.0f} MB at once"
+    gigabytes = num_clients * size_bytes / 1e9
+    figure = partial(once, part)
+    bound = at_most(GROWTH_MIB)
     peak_bytes = max(sending.after.peak_bytes, submitting.after.peak_bytes)
     figures = (
         figure("growth while all bytes arrive", sending.growth_mib, "MiB", bound),

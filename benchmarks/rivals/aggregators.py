@@ -112,7 +112,8 @@ def main() -> None:
         name = line.strip()
         if name not in calls:
             calls[name] = CONTENDERS[name](cohort)
-        wall, cpu = time.perf_counter(), time.process_time()
+        wall = time.perf_counter()
+        cpu = time.process_time()
         calls[name]()
         print(
             json.dumps({"wall_seconds": time.perf_counter() - wall, "cpu_seconds": time.process_time() - cpu}),

@@ -45,14 +45,18 @@ RIVALS = (
 
 def _compare(shape: CohortShape, say: Say, repetitions: int) -> list[Figure]:
     """Measure one figure per package."""
-    rivals, cohort, found = prepare(say), cohort_of(shape), []
+    rivals = prepare(say)
+    cohort = cohort_of(shape)
+    found = []
     for rival in RIVALS:
         name = f"{rival.label}, {shape.out_features}x{shape.in_features}, {shape.clients} clients"
         say(name)
-        value, note = NOT_MEASURED, rivals.why_not(*rival.packages)
+        value = NOT_MEASURED
+        note = rivals.why_not(*rival.packages)
         if not note:
             try:
-                value, note = _ratio(rivals, rival, cohort, repetitions), rival.note
+                value = _ratio(rivals, rival, cohort, repetitions)
+                note = rival.note
             except ProgramFailed as error:
                 note = str(error)
         found.append(Figure("rivals", name, value, "x", None, note))
@@ -66,8 +70,11 @@ def _ratio(rivals: Rivals, rival: Rival, cohort: Cohort, repetitions: int) -> Me
         _write(cohort, file)
         command = (str(rivals.python), str(_SCRIPT), str(file))
         with Program(command, Path(folder) / "rivals.log", environment=_ONE_THREAD) as program:
-            ours, theirs = timed(lambda: raflora(cohort)), lambda: Turn(**program.ask(rival.contender, _TURN_SECONDS))
-            turns = take_turns({"ours": ours, "theirs": theirs}, repetitions)
+            contenders = {
+                "ours": timed(lambda: raflora(cohort)),
+                "theirs": lambda: Turn(**program.ask(rival.contender, _TURN_SECONDS)),
+            }
+            turns = take_turns(contenders, repetitions)
     return cpu_ratio(turns["theirs"], turns["ours"])
 
 

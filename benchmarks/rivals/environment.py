@@ -55,7 +55,8 @@ def requirements() -> dict[str, str]:
 
 def prepare(say: Callable[[str], None], folder: Path = FOLDER) -> Rivals:
     """Return the environment, and create it if it is missing or its pins changed. `say` reports slow steps."""
-    mark, wanted = folder / _INSTALLED, REQUIREMENTS.read_text(encoding="utf-8")
+    mark = folder / _INSTALLED
+    wanted = REQUIREMENTS.read_text(encoding="utf-8")
     complaints: list[str] = []
     if not mark.exists() or mark.read_text(encoding="utf-8") != wanted:
         say(f"Making {folder.name} for Flower, NVIDIA FLARE, chorus and pfl-research (some minutes, once).")

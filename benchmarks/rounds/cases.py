@@ -26,7 +26,9 @@ from benchmarks.rounds.ours import RANK, SIDE, RoundKind, our_rounds, spec_of
 from raflora.common.lora.codec import Layout
 
 PART = "rounds"
-WORKERS, CROWD, IDLE_WORKERS = 2, 100, 1000
+WORKERS = 2
+CROWD = 100
+IDLE_WORKERS = 1000
 _IDLE_SECONDS = 30.0
 _SHORT_ROUNDS = 10  # rounds per turn if a round takes only tens of milliseconds
 _KB_A_KIB = 1.024
@@ -104,7 +106,9 @@ def _turns(
 
 
 def _figures(size: RoundSize, turns: Mapping[str, list[Turn]], why: str = "") -> list[Figure]:
-    ours, flower, name = turns["ours"], turns.get("flower"), f"{size.label}, against Flower's"
+    ours = turns["ours"]
+    flower = turns.get("flower")
+    name = f"{size.label}, against Flower's"
     if flower is None:
         return [
             Figure(PART, name, NOT_MEASURED, "x", size.goal, why),
@@ -138,7 +142,8 @@ def _hundred(say: Say, repetitions: int) -> list[Figure]:
             our_rounds(Path(folder) / "federation", RoundKind(CROWD, has_no_bytes=has_no_bytes)) as ours,
         ):
             turns = take_turns({"ours": ours.turn}, repetitions)["ours"]
-        note, seconds = _OURS_EMPTY if has_no_bytes else _OURS, Median.of(turn.wall_seconds for turn in turns)
+        note = _OURS_EMPTY if has_no_bytes else _OURS
+        seconds = Median.of(turn.wall_seconds for turn in turns)
         found.append(Figure(PART, name, seconds, "s", goal, note))
         found.append(
             Figure(PART, f"{cpu}: coordinator's CPU", Median.of(turn.coordinator_seconds for turn in turns), "s")
@@ -151,7 +156,8 @@ def _idle(say: Say, _: int) -> list[Figure]:
     with tempfile.TemporaryDirectory(prefix="raflora-idle-") as folder:
         report = asyncio.run(idle.measure(Path(folder), IDLE_WORKERS, _IDLE_SECONDS))
     said = {figure.name: figure.value.median for figure in report.figures}
-    cpu, memory = said["CPU of the wait"], said["memory a waiting worker"] * _KB_A_KIB
+    cpu = said["CPU of the wait"]
+    memory = said["memory a waiting worker"] * _KB_A_KIB
     name = f"{IDLE_WORKERS:,} workers that wait"
     return [
         once(PART, f"{name}: CPU", cpu, "% of a core", at_most(1.0, 0.5), note=_IDLE),

@@ -16,7 +16,8 @@ from benchmarks.common.turns import Turn
 from benchmarks.common.usage import tree_cpu_seconds
 from raflora.common.lora.adapter import AdapterSpec
 
-RANK, SIDE = 16, 3072
+RANK = 16
+SIDE = 3072
 _ROUND_SECONDS = 120.0
 _START_SECONDS = 120.0
 

@@ -39,7 +39,8 @@ def show(spans: Sequence[Span]) -> str:
     for span in (span for span in spans if span.name != _FSYNC):
         begun, ended = (min(max(0, round((t - whole.begun) * scale)), _BAR_CHARS) for t in (span.begun, span.ended))
         bar = (" " * begun + "#" * max(1, ended - begun)).ljust(_BAR_CHARS)
-        at, took = 1000 * (span.begun - whole.begun), 1000 * (span.ended - span.begun)
+        at = 1000 * (span.begun - whole.begun)
+        took = 1000 * (span.ended - span.begun)
         told.append(f"{at:8.1f} ms {took:8.1f} ms  {span.process:11}  {span.name:16}  |{bar}|")
     synced = [span.ended - span.begun for span in spans if span.name == _FSYNC]
     return "\n".join([*told, f"{len(synced)} fsyncs of the coordinator, {1000 * sum(synced):.1f} ms together"])

@@ -78,7 +78,8 @@ class Player:
 
 async def serve(address: str, folder: Path, num_workers: int, num_modules: int) -> None:
     """Serve requests until the input ends."""
-    spec, names = spec_of(num_modules), [f"worker-{i:04}" for i in range(num_workers)]
+    spec = spec_of(num_modules)
+    names = [f"worker-{i:04}" for i in range(num_workers)]
     workers = [StandIn(address, name, rank_of(num_modules), folder / name) for name in names]
     tasks = await first_tasks(workers, spec)
     players = [Player(worker, spec, task) for worker, task in zip(workers, tasks, strict=True)]

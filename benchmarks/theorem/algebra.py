@@ -18,7 +18,8 @@ from raflora.coordinator.federation.ranks import select_cohort
 from raflora.coordinator.federation.state import Client, Profile, Rules
 
 LEVELS = (8, 16, 32, 48, 64)  # the paper's ranks
-SMALLEST, GLOBAL_RANK = LEVELS[0], LEVELS[-1]
+SMALLEST = LEVELS[0]
+GLOBAL_RANK = LEVELS[-1]
 LORA_ALPHA = 16.0  # divided by the rank: clients of different ranks have different scalings
 
 # Singular values as a client was sent them, [rank], to those that it returns.
@@ -119,7 +120,8 @@ def play(
 
     With `zero`, an index without an owner in a round is erased before that round instead of being carried over.
     """
-    adapter, energies = start, [energies_of(start)]
+    adapter = start
+    energies = [energies_of(start)]
     for clients in cohorts:
         if zero:
             adapter = _erased_above(max(client.rank for client in clients), adapter)
@@ -173,7 +175,8 @@ def _moved(factors: Factors, training: Training) -> Factors:
 
 def _sizes_of(factors: Factors) -> Matrix:
     # Some methods keep lora_A at another length than 1.
-    rows, columns = factors.lora_A.astype(np.float64), factors.lora_B.astype(np.float64)
+    rows = factors.lora_A.astype(np.float64)
+    columns = factors.lora_B.astype(np.float64)
     return np.asarray(np.linalg.norm(columns, axis=0) * np.linalg.norm(rows, axis=1))
 
 

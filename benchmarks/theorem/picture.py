@@ -17,10 +17,13 @@ from raflora.simulation.report.plotting import FAINT, HAIRLINE, INK, PAPER
 # Viridis: the even steps in lightness are distinguishable without color vision.
 COLOURS = {"raflora": "#414487", "flexlora": "#22a884", "fedit": "#b8a40a"}
 NAMES = {"raflora": "raFLoRA", "flexlora": "FlexLoRA", "fedit": "FedIT, zero-padded"}
-WIDTH_INCHES, HEIGHT_INCHES = 11.0, 3.9
+WIDTH_INCHES = 11.0
+HEIGHT_INCHES = 3.9
 DOTS_PER_INCH = 110
 ROUNDS_SHOWN = 50
-LEAST_SHARE, MOST = 1e-5, 12.0  # of the logarithmic axis
+# Of the logarithmic axis.
+LEAST_SHARE = 1e-5
+MOST = 12.0
 
 
 def draw(findings: Findings, path: Path) -> None:

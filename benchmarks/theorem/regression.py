@@ -20,7 +20,8 @@ from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_ada
 MODULE = "layer"
 SPEC = AdapterSpec((ModuleShape(MODULE, 40, 48),))
 RANKS = (2, 2, 4, 4, 8, 8, 12, 12, 16, 16)
-SMALLEST, GLOBAL_RANK = RANKS[0], RANKS[-1]
+SMALLEST = RANKS[0]
+GLOBAL_RANK = RANKS[-1]
 
 Stack = NDArray[np.float64]  # one matrix a client
 
@@ -92,9 +93,11 @@ def descend(
 ) -> list[EffectiveUpdate]:
     """One round's local training of all clients at once; targets are [clients, 40, 48]."""
     slices = [slice_adapter(adapter, client.rank, scaling=1.0).modules[MODULE] for client in clients]
-    A, B = np.zeros((len(clients), GLOBAL_RANK, 48)), np.zeros((len(clients), 40, GLOBAL_RANK))
+    A = np.zeros((len(clients), GLOBAL_RANK, 48))
+    B = np.zeros((len(clients), 40, GLOBAL_RANK))
     for k, factors in enumerate(slices):
-        A[k, : factors.rank], B[k, :, : factors.rank] = factors.lora_A, factors.lora_B
+        A[k, : factors.rank] = factors.lora_A
+        B[k, :, : factors.rank] = factors.lora_B
     for _ in range(regression.local_steps):
         residual = B @ A - targets
         # Rows and columns of zeros beyond a client's rank have the gradient zero: they stay what they are.

@@ -146,7 +146,8 @@ def sampling(seeds: int = 200, rounds: int = 10, single_draws: int = 2000) -> Sa
     start = adapter_with(ONE_LAYER, SPECTRA["flat"], seed=1)
     many = [draw_cohorts(seed, POPULATION, DRAWN, rounds) for seed in range(seeds)]
     single = [draw_cohorts(seeds + seed, POPULATION, DRAWN, 1) for seed in range(single_draws)]
-    flexlora, raflora = MethodOptions("flexlora"), MethodOptions("raflora")
+    flexlora = MethodOptions("flexlora")
+    raflora = MethodOptions("raflora")
     one_round = np.array([play(start, cohorts, as_sent, flexlora) for cohorts in single])
     largest = np.array([max(client.rank for client in clients) for cohorts in (*many, *single) for clients in cohorts])
     shares = owner_shares(participants_of(POPULATION))
@@ -166,7 +167,8 @@ def sampling(seeds: int = 200, rounds: int = 10, single_draws: int = 2000) -> Sa
 
 def overstated(rounds: int = 200, gain: float = 1.0, rates: Sequence[float] = (0.1, 0.9)) -> list[Regime]:
     """Additive drift and a pull to a target, under FlexLoRA and raFLoRA, from a flat spectrum of ones."""
-    q, kept = owner_shares(participants_of(EVERYBODY)), np.ones(GLOBAL_RANK)
+    q = owner_shares(participants_of(EVERYBODY))
+    kept = np.ones(GLOBAL_RANK)
     regimes = []
     for method, factor in (("flexlora", q), ("raflora", kept)):
         with np.errstate(divide="ignore"):

@@ -147,7 +147,8 @@ def carry_against_zero(sampling: Sampling) -> Table:
     rounds = sampling.zeroed.shape[1] - 1
     rows = []
     for name, index in zip(PARTITIONS, FIRST_OF_PARTITION, strict=True):
-        absence, measured = float(sampling.absence[index]), float(sampling.absent[index])
+        absence = float(sampling.absence[index])
+        measured = float(sampling.absent[index])
         error = float(np.sqrt(absence * (1.0 - absence) / sampling.draws))
         start = sampling.zeroed[0, 0, index]
         kept, kept_error = mean_and_error(sampling.zeroed[:, -1, index] / start)
@@ -186,7 +187,8 @@ def shares_of_regimes(regimes: Sequence[Regime]) -> Table:
     """Tabulate 1 - rho over the rounds, with the theorem's bound."""
     rows: list[tuple[Cell, ...]] = []
     for regime in regimes:
-        measured, exact = share_above(regime.measured), share_above(regime.exact)
+        measured = share_above(regime.measured)
+        exact = share_above(regime.exact)
         last = len(measured) - 1
         # raFLoRA's values are constant, so its last round is enough.
         for t in sorted({t for t in ROUNDS_SHOWN if t < last and regime.method == "flexlora"} | {last}):

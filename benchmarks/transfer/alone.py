@@ -21,7 +21,9 @@ MEGABYTES = 256
 
 def transfers(folder: Path, repetitions: int, say: Say) -> list[Figure]:
     """Measure an upload, a download to a file and a discarded download, in an empty folder."""
-    spec, update, found = spec_of(MEGABYTES), folder / "update", []
+    spec = spec_of(MEGABYTES)
+    update = folder / "update"
+    found = []
     write_noise(update, Layout(spec, RANK), seed=1)
     with (
         asyncio.Runner() as runner,

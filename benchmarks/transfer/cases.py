@@ -16,7 +16,8 @@ from benchmarks.transfer.on_the_wire import share_of_planes
 from benchmarks.transfer.watched import lateness
 
 PART = "transfer"
-_CLIENTS, _MEGABYTES_EACH = 8, 500
+_CLIENTS = 8
+_MEGABYTES_EACH = 500
 _IDLE_SECONDS = 5.0
 _WIRE_MEGABYTES = 32
 
@@ -35,7 +36,8 @@ def _many(say: Say, _: int) -> list[Figure]:
 
 async def _arrival(folder: Path, say: Say) -> list[Figure]:
     """Measure the coordinator's memory growth and event loop lag during large concurrent uploads."""
-    name, out = f"{_CLIENTS} uploads of {_MEGABYTES_EACH} MB at once", folder / "late"
+    name = f"{_CLIENTS} uploads of {_MEGABYTES_EACH} MB at once"
+    out = folder / "late"
     say(f"{name}: initializing")
     program = ("-m", "benchmarks.transfer.watched", str(out))
     async with ready_to_send(folder, _CLIENTS, _MEGABYTES_EACH, program) as ready:
@@ -45,7 +47,8 @@ async def _arrival(folder: Path, say: Say) -> list[Figure]:
         since = time.monotonic()
         uploads = crowd(StandIn.send, *ready.each)
         arrival, _ = await observed(ready.coordinator.pid, uploads)
-        late, idle_late = lateness(out, since, time.monotonic()), lateness(out, idle_since, since)
+        late = lateness(out, since, time.monotonic())
+        idle_late = lateness(out, idle_since, since)
     figure = partial(once, PART)
     usual = sorted(late)[round(0.99 * (len(late) - 1))]
     sampled = (

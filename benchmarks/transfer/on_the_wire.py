@@ -11,7 +11,8 @@ from raflora.common.lora.codec import Layout, WireDtype
 
 async def share_of_planes(folder: Path, megabytes: int, seed: int) -> float:
     """Return the ratio of the transferred bytes to the file size, for one compressed bfloat16 upload."""
-    spec, settings = spec_of(megabytes, number_bytes=2), settings_of(RANK, 2)
+    spec = spec_of(megabytes, number_bytes=2)
+    settings = settings_of(RANK, 2)
     settings["adapter"]["wire_dtype"] = "bfloat16"
     payload = write_noise(folder / "update", Layout(spec, RANK, WireDtype.BFLOAT16), seed)
     with Coordinator(folder / "coordinator", settings) as coordinator:

@@ -53,7 +53,8 @@ def take(line: socket.socket, size_bytes: int, target: Path | None, *, is_durabl
         while left:
             left -= _some(line, buffer, left)
         return "-" * 64
-    part, found = target.with_suffix(".part"), hashlib.sha256()
+    part = target.with_suffix(".part")
+    found = hashlib.sha256()
     with part.open("wb", buffering=0) as file:
         left = size_bytes
         while left:

@@ -20,7 +20,8 @@ async def watch(out: Path) -> None:
     loop = asyncio.get_running_loop()
     with out.open("w", buffering=1) as file:
         while True:
-            ends_at, worst = loop.time() + _WINDOW_SECONDS, 0.0
+            ends_at = loop.time() + _WINDOW_SECONDS
+            worst = 0.0
             while loop.time() < ends_at:
                 due = loop.time() + NAP_SECONDS
                 await asyncio.sleep(NAP_SECONDS)

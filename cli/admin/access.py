@@ -85,10 +85,8 @@ def log(*, folder: AuthorityFolder = DEFAULT_FOLDER, format: Format = "table") -
     hash chain is broken. Only a copy in syslog shows entries that were cut from the end.
     """
     file = (folder if (folder / ACTIONS_FILE).exists() else open_authority(folder).folder) / ACTIONS_FILE
-    lines, columns = (
-        list(lines_of(file.read_bytes() if file.exists() else b"")),
-        ("time", "person", "action", "outcome"),
-    )
+    lines = list(lines_of(file.read_bytes() if file.exists() else b""))
+    columns = ("time", "person", "action", "outcome")
     actions = [{name: str(line.entry.get(name, "")) for name in columns} for line in lines if line.entry]
     table = Table(*columns)
     for action in actions:

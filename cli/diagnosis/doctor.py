@@ -143,7 +143,9 @@ def _settings(role: Role, config: Path | None, overrides: tuple[str, ...]) -> Wo
 async def _observer(connection: Connection) -> AsyncIterator[Check]:
     """Run the checks that need only the connection flags."""
     try:
-        identity, tls, address = connection.shown_identity, connection.tls, connection.address
+        identity = connection.shown_identity
+        tls = connection.tls
+        address = connection.address
     except ConfigError as error:
         yield failed("settings", str(error))
         return
@@ -176,7 +178,8 @@ async def _worker(config: WorkerConfig, timeout_seconds: float) -> AsyncIterator
 
 def _credentials(config: WorkerConfig, timeout_seconds: float) -> tuple[list[Check], Target | None]:
     """Check the worker's credentials. Also return its connection target, or None if the credentials are unusable."""
-    where, now = config.coordinator, time.time()
+    where = config.coordinator
+    now = time.time()
     folder = identity_in(config.state_dir)
     if where.tls is None and not where.insecure and folder.is_complete:
         address = where.address if "address" in where.model_fields_set else folder.address or where.address

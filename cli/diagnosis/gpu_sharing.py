@@ -25,7 +25,8 @@ def _check(device: Device) -> Check:
 
 
 def _describe_usage(device: Device, now: float) -> str:
-    holder, waiting = device.queue.holder(), device.queue.waiting()
+    holder = device.queue.holder()
+    waiting = device.queue.waiting()
     if holder is None:
         return f"{device.name}: not in use"
     usage = f"{device.name}: in use by {_worker(holder)} for {human_seconds(now - holder.since)}"

@@ -26,7 +26,8 @@ def check_hub(config: ModelConfig) -> list[Check]:
         from huggingface_hub.utils import get_session, httpx  # type: ignore[attr-defined]  # noqa: PLC0415
     except ImportError:
         return []
-    has_copy, host = is_cached(config), urlsplit(hub).hostname
+    has_copy = is_cached(config)
+    host = urlsplit(hub).hostname
     if has_copy and _COMMIT.fullmatch(config.revision or ""):
         return []
     try:

@@ -36,7 +36,8 @@ WORKER_PACKAGES = ("torch", "transformers", "peft")
 LOW_DISK_BYTES = 1 << 30
 MIN_DISK_BYTES = 64 << 20
 CHILD_SECONDS = 120.0  # importing torch with a cold disk cache is slow
-_FIRST_BAD_SQLITE, _FIRST_GOOD_SQLITE = (3, 7, 0), (3, 51, 3)
+_FIRST_BAD_SQLITE = (3, 7, 0)
+_FIRST_GOOD_SQLITE = (3, 51, 3)
 _NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "lustre", "glusterfs", "gpfs", "beegfs", "afs", "fuse.sshfs"}
 )
@@ -51,7 +52,8 @@ _READ_COLUMNS = (
     "chosen_column",
 )
 _MOST_JSON_BYTES = 16 << 20  # a .json file must be read completely to get its first record
-_WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
+_WEIGHTS = "model.safetensors"
+_INDEX = "model.safetensors.index.json"
 _OTHER_GPUS = (
     "Apple GPUs need PyPI's torch on macOS, and Intel GPUs need: "
     "pip install --force-reinstall torch==2.13.0 --index-url https://download.pytorch.org/whl/xpu"
@@ -70,7 +72,8 @@ def check_versions(role: str = "") -> Iterator[Check]:
 
 
 def _worker_packages() -> Check:
-    found, missing = [], []
+    found = []
+    missing = []
     for package in WORKER_PACKAGES:
         try:
             found.append(f"{package} {version(package)}")
@@ -147,7 +150,8 @@ def _mountinfo() -> str:
 
 def _file_system_of(folder: Path, mounts: str) -> str:
     """Return the type of the file system that contains the folder, or "" if it is unknown."""
-    best, kind = -1, ""
+    best = -1
+    kind = ""
     for line in mounts.splitlines():
         before, dash, after = line.partition(" - ")
         fields = before.split()
@@ -155,7 +159,8 @@ def _file_system_of(folder: Path, mounts: str) -> str:
             continue
         mount = Path(fields[4].replace("\\040", " "))
         if (folder == mount or mount in folder.parents) and len(mount.parts) > best:
-            best, kind = len(mount.parts), after.split()[0]
+            best = len(mount.parts)
+            kind = after.split()[0]
     return kind
 
 
@@ -260,7 +265,8 @@ def _data_source(name: str, source: str, config: DataConfig) -> Check:
 
 def _columns(name: str, path: Path, config: DataConfig) -> Check:
     """Check that the file has an input column for at least one task. Only the coordinator knows the actual task."""
-    size, kind = file_of(path).stat().st_size, kind_of(path)
+    size = file_of(path).stat().st_size
+    kind = kind_of(path)
     if kind == ".parquet" or kind not in FILE_KINDS or (kind == ".json" and size > _MOST_JSON_BYTES):
         return ok(name, f"{path}: {human_bytes(size)}")  # the worker's data reader validates the contents
     try:

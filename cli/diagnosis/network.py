@@ -111,7 +111,8 @@ async def check_connection(target: Target, now: Callable[[], float] = time.time)
 
 def steps(target: Target, probed: ProbeResult) -> Iterator[Check]:
     """Convert the result of a connection probe to one check per step."""
-    server, proxy = probed.server, proxy_of(target.address)
+    server = probed.server
+    proxy = proxy_of(target.address)
     direct = {
         ContactStep.NAME: ", ".join(probed.addresses),
         ContactStep.TCP: f"connected in {human_seconds(probed.seconds)}",

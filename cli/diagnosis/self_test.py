@@ -39,9 +39,11 @@ def run_self_test(device: str) -> Iterator[Check]:
             command, capture_output=True, env=environment, timeout=ends_at - time.monotonic(), check=False
         )
         last_words = "".join(done.stderr.decode(errors="replace").strip().splitlines()[-1:])
-        output, failure = done.stdout, f"ended with status {done.returncode}: {last_words}" if done.returncode else ""
+        output = done.stdout
+        failure = f"ended with status {done.returncode}: {last_words}" if done.returncode else ""
     except subprocess.TimeoutExpired as error:
-        output, failure = error.stdout or b"", f"did not finish within {SELF_TEST_SECONDS:.0f} s"
+        output = error.stdout or b""
+        failure = f"did not finish within {SELF_TEST_SECONDS:.0f} s"
     yield from checks_in(output, failure)
 
 

@@ -89,7 +89,8 @@ async def audit(
 
 async def _at_all_sites(connection: Connection, format: Format, *, again: bool) -> int:
     async with reach(connection) as channel:
-        stub, request = admin_pb2_grpc.AdminServiceStub(channel), admin_pb2.AuditSitesRequest(again=again)
+        stub = admin_pb2_grpc.AdminServiceStub(channel)
+        request = admin_pb2.AuditSitesRequest(again=again)
         answer = await stub.AuditSites(request, timeout=connection.timeout_seconds)
     section = privacy_section(record_from(answer.privacy), with_names=True)
     if answer.is_pending or (found := section.leakage) is None:

@@ -53,8 +53,10 @@ async def verify(
     lines = list(lines_of(file.read_bytes(), ca_file.read_bytes() if ca_file else None))
     if not any("kind" in line.entry for line in lines):
         raise ConfigError(f"{file}: holds no entry of an egress log")
-    origin, signers = export and read_origin(export), {line.signer.subject.name for line in lines if line.signer}
-    problems, sources = [f"line {line.number} {line.problem}" for line in lines if line.problem], []
+    origin = export and read_origin(export)
+    signers = {line.signer.subject.name for line in lines if line.signer}
+    problems = [f"line {line.number} {line.problem}" for line in lines if line.problem]
+    sources = []
     if len(signers) > 1:
         problems.append(f"the log is signed by several workers: {', '.join(sorted(signers))}")
     if connection.shown_identity or connection.coordinator:
@@ -115,7 +117,8 @@ def _of_export(origin: Origin, lines: Sequence[Line]) -> Receipts:
 
 def _differences(lines: Sequence[Line], receipts: Receipts) -> Iterator[tuple[float, str]]:
     """Yield each difference with its place in the log. An update whose round was repeated is none."""
-    updates, source = list(_sent(lines, "update")), receipts.source
+    updates = list(_sent(lines, "update"))
+    source = receipts.source
     logged = {(number, digest) for _, number, digest in updates}
     for place, number, _ in updates:
         if number in receipts.rounds and number not in receipts.updates:
@@ -136,7 +139,8 @@ def _differences(lines: Sequence[Line], receipts: Receipts) -> Iterator[tuple[fl
 
 
 def _notes(lines: Sequence[Line], sources: Sequence[Receipts], *, has_authority: bool) -> Iterator[str]:
-    entries, signers = [line for line in lines if line.entry], [line.signer for line in lines if line.signer]
+    entries = [line for line in lines if line.entry]
+    signers = [line.signer for line in lines if line.signer]
     yield f"{len(signers)} of {len(entries)} entries have a valid signature."
     if signers:
         issued = "The federation's CA issued it." if has_authority else "Its issuer was not checked: pass --ca-file."

@@ -95,7 +95,8 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     if joining.join is None or joining.data is None:
         raise ConfigError("--join TOKEN and --data FILE must be used together")
     token, given_file = _token_in(joining.join)
-    file, token_file = Path(f"{token.site}.toml"), given_file or Path(f"{token.site}.token")
+    file = Path(f"{token.site}.toml")
+    token_file = given_file or Path(f"{token.site}.token")
     if _exists(file):
         _check_same_federation(file, token)
     if given_file is None:
@@ -111,7 +112,8 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
     if earlier and not changed:
         print(f"{file} already exists; joining with the settings in that file")
         return file
-    settings, needs_probe = (earlier or {"state_dir": _toml_string(token.site)}) | changed, False
+    settings = (earlier or {"state_dir": _toml_string(token.site)}) | changed
+    needs_probe = False
     if changed.keys() & {"data.train", "model.path"}:  # the user has not confirmed these
         outdated = {key for cause in changed for key in _FOLLOWING.get(cause, ())} - given.keys()
         kept = {key: value for key, value in settings.items() if key not in outdated}
@@ -148,7 +150,8 @@ async def _confirmed(
         settings = {_EPSILON: str(handshake.epsilon), "policy.privacy.metrics": '"noised"'} | settings
     draft = _settings_of({"model.path": '"?"', **settings})
     effective = with_policy_file(draft)
-    task, labels = handshake.model.task, handshake.model.labels
+    task = handshake.model.task
+    labels = handshake.model.labels
     found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
     base = draft.model.path if draft.model.path != "?" else _hub_model_id(handshake)
     if not draft.trainer.script:

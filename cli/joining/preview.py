@@ -158,8 +158,11 @@ def _first(items: Sequence[str]) -> str:
 
 
 def _sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
-    offer, limits, fewest = offer_by_settings(config, handshake), limits_of(config.policy), handshake.min_organisations
-    has_counts, is_summed = offer.counts is CountsStatus.SENT, is_summing(config, handshake)
+    offer = offer_by_settings(config, handshake)
+    limits = limits_of(config.policy)
+    fewest = handshake.min_organisations
+    has_counts = offer.counts is CountsStatus.SENT
+    is_summed = is_summing(config, handshake)
     wording = Wording(handshake.model.task, "you have", has_counts, limits.min_cell_size, is_summed)
     for one, status in offer.statuses.items():
         seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))

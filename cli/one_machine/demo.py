@@ -28,7 +28,8 @@ from raflora.cli.support.output import stderr_console, stdout_console
 from raflora.cli.watching.gains import gains_table
 from raflora.common.errors import ConfigError
 
-METHOD, BASELINE = "raflora", "flexlora"
+METHOD = "raflora"
+BASELINE = "flexlora"
 CHECK_SECONDS = 180.0
 _NEEDED = ("torch", "transformers", "peft", "accelerate", "sklearn")
 
@@ -86,7 +87,8 @@ async def run_demo(setting: DemoSetup, wishes: DemoOptions, screen: LocalScreen)
     async with start_fork_servers(setting.folder, *files.tasks) as loaded:
         screen.title(f"Training with raFLoRA for {setting.rounds} rounds")
         story = await run_federation(METHOD, files, screen, export=Export(setting.adapter), loaded=loaded)
-        stories, all_files = [story], [files]
+        stories = [story]
+        all_files = [files]
         if wishes.compare:
             rival_files = replace(write_settings(setting, BASELINE), worker_overrides=("home=off",))
             screen.title("Baseline: the same federation with FlexLoRA (rank-agnostic averaging)")
@@ -146,7 +148,8 @@ def _show_outcome(stories: Sequence[RunRecord], check: ExportCheck, screen: Loca
 
 def _comparison(ours: RunRecord, rivals: RunRecord) -> Sequence[str]:
     """Return the lines that interpret the energy comparison of the two methods."""
-    one, other = ours.rounds[-1], rivals.rounds[-1]
+    one = ours.rounds[-1]
+    other = rivals.rounds[-1]
     smallest = one.partitions[0].high
     shares = (
         f"Energy above rank {smallest}: {percent(1 - one.rho)} with {name_of(ours)}, {percent(1 - other.rho)} "

@@ -318,7 +318,8 @@ class _StatusPoller:
         progress = (status.clients_known, status.phase, status.round, _steps_done(status))
         if progress != self._progress:
             self._has_progressed = bool(self._progress)
-            self._progress, self._changed_at = progress, now
+            self._progress = progress
+            self._changed_at = now
         has_begun = self._record.start_seconds and self._has_progressed
         if has_begun and now - self._changed_at > STALL_SECONDS:
             raise Failed(f"no progress for {STALL_SECONDS:g} s: {status.explanation}")

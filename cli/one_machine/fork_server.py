@@ -14,7 +14,8 @@ from raflora.common.system.fork_server import serve
 
 def main() -> int:
     """Import both commands, then run the requested command in each forked child. gRPC is not used before the fork."""
-    listener, environment = socket.socket(fileno=int(sys.argv[1])), read_at_import()
+    listener = socket.socket(fileno=int(sys.argv[1]))
+    environment = read_at_import()
     quiet_grpc_core()
     import raflora.cli.run.coordinator  # noqa: PLC0415
     import raflora.cli.run.worker  # noqa: F401, PLC0415

@@ -80,13 +80,15 @@ async def local(
         raise ConfigError(
             f"found {len(training)} training workers, but rounds.min_clients is {config.rounds.min_clients}"
         )
-    files, places = _files(logs, federation, names, config.model.task, set_), OutputPaths(logs, export_to)
+    files = _files(logs, federation, names, config.model.task, set_)
+    places = OutputPaths(logs, export_to)
     sites = [settings_of(WorkerConfig, file, overrides=script_overrides) for file in workers]
     states = {site.name: site.state_dir for site in sites if personalizes(site)}
     files = replace(files, worker_overrides=(*script_overrides, *_shared_machine_overrides(sites)), states=states)
     export = None if export_to is None else Export(export_to, base_model, training[0])
     with LocalScreen(stdout_console() if format == "table" else stderr_console(), logs) as screen:
-        rounds, number = counted(config.rounds.num_rounds, "round"), counted(len(names), "worker")
+        rounds = counted(config.rounds.num_rounds, "round")
+        number = counted(len(names), "worker")
         screen.title(f"{config.name}: {rounds}, {number}, logs in {logs}")
         story = await run_until_signal(
             run_federation(config.aggregation.method, files, screen, export=export, join_seconds=join_seconds),
@@ -123,7 +125,8 @@ def _names(files: Sequence[Path], overrides: Sequence[str]) -> tuple[Mapping[str
     """
     named: dict[str, Path] = {}
     states: dict[Path, Path] = {}
-    training, base_model = [], ""
+    training = []
+    base_model = ""
     for file in files:
         config = settings_of(WorkerConfig, file, overrides=overrides)
         if not config.name:
@@ -174,7 +177,8 @@ def _missing_gain_reason(site: WorkerConfig, logs: Path) -> str:
 
 def lacks_evaluations(config: CoordinatorConfig, story: RunRecord) -> bool:
     """Return whether evaluations were due during this run and none of them succeeded."""
-    every, last = config.rounds.evaluate_every, config.rounds.num_rounds
+    every = config.rounds.evaluate_every
+    last = config.rounds.num_rounds
     due = [one for one in story.rounds if every and (one.round % every == 0 or one.round == last)]
     return bool(due) and not any(one.evaluations for one in due)
 

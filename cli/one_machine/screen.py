@@ -76,13 +76,15 @@ class LocalScreen(LiveScreen):
 
     def begins(self, status: status_pb2.FederationStatus) -> None:
         """Print the rank collapse forecast once all workers have joined."""
-        self._waited_for, self._changes = "", list(status.changes)
+        self._waited_for = ""
+        self._changes = list(status.changes)
         if status.method == "raflora" and status.forecast.sentence:
             self.say(Text(f"Forecast based on the ranks: {plain(status.forecast.sentence)}.", style="cyan"))
 
     def failed(self, assignment: status_pb2.AssignmentStatus) -> None:
         """Print a task failure. The coordinator decides how to handle it."""
-        name, why = plain(assignment.client_id), plain(assignment.last_failure)
+        name = plain(assignment.client_id)
+        why = plain(assignment.last_failure)
         where = "" if self._logs is None else f" ({self._logs / f'{name}.log'})"
         self.say(Text(f"  {name} failed its task: {why}{where}", style="yellow"))
 

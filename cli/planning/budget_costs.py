@@ -10,10 +10,15 @@ from raflora.cli.planning.dp_forecast import LORA, UtilityCurve, noise_multiplie
 from raflora.worker.config import PrivacyPolicy
 
 TABLE = "results/private.csv"  # relative to the manual's folder
-BATCH, STEPS, RANK = 256, 100, 32
-UNTRAINED, TRAINING_TEXTS = 62.2, 5850  # accuracy and size for BANKING77, from the table's header comment
+BATCH = 256
+STEPS = 100
+RANK = 32
+UNTRAINED = 62.2  # accuracy on BANKING77, from the table's header comment
+TRAINING_TEXTS = 5850  # likewise, the size of BANKING77
 _CORE = "core"
-_LEAST, _MOST = 0.02, 0.98  # shares outside this range carry no further information, and are clamped
+# Shares outside this range carry no further information, and are clamped.
+_LEAST = 0.02
+_MOST = 0.98
 _CORE_ONLY_NOTE = "The privacy estimate is based on measurements with LoRA factors, not with core matrices."
 _EXTRA_CORE = (
     "adapter.core: a site with a privacy budget trains only its rank slice, so the privacy estimate, which is based on "
@@ -36,7 +41,8 @@ def costs_in(table: Path, method: str) -> Iterator[BudgetCost]:
     without = {row["sites"]: float(row["accuracy"]) for row in rows if not row["epsilon"]}
     for row in rows:
         if row["epsilon"] and row["sites"] in without:
-            sites, gain = int(row["sites"]), without[row["sites"]] - UNTRAINED
+            sites = int(row["sites"])
+            gain = without[row["sites"]] - UNTRAINED
             kind = (sites, float(row["epsilon"]), BATCH, STEPS, RANK)
             yield BudgetCost(kind, TRAINING_TEXTS // sites, (float(row["accuracy"]) - UNTRAINED) / gain)
 

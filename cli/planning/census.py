@@ -172,7 +172,8 @@ def _site(text: str) -> tuple[str, int, int | None]:
 
 def _assumed(config: CoordinatorConfig, examples: int | None) -> Iterator[_Candidate]:
     """Yield enough sites for a round and at least one per rank level. Each can train its level or the global rank."""
-    levels, number = config.ranks.levels, max(config.rounds.min_clients, len(config.ranks.levels))
+    levels = config.ranks.levels
+    number = max(config.rounds.min_clients, len(config.ranks.levels))
     by_level = config.ranks.policy is RankPolicy.HARDWARE
     for index in range(number):
         rank = levels[index % len(levels)] if by_level else config.adapter.global_rank

@@ -147,7 +147,8 @@ class FederationPlan:
 
 def plan_federation(inputs: PlanInputs) -> FederationPlan:
     """Compute the plan. Requires at least one site, and no site rank above the global rank."""
-    config, sites = inputs.config, inputs.sites
+    config = inputs.config
+    sites = inputs.sites
     rounds = config.rounds
     cohort = min(len(sites), max(rounds.min_clients, part_of(rounds.fraction, len(sites))))
     ranks = sorted({site.rank for site in sites})
@@ -205,11 +206,9 @@ def _statistics_bytes(inputs: PlanInputs) -> int:
 
 def _drift_disk_bytes(inputs: PlanInputs) -> int:
     """Return the size of the two results and the drift that a site keeps (worker/agent/drift_store.py)."""
-    training, rank, spec = (
-        inputs.config.training,
-        inputs.setting.extra_core_rank,
-        AdapterSpec(inputs.spec.modules),
-    )
+    training = inputs.config.training
+    rank = inputs.setting.extra_core_rank
+    spec = AdapterSpec(inputs.spec.modules)
     if not (rank and training.core_optimizer == "muon" and training.drift_correction) or inputs.setting.is_private:
         return 0
     return 2 * Layout(spec, rank).size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
@@ -227,10 +226,13 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     """Plan one rank. `cohort_bytes` is the concurrent (download, upload) traffic on the coordinator's link."""
     spec = inputs.trained_spec
     sites = [site for site in inputs.sites if site.rank == rank]
-    size_bytes, remainder_bytes = _slice_bytes(inputs, rank), _remainder_bytes(inputs, rank)
-    update_spec, update_bytes = trained_spec(inputs.spec, rank, inputs.setting), _update_bytes(inputs, rank)
+    size_bytes = _slice_bytes(inputs, rank)
+    remainder_bytes = _remainder_bytes(inputs, rank)
+    update_spec = trained_spec(inputs.spec, rank, inputs.setting)
+    update_bytes = _update_bytes(inputs, rank)
     frozen_ranks = inputs.config.adapter.global_rank - rank if remainder_bytes else 0
-    links, (all_down, all_up) = inputs.links, cohort_bytes
+    links = inputs.links
+    (all_down, all_up) = cohort_bytes
     step, one_by_one = (
         footprint_of(inputs.spec, rank, inputs.base, setting, frozen_ranks=frozen_ranks)
         for setting in (inputs.setting, replace(inputs.setting, micro_batch=1))
@@ -269,7 +271,8 @@ def slowest_training(config: CoordinatorConfig, sites: Sequence[PlannedSite]) ->
 
 def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
     """Return a site's training time per round at its measured speed, or 0 if its speed or data size is unknown."""
-    training, speed = config.training, site.profile.examples_per_second
+    training = config.training
+    speed = site.profile.examples_per_second
     if speed <= 0.0:
         return 0.0
     if training.local_steps:
@@ -299,14 +302,17 @@ def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:
 
 
 def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Traffic:
-    rounds, number = inputs.config.rounds, len(inputs.sites)
+    rounds = inputs.config.rounds
+    number = len(inputs.sites)
     drawn = cohort / number
-    every, last = rounds.evaluate_every, rounds.num_rounds
+    every = rounds.evaluate_every
+    last = rounds.num_rounds
     evaluated = sum(done % every == 0 or done == last for done in range(1, last + 1)) if every else 0
     # The next round reuses the slice that was downloaded for evaluation. The final slice is only evaluated.
     only_trained = last - (evaluated - 1 if evaluated else 0)
     everybody = sum(len(level.sites) * level.download_bytes for level in levels)
-    down, up = drawn * everybody, drawn * sum(len(level.sites) * level.update_bytes for level in levels)
+    down = drawn * everybody
+    up = drawn * sum(len(level.sites) * level.update_bytes for level in levels)
     return Traffic(
         down_round=round(down),
         up_round=round(up),
@@ -325,7 +331,8 @@ def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
 
 def _partitions(inputs: PlanInputs, cohort: int) -> tuple[PlannedPartition, ...]:
     """Return the rank partitions, bounded by the sites' ranks, the configured levels and the global rank."""
-    sites, config = inputs.sites, inputs.config
+    sites = inputs.sites
+    config = inputs.config
     bounds = sorted({site.rank for site in sites} | set(config.ranks.levels) | {config.adapter.global_rank})
     weights = weights_of(sites)
     partitions = []
@@ -344,7 +351,8 @@ def _warnings(inputs: PlanInputs, partitions: Sequence[PlannedPartition], round_
         warnings.append(
             f"{len(inputs.sites)} sites, but rounds.min_clients is {rounds.min_clients}: no round would open"
         )
-    floor, masked = inputs.config.aggregation.weight_floor, inputs.config.aggregation.masked
+    floor = inputs.config.aggregation.weight_floor
+    masked = inputs.config.aggregation.masked
     if masked:
         fewest = inputs.config.aggregation.min_organisations
         rare = [p for p in partitions if 0 < p.sites < fewest]
@@ -400,7 +408,8 @@ def _too_few_batches(site: PlannedSite, training: TrainingConfig) -> Iterator[st
 
 
 def _too_large(site: PlannedSite, memory_share: float) -> Iterator[str]:
-    profile, measured = site.profile, site.profile.measured
+    profile = site.profile
+    measured = site.profile.measured
     if measured is None:
         return
     needed = measured.base_bytes + site.rank * measured.bytes_per_rank

@@ -153,12 +153,14 @@ def _batch(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, cl
     planned = inputs.config.training
     epochs = 0.0 if planned.local_steps else planned.local_epochs * size / planned.batch_size
     training = planned.model_copy(update={"batch_size": size, "local_epochs": epochs or planned.local_epochs})
-    weights, rounds = weights_of(inputs.sites), inputs.config.rounds.num_rounds
+    weights = weights_of(inputs.sites)
+    rounds = inputs.config.rounds.num_rounds
     lasting = budget.rounds or rounds
     each = {records: _steps(training, records) for records in set(weights)}
     steps = {records: min(rounds, lasting) * count for records, count in each.items()}
     noise = noise_multipliers(budget, size, {records: lasting * count for records, count in each.items()})
-    config, ranks = inputs.config.model_copy(update={"training": training}), {site.rank for site in inputs.sites}
+    config = inputs.config.model_copy(update={"training": training})
+    ranks = {site.rank for site in inputs.sites}
     seconds = [slowest_training(config, [site for site in inputs.sites if site.rank == rank]) for rank in ranks]
     return Batch(
         size,

@@ -12,7 +12,8 @@ from raflora.cli.support.output import open_table
 
 def private_screen(forecast: PrivateForecast) -> RenderableType:
     """Render one row per batch size, followed by a summary."""
-    planned, best = forecast.batches[0], forecast.best
+    planned = forecast.batches[0]
+    best = forecast.best
     table = open_table()
     for heading in ("batch size", "accuracy gain kept", "training per round"):
         table.add_column(heading, justify="right")

@@ -25,9 +25,12 @@ FRAMEWORK_BYTES = 600 << 20  # the CUDA context, library kernels and workspaces;
 # row of its weights if these are cut into rows of the hidden size. That is 34 bytes per token and hidden unit for
 # LLaMA-8B in 16 bits, as in arXiv 2205.05198, section 4.1. The attention matrix is not kept (SDPA, flash).
 _NORM_BYTES = 2 * FLOAT32_BYTES
-_USUAL_ROWS, _FEWEST_ROWS, _MOST_ROWS = 13, 10, 32  # per hidden unit; the limits are for mixtures of experts
+_USUAL_ROWS = 13  # per hidden unit
+_FEWEST_ROWS = 10  # this and the next are for mixtures of experts
+_MOST_ROWS = 32
 _LOGITS_BYTES = 3 * FLOAT32_BYTES  # per token and vocabulary entry: the log-softmax, its gradient and the logits'
-TILE_WORDS, _TILE_BYTES = 4096, 14  # the width of the worker's tile of logits, and an allowance per entry
+TILE_WORDS = 4096  # the width of the worker's tile of logits
+_TILE_BYTES = 14  # an allowance per entry
 _TILE_TOKENS = 4096  # its largest height
 # The float32 logits held at once. Above this limit (its own MAX_LOGITS_BYTES), the worker computes them in tiles.
 MAX_LOGITS_BYTES = 256 << 20
@@ -176,7 +179,8 @@ def _activation_bytes(spec: AdapterSpec, rank: int, base: BaseFacts, setting: St
     """Estimate the peak of the activations in a step."""
     if not (base.hidden_size and base.layers):
         return 0
-    tokens, each = setting.micro_batch * (base.tokens or setting.tokens), DTYPE_BYTES[setting.dtype]
+    tokens = setting.micro_batch * (base.tokens or setting.tokens)
+    each = DTYPE_BYTES[setting.dtype]
     rows = base.linear_parameters / (base.layers * base.hidden_size**2) or _USUAL_ROWS
     layer_bytes = round(base.hidden_size * (_NORM_BYTES + each * min(_MOST_ROWS, max(_FEWEST_ROWS, rows))))
     saved = tokens * (base.layers * layer_bytes + _adapted_bytes(spec, rank, setting))

@@ -148,13 +148,16 @@ def plan(
 
 
 def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
-    answer, notes = plan_federation(inputs), census.notes
-    private, sums = None, None
+    answer = plan_federation(inputs)
+    notes = census.notes
+    private = None
+    sums = None
     has_noised_sums = inputs.config.aggregation.protection is Protection.PRIVATE
     if budget is not None and has_noised_sums:
         sums = forecast_sums(inputs, budget)
     elif budget is not None:
-        setting, table = inputs.setting, pages_folder() / TABLE
+        setting = inputs.setting
+        table = pages_folder() / TABLE
         curve, caveats = utility_curve_for(
             table, trains_core=setting.trains_core, has_extra_core=setting.extra_core_rank > 0
         )

@@ -203,7 +203,8 @@ async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: Prob
 
     Raises TaskFailed if nothing can be measured, or BaseModelMismatch, PolicyRefused or ConfigError.
     """
-    settings, model = bench.settings, bench.handshake.model
+    settings = bench.settings
+    model = bench.handshake.model
     model_request = ModelOrder(
         task=model.task,
         labels=model.labels,

@@ -98,7 +98,8 @@ def name_of(attempt: Attempt) -> str:
 
 def levels_of(found: ProbeReport) -> list[Level]:
     """Return every rank at the proposed setting, measured or predicted. Without a proposal, use the first setting."""
-    answer, proposal = found.answer, found.answer.proposal
+    answer = found.answer
+    proposal = found.answer.proposal
     if found.probe is None or not answer.measurements:
         return []
     limit_bytes = found.probe.limit_bytes
@@ -204,7 +205,8 @@ def _to_set(settings: WorkerConfig, proposal: Proposal) -> Iterator[str]:
 
 
 def _when_nothing_fits(found: ProbeReport) -> Iterator[str]:
-    space, answer = found.space, found.answer
+    space = found.space
+    answer = found.answer
     smallest: Measurement | None = min(answer.measurements, key=lambda m: m.peak_bytes, default=None)
     tried = f"{counted(len(answer.measurements) + len(answer.failures), 'setting')} tried"
     if smallest is None or found.probe is None:

@@ -35,7 +35,8 @@ def forecast_sums(inputs: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | N
     """Return the estimate if every site has this budget, or None if no site's number of records is known."""
     if not any(site.knows_examples for site in inputs.sites):
         return None
-    model, records = inputs.config.model, weights_of(inputs.sites)
+    model = inputs.config.model
+    records = weights_of(inputs.sites)
     if (layer := output_layer_for(inputs.spec, model.task, len(model.labels))) is None:
         return SumsForecast(budget.epsilon, None, None)
     own, shared = (

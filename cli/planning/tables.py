@@ -20,7 +20,10 @@ from raflora.cli.support.output import open_table
 from raflora.common.modes import Protection
 from raflora.common.text.formatting import human_bytes
 
-EXACT, ESTIMATED, MEASURED, GIVEN = "exact", "estimated", "measured", "given"
+EXACT = "exact"
+ESTIMATED = "estimated"
+MEASURED = "measured"
+GIVEN = "given"
 _LEVELS_PER_TABLE = 5  # rank columns that fit in 80 characters
 _INFINITE = "infinite"
 
@@ -60,7 +63,8 @@ def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
 def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
     """Return the plan for JSON output, in bytes and seconds and grouped by basis. Unknown values are None."""
     inputs = assumed.inputs
-    rounds, traffic = inputs.config.rounds, plan.traffic
+    rounds = inputs.config.rounds
+    traffic = plan.traffic
     return {
         "federation": inputs.config.name,
         "assumed": {
@@ -253,7 +257,8 @@ def _collapse_table(partitions: Sequence[PlannedPartition]) -> Table:
 
 
 def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
-    inputs, setting = assumed.inputs, assumed.inputs.setting
+    inputs = assumed.inputs
+    setting = assumed.inputs.setting
     checkpointing = ", gradient checkpointing" if setting.checkpoints_gradients else ""
     quantized = f", {setting.quantization} linear layers" if setting.quantization != "none" else ""
     tokens = inputs.base.tokens or setting.tokens

@@ -141,7 +141,9 @@ def with_columns_of(file: Path, export: Export) -> Export:
 
     An export does not record the sites' column names, so they are looked up by their usual names, as for a join.
     """
-    config, origin, spec = export.config, export.origin, task_spec(export.origin.task)
+    config = export.config
+    origin = export.origin
+    spec = task_spec(export.origin.task)
     has_text = spec.input is Input.TEXT and spec.target is not Target.TAGS
     if kind_of(file) not in FILE_KINDS or not file_of(file).is_file():
         return export
@@ -159,7 +161,8 @@ def with_columns_of(file: Path, export: Export) -> Export:
 
 def _with_only_text(rows: Sequence[Row], export: Export) -> Export:
     """Return the export with the only column of free text as its input, if the default column is absent."""
-    config, names = export.config, column_names(rows)
+    config = export.config
+    names = column_names(rows)
     if "text_column" in config.model_fields_set or config.text_column in names:
         return export
     taken = (config.label_column, config.text_pair_column, config.context_column)
@@ -175,7 +178,9 @@ def _with_only_text(rows: Sequence[Row], export: Export) -> Export:
 
 def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max_new_tokens: int | None) -> "Inference":
     """Find and verify the export's base model, without loading it. Raises ConfigError or ModelError."""
-    folder, origin, merged = export.folder, export.origin, is_merged(export.folder)
+    folder = export.folder
+    origin = export.origin
+    merged = is_merged(export.folder)
     if merged and (base.model or base.revision):
         raise ConfigError(f"{folder}: is a merged model and needs no base model; omit --model and --revision")
     path = str(folder) if merged else base.model or _named_base(folder, origin)

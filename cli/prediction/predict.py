@@ -74,7 +74,8 @@ def predict(
     check_output(out, file_of(file))
     if not file_of(file).exists():
         raise ConfigError(f"{file}: there is no such file or folder")
-    given, site_data = _data_settings(options.set_), dict[str, Any]()
+    given = _data_settings(options.set_)
+    site_data = dict[str, Any]()
     if options.config is not None:
         site = site_settings_of(options.config, ())
         site_data = site.data.model_dump(mode="json", exclude_unset=True, exclude_none=True)
@@ -131,7 +132,8 @@ def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads
 
 
 def _columns(inference: "Inference", survey: "Survey") -> OutputColumns:
-    config, task = inference.config, inference.task
+    config = inference.config
+    task = inference.task
     if inference.spec.input is Input.FEATURES:
         return OutputColumns(task, inference.labels, [name for name in survey.columns if name != config.feature_column])
     bulky = getattr(config, inference.spec.input.value) if inference.spec.reads_files else ""
@@ -152,12 +154,11 @@ def _with_progress(items: Iterable[Item], doing: str, total: int | None) -> Iter
 def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out: Path, *, is_json: bool) -> None:
     """Print what was written, and the metrics of the labeled records."""
     skipped = f", {survey.num_skipped} of them empty and without a prediction" if survey.num_skipped else ""
-    lines, labeled = (
-        [f"Wrote {counted(survey.num_records, 'record')} to {plain(str(out))}{skipped}."],
-        survey.num_labeled,
-    )
+    lines = [f"Wrote {counted(survey.num_records, 'record')} to {plain(str(out))}{skipped}."]
+    labeled = survey.num_labeled
     summary: dict[str, Any] = {"out": str(out), **asdict(survey), "report": None}
-    screen, verdict = None, ""
+    screen = None
+    verdict = ""
     if isinstance(tally, AnswerTally):
         found = wilson(tally.num_right, tally.num_answers)
         summary["report"] = {"metrics": {"exact_match": asdict(found)}, "match": tally.match}

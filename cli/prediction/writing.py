@@ -47,7 +47,8 @@ class OutputColumns:
     @property
     def names(self) -> Sequence[str]:
         """All columns. An input column with the name of another one gets the prefix `input_`."""
-        own, copied = {_ROW, *self.predicted}, list[str]()
+        own = {_ROW, *self.predicted}
+        copied = list[str]()
         for original in self.copied:
             name = original
             while name in own or (name != original and name in self.copied):
@@ -88,7 +89,8 @@ def check_output(out: Path, source: Path) -> None:
 @contextmanager
 def writer_to(out: Path, names: Sequence[str]) -> Iterator[Callable[[Sequence[Any]], object]]:
     """Yield a function that writes one record. `out` is replaced only if the block succeeds."""
-    separator, part = _SEPARATORS[out.suffix.lower()], out.with_name(f".{out.name}.{os.getpid()}.part")
+    separator = _SEPARATORS[out.suffix.lower()]
+    part = out.with_name(f".{out.name}.{os.getpid()}.part")
     # Without a byte-order mark, Excel reads UTF-8 as a legacy encoding.
     encoding = "utf-8-sig" if separator else "utf-8"
     try:

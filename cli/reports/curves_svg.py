@@ -7,13 +7,19 @@ from raflora.cli.reports.metrics_text import Chart, Points
 from raflora.common.text.formatting import plain
 
 _COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#b07d00", "#3f9fd8", "#7a5fb5", "#6b7280")
-_SIDE, _LEFT, _TOP, _WIDTH, _LINE = 280, 56, 36, 380, 18  # in pixels
+# In pixels.
+_SIDE = 280
+_LEFT = 56
+_TOP = 36
+_WIDTH = 380
+_LINE = 18
 _MAX_NAME_CHARS = 28
 
 
 def svg_of(charts: Sequence[Chart]) -> str:
     """Draw the charts side by side, each with its legend."""
-    width, height = _WIDTH * len(charts), _TOP + _SIDE + 56 + _LINE * max(len(chart.lines) for chart in charts)
+    width = _WIDTH * len(charts)
+    height = _TOP + _SIDE + 56 + _LINE * max(len(chart.lines) for chart in charts)
     groups = (
         f'<g transform="translate({_LEFT + place * _WIDTH} {_TOP})">{"".join(_shapes(chart))}</g>'
         for place, chart in enumerate(charts)

@@ -17,7 +17,8 @@ async def data(*, format: Format = "table", connection: Connection = Connection(
     the site's policy allows. A site appears as soon as it has joined, also before the first round.
     """
     async with reach(connection) as channel:
-        request, stub = status_pb2.GetDataReportRequest(), status_pb2_grpc.StatusServiceStub(channel)
+        request = status_pb2.GetDataReportRequest()
+        stub = status_pb2_grpc.StatusServiceStub(channel)
         try:
             report = (await stub.GetDataReport(request, timeout=connection.timeout_seconds)).report
         except grpc.aio.AioRpcError as error:

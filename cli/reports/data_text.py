@@ -39,7 +39,8 @@ def data_text_of(report: pb.DataReport, *, max_columns: int = MAX_COLUMNS) -> Da
     tested = f"{num_tested:,}" if len(report.sites) == report.num_sites else ""
     rows.append(("Total", f"{report.num_examples:,}", tested, *_quality(report.total)))
     tables = [TextTable("Records", ("Site", "Records", "Test records", "Truncated", "Empty", "Duplicates"), (*rows,))]
-    unit, names = "Entities" if report.of_entities else "Records", report.classes[:MAX_ROWS]
+    unit = "Entities" if report.of_entities else "Records"
+    names = report.classes[:MAX_ROWS]
     for title, heading, labels, field in (
         (f"{unit} by class, training", "Class", names, "class_counts"),
         (f"{unit} by class, test", "Class", names, "test_class_counts"),

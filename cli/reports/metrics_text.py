@@ -82,7 +82,8 @@ class MetricsText:
 def text_of(report: pb.MetricsReport, *, max_classes: int, max_matrix: int = MAX_MATRIX_CLASSES) -> MetricsText:
     """Format a report. Of more than `max_classes` classes, those with the lowest sensitivity are listed."""
     whose = "the evaluators' data" if report.central else "the sites' test data"
-    title, notes = f"Results of round {report.round} on {whose}", [f"{o.names}: {o.reason}" for o in report.omissions]
+    title = f"Results of round {report.round} on {whose}"
+    notes = [f"{o.names}: {o.reason}" for o in report.omissions]
     if not report.classes:
         return MetricsText(
             title, ("No per-class results: no site sent class counts. A single score can hide a weak class.", *notes)
@@ -215,7 +216,8 @@ def _names(report: pb.MetricsReport) -> list[str]:
 
 
 def _matrix(report: pb.MetricsReport) -> TextTable:
-    names, cells = _names(report), {(cell.actual, cell.predicted): f"{cell.count:,}" for cell in report.confusion}
+    names = _names(report)
+    cells = {(cell.actual, cell.predicted): f"{cell.count:,}" for cell in report.confusion}
     cells[len(report.classes), len(report.classes)] = "-"
     rows = tuple((name, *(cells.get((row, at), "0") for at in range(len(names)))) for row, name in enumerate(names))
     return TextTable("Confusion matrix (rows: true class, columns: predicted class)", ("", *names), rows)
@@ -251,7 +253,8 @@ def _charts(report: pb.MetricsReport) -> tuple[Chart, ...]:
 def _steps(points: Sequence[pb.CurvePoint]) -> Iterator[tuple[float, float]]:
     before = 0.0
     for point in points:
-        x, y = round(point.x, 4), round(point.y, 4)
+        x = round(point.x, 4)
+        y = round(point.y, 4)
         yield from ((before, y), (x, y))
         before = x
 

@@ -13,10 +13,15 @@ from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import open_table
 from raflora.v1 import status_pb2 as pb
 
-_MAX_CLASSES, _MAX_MATRIX, _MAX_SITES = 20, 10, 6
+_MAX_CLASSES = 20
+_MAX_MATRIX = 10
+_MAX_SITES = 6
 _CLASS_COLUMNS = 5  # of the per-class table; the areas stand under the curves
-_PLOT_WIDTH, _PLOT_HEIGHT = 28, 7  # in Braille cells of 2 x 4 dots
-_BRAILLE, _DOTS = 0x2800, ((1, 2, 4, 64), (8, 16, 32, 128))
+# In Braille cells of 2 x 4 dots.
+_PLOT_WIDTH = 28
+_PLOT_HEIGHT = 7
+_BRAILLE = 0x2800
+_DOTS = ((1, 2, 4, 64), (8, 16, 32, 128))
 
 
 def metrics_screen(report: pb.MetricsReport, *, is_brief: bool = False, title: str = "") -> Group:
@@ -73,12 +78,14 @@ def _plots(charts: Sequence[Chart]) -> Iterator[RenderableType]:
 
 def _plot(points: Sequence[tuple[float, float]], x_name: str) -> str:
     cells = [[0] * _PLOT_WIDTH for _ in range(_PLOT_HEIGHT)]
-    right, bottom = 2 * _PLOT_WIDTH - 1, 4 * _PLOT_HEIGHT - 1
+    right = 2 * _PLOT_WIDTH - 1
+    bottom = 4 * _PLOT_HEIGHT - 1
     dots = [(min(1.0, max(0.0, x)) * right, (1 - min(1.0, max(0.0, y))) * bottom) for x, y in points]
     for (x0, y0), (x1, y1) in pairwise(dots):
         steps = int(max(abs(x1 - x0), abs(y1 - y0))) + 1
         for step in range(steps + 1):
-            x, y = round(x0 + (x1 - x0) * step / steps), round(y0 + (y1 - y0) * step / steps)
+            x = round(x0 + (x1 - x0) * step / steps)
+            y = round(y0 + (y1 - y0) * step / steps)
             cells[y // 4][x // 2] |= _DOTS[x % 2][y % 4]
     ticks = {0: "1", _PLOT_HEIGHT - 1: "0"}
     lines = [

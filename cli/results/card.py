@@ -159,7 +159,8 @@ def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
 
 
 def _evaluation(origin: Origin) -> Iterator[str]:
-    best, measured = origin.best, origin.measured
+    best = origin.best
+    measured = origin.measured
     if measured is None and best is None:
         return
     yield from ("## Evaluation", "")

@@ -117,7 +117,8 @@ def _layout_of(download: Download) -> Layout:
         raise AdapterMismatch(f"found the dtypes {sorted(dtypes)}; expected exactly one of {sorted(_WIRE_DTYPES)}")
     modules = []
     for name in download.header.modules:
-        lora_A, lora_B = shapes.pop(name_of_lora_A(name), ()), shapes.pop(name_of_lora_B(name), ())
+        lora_A = shapes.pop(name_of_lora_A(name), ())
+        lora_B = shapes.pop(name_of_lora_B(name), ())
         if len(lora_A) != 2 or len(lora_B) != 2:
             raise AdapterMismatch(f"{name}: found lora_A {lora_A} and lora_B {lora_B}; expected two matrices")
         modules.append(ModuleShape(name, out_features=lora_B[0], in_features=lora_A[1]))

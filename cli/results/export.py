@@ -278,7 +278,8 @@ def _write(
     staging: Path, published: LoadedAdapter, form: ExportOptions, base: BaseModelOptions, place: ModelLocation
 ) -> ExportDetails:
     """Write the weights to the staging folder."""
-    origin, adapter = published.origin, published.adapter
+    origin = published.origin
+    adapter = published.adapter
     written_rank = form.pad_to or (accepted_rank(adapter.rank) if form.for_ and not form.merged else adapter.rank)
     peft = staging / "adapter-to-merge" if form.merged else staging
     try:

@@ -86,7 +86,8 @@ def _decoding_lines(origin: Origin) -> Iterator[str]:
 
 def _inputs(origin: Origin) -> str:
     """Return the call that prepares one record. An export that does not record its preprocessing has no `encode`."""
-    spec, used = task_spec(origin.task), origin.preprocessing
+    spec = task_spec(origin.task)
+    used = origin.preprocessing
     record = "image" if spec.input is Input.IMAGE else "text, text_pair" if used and used.text_pair else "text"
     return f"encode({record})" if used else f"{_variable_of(spec.processor)}({record}, return_tensors='pt')"
 
@@ -99,7 +100,9 @@ def _stop_token_lines(origin: Origin) -> Iterator[str]:
 
 def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
     spec = task_spec(origin.task)
-    auto_class, name, processor = spec.auto_class, _variable_of(spec.processor), spec.processor
+    auto_class = spec.auto_class
+    name = _variable_of(spec.processor)
+    processor = spec.processor
     where = repr(plain(place.where))
     return [
         f"from transformers import {auto_class}, {processor}",
@@ -113,7 +116,8 @@ def _variable_of(processor: str) -> str:
 
 
 def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
-    base, spec = repr(plain(place.base_model)), task_spec(origin.task)
+    base = repr(plain(place.base_model))
+    spec = task_spec(origin.task)
     outputs = output_names(origin.task, origin.labels)
     lines = ["from peft import PeftModel"]
     if origin.task == FEATURES:

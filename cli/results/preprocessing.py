@@ -18,7 +18,8 @@ def encoding_lines(origin: Origin) -> list[str]:
 
     Every line is a whole statement, so that the code can be pasted whatever its indentation.
     """
-    used, spec = origin.preprocessing, task_spec(origin.task)
+    used = origin.preprocessing
+    spec = task_spec(origin.task)
     if used is None or not spec.processor or spec.input is Input.AUDIO:
         return []
     if spec.input is Input.IMAGE:
@@ -66,7 +67,8 @@ def preprocessing_warnings(origin: Origin) -> Iterator[str]:
 
 def write_into_merged(folder: Path, origin: Origin) -> None:
     """Make the tokenizer or image processor of a merged model truncate or resize as in training."""
-    used, spec = origin.preprocessing, task_spec(origin.task)
+    used = origin.preprocessing
+    spec = task_spec(origin.task)
     if spec.input is Input.AUDIO and (path := folder / "generation_config.json").is_file():
         settings = json.loads(path.read_text(encoding="utf-8"))
         language = {"language": origin.labels[0], "task": "transcribe"} if settings.get("is_multilingual") else {}

@@ -26,7 +26,8 @@ _NEXT_STEPS = {
 
 def privacy_facts(origin: Origin) -> dict[str, str]:
     """Return the section's statements by their headings."""
-    protection, section = origin.protection, origin.privacy
+    protection = origin.protection
+    section = origin.privacy
     warm_start = f"from the adapter {origin.initial_adapter_digest}, whose training data this record does not cover"
     facts = {
         "Secure aggregation": protection.aggregation_in_words if protection else _UNKNOWN,
@@ -37,7 +38,8 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
         "Leakage test": "not tested",
     }
     if section is not None:
-        gone, held = [site for site in section.sites if site.has_withdrawn], len(_withdrawn_inside(origin))
+        gone = [site for site in section.sites if site.has_withdrawn]
+        held = len(_withdrawn_inside(origin))
         facts["Withdrawals"] = f"{len(gone)}; this adapter holds data of {held or 'none'} of them" if gone else "none"
     if section is not None and (found := section.leakage) is not None:
         facts["Leakage test"] = f"{found.verdict} {coverage(section.sites)}. {' '.join(findings_sentences(found))}"
@@ -75,7 +77,8 @@ def site_rows(sites: Sequence[SiteRecord]) -> list[tuple[str, ...]]:
         if site.epsilon is not None:
             unit = f"per {site.unit}" if site.unit else "unit not disclosed"
             budget = f"epsilon {site.epsilon:g}, delta {site.delta:.2g}, {unit}{', shared noise' * site.shares_noise}"
-        name, tested = site.client_id + ", withdrawn" * site.has_withdrawn, "tested" if site.is_tested else "not tested"
+        name = site.client_id + ", withdrawn" * site.has_withdrawn
+        tested = "tested" if site.is_tested else "not tested"
         rows.append((name, ", ".join(held) or "none", budget, tested))
     return rows
 

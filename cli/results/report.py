@@ -36,7 +36,8 @@ class ExportResult:
 
 def lines_of(made: ExportResult) -> list[str]:
     """Return the lines of the text report."""
-    origin, details = made.origin, made.details
+    origin = made.origin
+    details = made.details
     padded = "" if details.written_rank == details.rank else f", padded to {details.written_rank}"
     size = human_bytes(sum(size for name, size in _sizes(made).items() if name.endswith(_WEIGHTS)))
     what = f"merged, {details.dtype}, {size}" if details.place.merged else size
@@ -51,7 +52,8 @@ def lines_of(made: ExportResult) -> list[str]:
 
 def as_json(made: ExportResult) -> dict[str, Any]:
     """Return the JSON report. Digests are SHA-256, and empty if unknown."""
-    origin, details = made.origin, made.details
+    origin = made.origin
+    details = made.details
     return {
         "folder": str(made.folder),
         "federation": origin.federation,

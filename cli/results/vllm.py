@@ -126,10 +126,12 @@ def _request(model: str, asked: PromptFormat | None, answer_ends: Sequence[int] 
     """Return a curl command that sends an example question in the training prompt format."""
     question: Mapping[str, object]
     if asked is not None and asked.chat:
-        path, question = "chat/completions", {"messages": [{"role": "user", "content": _QUESTION}]}
+        path = "chat/completions"
+        question = {"messages": [{"role": "user", "content": _QUESTION}]}
     else:
         template = "{prompt}" if asked is None else asked.prompt_template
-        path, question = "completions", {"prompt": template.replace("{prompt}", _QUESTION)}
+        path = "completions"
+        question = {"prompt": template.replace("{prompt}", _QUESTION)}
     # By default vLLM uses the base model's stop tokens, which may differ from those the adapter was trained with.
     stops = {"stop_token_ids": list(answer_ends)} if answer_ends else {}
     request = json.dumps({"model": model, **question, "max_tokens": 32, **stops})

@@ -59,7 +59,8 @@ async def coordinator(
     sys.setswitchinterval(_SWITCH_INTERVAL_SECONDS)
     raise_limit()
     set_up_logs(settings.log_format, settings.log_level, role="coordinator", federation=settings.name)
-    folder, is_restarted = settings.export_dir, take_restart_marker()
+    folder = settings.export_dir
+    is_restarted = take_restart_marker()
     asked = sent_by_sites(settings) if folder else []
     try:
         await run_coordinator(
@@ -86,10 +87,12 @@ def restart_process() -> NoReturn:
 
 def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = ()) -> None:
     """Write an adapter as a standard PEFT folder, replacing the previous one. `raflora export --from` can read it."""
-    manifest, rank = published.manifest, published.adapter.rank
+    manifest = published.manifest
+    rank = published.adapter.rank
     # The sites train and evaluate with values in the wire dtype, and `raflora export` receives them. The rounding is
     # not negligible for a closed-form head, whose large weights nearly cancel.
-    scaling, dtype = manifest.scaling(rank), manifest.adapter.wire_dtype
+    scaling = manifest.scaling(rank)
+    dtype = manifest.adapter.wire_dtype
     content = encode(slice_adapter(published.adapter, rank, scaling=scaling), dtype)
     adapter = decode(content, Layout(manifest.spec, rank, dtype), whose="the global adapter")
     adapter = with_temperature(adapter, len(manifest.model.labels), published.temperature)

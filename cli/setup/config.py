@@ -51,7 +51,8 @@ def tables(model: type[Section], told: SectionLinks = MappingProxyType({})) -> s
 
 def _tables(model: type[Section], told: SectionLinks, path: tuple[str, ...]) -> Iterator[str]:
     """Yield the table of this section, then the tables of its subsections."""
-    rows, inner = [], []
+    rows = []
+    inner = []
     elsewhere = {name: where for seen, where in told.items() if issubclass(model, seen) for name in seen.model_fields}
     for name, field in model.model_fields.items():
         section = _section_in(field.annotation)
@@ -78,7 +79,8 @@ def _cross_reference(elsewhere: Mapping[str, str], rows: list[_Row]) -> str:
     """Return the cross-reference for keys that are documented elsewhere."""
     if not elsewhere:
         return ""
-    where, names = next(iter(elsewhere.values())), ", ".join(f"`{name}`" for name in elsewhere)
+    where = next(iter(elsewhere.values()))
+    names = ", ".join(f"`{name}`" for name in elsewhere)
     return f"Also accepts these keys of {where}: {names}." if rows else f"The same keys as in {where}."
 
 
@@ -125,7 +127,8 @@ def _type_in_words(annotation: Any) -> str:
     if len(options) > 1:
         return " or ".join(_type_in_words(option) for option in options)
     (only,) = options
-    origin, inside = get_origin(only), get_args(only)
+    origin = get_origin(only)
+    inside = get_args(only)
     if origin is Annotated:
         return _type_in_words(inside[0])
     if isinstance(only, FieldInfo):

@@ -136,7 +136,8 @@ def init(
     Writes a certificate authority (CA), the operator's identity and federation.toml to FOLDER. Existing files are never
     overwritten. Keep FOLDER/authority private: anyone who can read it can issue certificates for the federation.
     """
-    given, folder = folder, folder.resolve()
+    given = folder
+    folder = folder.resolve()
     parts = authority, operator, settings = tuple(folder / p for p in ("authority", "operator", "federation.toml"))
     found = [part for part in parts if part.exists()]
     if found and not if_missing:
@@ -198,8 +199,11 @@ def _settings(
     """Return the text of federation.toml."""
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
-    masked, rounds = bool(updates.masked or updates.epsilon), "num_rounds = 40"
-    narrowest, per_rank, is_warm = sections.narrowest, sections.per_rank, "initial" in chosen["adapter"]
+    masked = bool(updates.masked or updates.epsilon)
+    rounds = "num_rounds = 40"
+    narrowest = sections.narrowest
+    per_rank = sections.per_rank
+    is_warm = "initial" in chosen["adapter"]
     defaults = default_sections(
         updates.method, masked=masked, narrowest_layer=narrowest, task=task, per_rank=per_rank, is_warm=is_warm
     )

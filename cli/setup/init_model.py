@@ -122,7 +122,8 @@ def model_sections(subject: ModelOptions, *, ask: bool = False) -> ModelSections
 def _settings_of(subject: ModelOptions) -> ModelSections:
     if subject.task or subject.labels:  # reports wrong labels before the Hub is contacted
         _labels_for(subject.task or TEXTS, subject)
-    about, unknown = ModelMetadata("", (), ()), ""
+    about = ModelMetadata("", (), ())
+    unknown = ""
     try:
         about = read_metadata(subject.model)
     except MetadataUnavailable as error:
@@ -157,18 +158,23 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
 
 def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
     """Return model.labels, which also holds a regression's target and a task's languages. Raises ConfigError."""
-    spec, flag, labels = task_spec(task), "labels", _split(subject.labels)
+    spec = task_spec(task)
+    flag = "labels"
+    labels = _split(subject.labels)
     if spec.target is Target.NUMBER:
-        flag, labels = "target", (subject.target,) if subject.target else labels
+        flag = "target"
+        labels = (subject.target,) if subject.target else labels
     elif spec.input is Input.AUDIO:
-        flag, labels = "language", (subject.language,) if subject.language else labels or ("en",)
+        flag = "language"
+        labels = (subject.language,) if subject.language else labels or ("en",)
     elif spec.target is Target.TAGS and labels and "O" not in labels:  # expand entity types to BIO tags
         labels = ("O", *(f"{letter}-{kind}" for kind in labels for letter in "BI"))
     pair = {"source_language": subject.source_language, "target_language": subject.target_language}
     if task == SEQ2SEQ and any(pair.values()):
         if not all(pair.values()):
             raise ConfigError("--source-language and --target-language: a translation needs both")
-        flag, labels = "source-language, --target-language", tuple(dict.fromkeys(pair.values()))
+        flag = "source-language, --target-language"
+        labels = tuple(dict.fromkeys(pair.values()))
     for other in {"target", "language", *(pair if task != SEQ2SEQ else ())} - {flag}:
         if getattr(subject, other):
             raise ConfigError(
@@ -224,7 +230,8 @@ def _split(given: Sequence[str]) -> tuple[str, ...]:
 
 def _task_for(about: ModelMetadata, subject: ModelOptions) -> str:
     """Infer the task when --task is omitted. Raises ConfigError if the model needs labels and none were given."""
-    is_vision, is_encoder = _is_vision(about), about.family in ENCODERS and not about.is_decoder
+    is_vision = _is_vision(about)
+    is_encoder = about.family in ENCODERS and not about.is_decoder
     if subject.target:
         return "image-regression" if is_vision else "regression"
     if subject.labels:

@@ -72,7 +72,8 @@ def read_folder(folder: Path) -> AdapterFolder:
     given = GivenAdapter(str(folder), MixedRankAdapter(peft.factors.modules, tensors), digest, peft.base_model)
     given = replace(given, chat_template=read_chat_template(folder))
     shapes = {name: tensor.shape for name, tensor in peft.factors.tensors.items()}
-    task, saved = _PEFT_TASKS.get(str(peft.config.get("task_type")), ""), _modules_of(tensors, peft.config)
+    task = _PEFT_TASKS.get(str(peft.config.get("task_type")), "")
+    saved = _modules_of(tensors, peft.config)
     if not (folder / RECORD_FILE).exists():
         return AdapterFolder(given, task, saved, None, shapes)
     origin = read_origin(folder)
@@ -93,7 +94,8 @@ def warm_sections(folder: AdapterFolder, subject: ModelOptions) -> ModelSections
     if subject.task == CUSTOM or folder.modules_to_save:
         subject = replace(subject, head=subject.head or folder.modules_to_save)
     first, _, adapter = model_sections(subject).text.partition("\n[adapter]\n")
-    labels, saved = tomllib.loads(first)["model"].get("labels"), tomllib.loads(adapter).get("modules_to_save", [])
+    labels = tomllib.loads(first)["model"].get("labels")
+    saved = tomllib.loads(adapter).get("modules_to_save", [])
     if not folder.modules_to_save and not subject.head and tuple(labels or ()) == _labels_of_checkpoint(model):
         saved = []  # the adapter was trained below the checkpoint's own head
     patterns = sorted({re.sub(r"(?<=\.)\d+(?=\.)", "*", name) for name in given.factors.modules})
@@ -119,7 +121,8 @@ def rehearse(given: GivenAdapter, config: CoordinatorConfig, model: str) -> Warm
 
 def _modules_of(tensors: Iterable[str], config: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the full names of the modules that hold these tensors, by PEFT's rule for modules_to_save."""
-    listed, found = tuple(map(str, config.get("modules_to_save") or ())), set()
+    listed = tuple(map(str, config.get("modules_to_save") or ()))
+    found = set()
     for name in tensors:
         parts = name.split(".")[:-1]
         parents = [".".join(parts[: length + 1]) for length in range(len(parts))] or [name]
@@ -155,7 +158,8 @@ def _spec_of(config: CoordinatorConfig, model: str) -> AdapterSpec | None:
 
 def _own_spec(given: GivenAdapter, config: CoordinatorConfig) -> AdapterSpec:
     """Return the adapter's own layers. Its output layer, the narrowest tensor, gets one row per label."""
-    tensors, classes = given.factors.tensors, len(config.model.labels)
+    tensors = given.factors.tensors
+    classes = len(config.model.labels)
     rows = min((len(tensor) for tensor in tensors.values() if tensor.ndim), default=0) if classes > 1 else 0
     return AdapterSpec(
         tuple(ModuleShape(name, len(f.lora_B), f.lora_A.shape[1]) for name, f in given.factors.modules.items()),

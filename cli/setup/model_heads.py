@@ -9,7 +9,9 @@ from collections.abc import Iterable, Mapping
 
 from raflora.common.tasks import first_with_model_of
 
-TEXTS, ENTITIES, IMAGES = "sequence-classification", "token-classification", "image-classification"
+TEXTS = "sequence-classification"
+ENTITIES = "token-classification"
+IMAGES = "image-classification"
 POOLER = "pooler"
 # For each task: the head layers, and the families (`model_type` in config.json) that use these names.
 _FAMILIES: Mapping[str, Mapping[tuple[str, ...], str]] = {

@@ -104,7 +104,8 @@ def compare(
     for name in experiments if benchmark else ():  # before hours are spent on the first ones
         check_files(resolve_experiment(name, ExperimentOptions(seeds, arms, data, set_)))
     console = stdout_console() if format == "text" else stderr_console()
-    summaries, comparisons = [], []
+    summaries = []
+    comparisons = []
     for name in experiments:
         if Path(name).is_dir():
             others = (results, jobs, data)
@@ -138,10 +139,8 @@ def _summarize_benchmark(name: str, comparisons: Sequence[_Comparison], console:
     from raflora.cli.studies.pooled import summarize, summarize_real  # noqa: PLC0415 - loads the coordinator's storage
     from raflora.simulation.report.pooled import gaps_of  # noqa: PLC0415
 
-    found, places = (
-        [(each.experiment, each.outcome.results) for each in comparisons],
-        (RESULTS / name, RESULTS / name / PLOTS_FOLDER),
-    )
+    found = [(each.experiment, each.outcome.results) for each in comparisons]
+    places = (RESULTS / name, RESULTS / name / PLOTS_FOLDER)
     if name != POOLED_BENCHMARK:
         return summarize_real(found, *places, console, name)
     return summarize([gap for each in found for gap in gaps_of(*each)], *places, console)
@@ -178,7 +177,8 @@ def _write(compared: _Comparison, page: Path, plots: Path) -> None:
     from raflora.simulation.report.render import ExperimentReport, render  # noqa: PLC0415
     from raflora.simulation.runner import missing_runs, name_of  # noqa: PLC0415
 
-    experiment, outcome = compared.experiment, compared.outcome
+    experiment = compared.experiment
+    outcome = compared.outcome
     report = ExperimentReport(
         experiment=experiment,
         results=outcome.results,

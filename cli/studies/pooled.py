@@ -70,7 +70,8 @@ def _write_csv(path: Path, rows: Sequence[dict[str, Any]]) -> None:
 
 
 def _row(gap: Gap, role: str) -> dict[str, Any]:
-    score, is_default = gap.scores[role], role == DEFAULT
+    score = gap.scores[role]
+    is_default = role == DEFAULT
     return {
         "experiment": gap.experiment,
         "setting": gap.setting,

@@ -140,7 +140,10 @@ def jobs_for(experiment: ExperimentConfig) -> int:
 
 def rough_seconds(experiment: ExperimentConfig) -> float:
     """Estimate the time for all runs in sequence on one CPU core, excluding the time to encode texts."""
-    model, data, clients, training = experiment.model, experiment.data, experiment.clients, experiment.training
+    model = experiment.model
+    data = experiment.data
+    clients = experiment.clients
+    training = experiment.training
     if not task_spec(model.task).has_head:
         kind = "language"
     elif model.class_name_head or model.trained_layers:

@@ -10,7 +10,9 @@ from raflora.common.text.timestamps import DAY_SECONDS
 
 NOTHING = "-"  # placeholder for a missing value, such as an accuracy that was not measured
 
-_MINUTE, _HOUR, _DAY = 60.0, 3600.0, DAY_SECONDS
+_MINUTE = 60.0
+_HOUR = 3600.0
+_DAY = DAY_SECONDS
 
 
 def plain(text: str) -> str:

@@ -70,7 +70,8 @@ def _settings_of_all(
     files: Sequence[Path], settings_in: Callable[[Path], WorkerConfig]
 ) -> tuple[Mapping[Path, WorkerConfig], Mapping[Path, ConfigError]]:
     """Return the valid settings and the errors of the invalid ones, each by file."""
-    workers, wrong = {}, {}
+    workers = {}
+    wrong = {}
     for file in files:
         try:
             workers[file] = settings_in(file)

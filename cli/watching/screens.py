@@ -31,7 +31,8 @@ _ID_WIDTH = 24  # longer client names are wrapped
 _REASON_WIDTH = 40  # minimum; with less space the rank reason is hidden
 _FAILURE_WIDTH = 30  # minimum; other columns are dropped to keep it
 _ANY_WIDTH = 10_000  # effectively unlimited, for measuring a table's natural width
-_FULL, _SLIVER = "█", "▏"
+_FULL = "█"
+_SLIVER = "▏"
 
 Partitions = Sequence[status_pb2.RankPartition]
 

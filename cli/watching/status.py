@@ -66,14 +66,16 @@ async def watch_status(connection: Connection, view: View) -> None:
 
     Raises Unavailable if the first connection fails. After a successful connection, it retries indefinitely.
     """
-    retry_seconds, was_reached = FIRST_RETRY_SECONDS, False
+    retry_seconds = FIRST_RETRY_SECONDS
+    was_reached = False
     try:
         while True:
             try:
                 async with reach(connection) as channel, aclosing(_changes(channel, connection)) as changes:
                     async for message in changes:
                         view.show(message.status)
-                        retry_seconds, was_reached = FIRST_RETRY_SECONDS, True
+                        retry_seconds = FIRST_RETRY_SECONDS
+                        was_reached = True
                         if message.status.phase == status_pb2.PHASE_FINISHED:
                             return
                 why = f"coordinator {connection.address} ended the stream"
@@ -136,7 +138,8 @@ class LineView:
 
     def _show_evaluation(self, status: status_pb2.FederationStatus) -> None:
         """Print a round again, with its scores, once the evaluation that follows its publication has finished."""
-        now, before = status.last_round, self._last.last_round
+        now = status.last_round
+        before = self._last.last_round
         if now.round == before.round and len(now.evaluations) and not len(before.evaluations):
             for line in (round_line(now, status.num_rounds), *evaluation_lines(now, is_one_model=status.whole_adapter)):
                 self._print(line)

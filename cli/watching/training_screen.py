@@ -29,7 +29,8 @@ def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
     yield from map(change_line, status.changes[-_CHANGES_SHOWN:])
     if status.last_round.round:
         earlier = "..., " if len(status.kept_rounds) > _KEPT_SHOWN else ""
-        shown, discarded = status.kept_rounds[-_KEPT_SHOWN:], status.discarded_kept_rounds
+        shown = status.kept_rounds[-_KEPT_SHOWN:]
+        discarded = status.discarded_kept_rounds
         kept = ", ".join(f"{number} (discarded)" if number in discarded else str(number) for number in shown)
         yield Text(f"Rounds kept for `raflora rollback`: {earlier}{kept}", style="dim")
 

@@ -91,7 +91,8 @@ class Follower:
                 if self._board.trouble:
                     _print_status(f"connected to coordinator {self._source.address}")
                 self._board.hear(answer.status)
-                self._retry_seconds, is_over = FIRST_RETRY_SECONDS, answer.status.phase == pb.PHASE_FINISHED
+                self._retry_seconds = FIRST_RETRY_SECONDS
+                is_over = answer.status.phase == pb.PHASE_FINISHED
                 self._status_changed.set()
             if not is_over:
                 raise Unavailable(f"coordinator {self._source.address} has stopped")
@@ -107,7 +108,8 @@ class Follower:
                 await self._read_rounds(stub, self._board.status)
                 await self._read_clients(stub, self._board.status)
             if not has_all:
-                rounds, sites = self._board.history.newest, len(self._board.clients)
+                rounds = self._board.history.newest
+                sites = len(self._board.clients)
                 _print_status(f"read: {counted(rounds, 'round')}, {counted(sites, 'site')}")
                 has_all = True
 
@@ -120,7 +122,8 @@ class Follower:
             return
         size = max(1, min(MAX_PAGE, CONTRIBUTIONS_PER_PAGE // max(1, status.clients_known)))
         # Fetch the latest known round again, because it may have been evaluated since.
-        more, after = last.round > history.newest, max(0, history.newest - 1)
+        more = last.round > history.newest
+        after = max(0, history.newest - 1)
         while more:
             request = pb.ListRoundsRequest(page_size=size, after_round=after)
             page = await stub.ListRounds(request, timeout=TIMEOUT_SECONDS)
@@ -128,7 +131,8 @@ class Follower:
                 history.add(summary)
                 self._board.version += 1
                 await asyncio.sleep(0)  # let the status stream make progress
-            more, after = page.more and history.newest > after, history.newest
+            more = page.more and history.newest > after
+            after = history.newest
         if last.round and not history.has(last) and last.round == history.newest:
             history.add(last)
             self._board.version += 1

@@ -48,12 +48,15 @@ class Total:
         """Count an update from round `number`, unless that round has already been counted."""
         if number > self.last_round:
             self.first_round = self.first_round or number
-            self.last_round, self.updates, self.bytes = number, self.updates + 1, self.bytes + size_bytes
+            self.last_round = number
+            self.updates = self.updates + 1
+            self.bytes = self.bytes + size_bytes
 
     def count_evaluation(self, number: int, metrics: Mapping[str, float] | None = None) -> None:
         """Count an evaluation from round `number`, unless that round has already been counted."""
         if number > self.last_evaluation:
-            self.last_evaluation, self.evaluations = number, self.evaluations + 1
+            self.last_evaluation = number
+            self.evaluations = self.evaluations + 1
             self.measure, self.score, self.loss = scores_in(metrics or {})
 
 

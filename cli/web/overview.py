@@ -118,7 +118,8 @@ def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -
 def _discarded_spans(status: pb.FederationStatus) -> list[tuple[int, int]]:
     """Return the first and last round of each span whose updates are not in the global adapter."""
     targets = {change.after_round: change.to_round for change in status.changes if change.HasField("to_round")}
-    spans, number = [], status.last_round.round
+    spans = []
+    number = status.last_round.round
     for after_round in sorted(targets, reverse=True):
         if after_round < number or after_round == status.last_round.round:
             spans.append((targets[after_round] + 1, after_round))

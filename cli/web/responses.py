@@ -70,7 +70,8 @@ class ResponseCache:
         """Return the current response for a known path."""
         if path in self._files:
             return self._files[path]
-        key, edition = (path, json.dumps(query, sort_keys=True)), self.edition(path)
+        key = (path, json.dumps(query, sort_keys=True))
+        edition = self.edition(path)
         with self._lock:
             cached = self._cache.get(key)
             if cached is None or cached.edition != edition:

@@ -91,7 +91,9 @@ class DashboardServer(ThreadingHTTPServer):
         """Start listening. Raises OSError if the address cannot be bound."""
         self.address_family = socket.AF_INET6 if ":" in settings.host else socket.AF_INET
         super().__init__((settings.host, settings.port), _Handler)
-        self.board, self.adapters, self.answers = board, adapters, ResponseCache(board)
+        self.board = board
+        self.adapters = adapters
+        self.answers = ResponseCache(board)
         scheme = "https" if settings.certificate else "http"
         host = f"[{settings.host}]" if ":" in settings.host else settings.host
         self.url = settings.url.rstrip("/") or f"{scheme}://{host}:{self.server_address[1]}"
@@ -136,7 +138,8 @@ class _ReloadingTlsContext:
     """The server's TLS context, reloaded when the certificate file changes."""
 
     def __init__(self, certificate: Path, key: str | None) -> None:
-        self._certificate, self._key = certificate, key
+        self._certificate = certificate
+        self._key = key
         self._context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         self._mark = file_stamp_of(certificate)
         self._context.load_cert_chain(certificate, key)
@@ -147,13 +150,15 @@ class _ReloadingTlsContext:
             context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
             with suppress(OSError):
                 context.load_cert_chain(self._certificate, self._key)
-                self._context, self._mark = context, mark
+                self._context = context
+                self._mark = mark
         return self._context
 
 
 class _Handler(BaseHTTPRequestHandler):
     server: DashboardServer
-    server_version, sys_version = "raflora", ""
+    server_version = "raflora"
+    sys_version = ""
     timeout = IDLE_TIMEOUT_SECONDS
 
     def do_GET(self) -> None:
@@ -264,7 +269,8 @@ def wants_gzip(accepted: str) -> bool:
 
 async def serve(settings: Settings) -> None:
     """Serve the dashboard until SIGTERM or SIGINT. Raises OSError if the address cannot be bound."""
-    board, source = DashboardState(), CoordinatorEndpoint.of(settings.coordinator, settings.files)
+    board = DashboardState()
+    source = CoordinatorEndpoint.of(settings.coordinator, settings.files)
     adapters = ExportCache(source)
     following = asyncio.create_task(Follower(source, board).follow())
     for kind in (signal.SIGTERM, signal.SIGINT):

@@ -27,7 +27,9 @@ class DashboardState:
 
     def hear(self, status: pb.FederationStatus) -> None:
         """Store the latest status and clear the connection error."""
-        self.status, self.heard_at, self.trouble = status, time.monotonic(), ""
+        self.status = status
+        self.heard_at = time.monotonic()
+        self.trouble = ""
         self.version += 1
 
     def lose(self, why: str) -> None:
@@ -37,10 +39,12 @@ class DashboardState:
 
     def list_clients(self, clients: Sequence[pb.ClientSummary], data: pb.DataReport | None = None) -> None:
         """Replace the list of clients and their data report."""
-        self.clients, self.data = clients, data
+        self.clients = clients
+        self.data = data
         self.version += 1
 
     def begin_anew(self) -> None:
         """Reset the history because it no longer matches the coordinator's."""
-        self.history, self.past = History(), secrets.token_hex(4)
+        self.history = History()
+        self.past = secrets.token_hex(4)
         self.version += 1

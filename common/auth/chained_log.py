@@ -37,7 +37,8 @@ class Line:
 
 def append(path: Path, entry: Mapping[str, object], signer: Signer = (None, None)) -> None:
     """Durably append an entry. It is signed if there is a P-256 key, and several processes may append at once."""
-    (certificate, key), entry = signer, json.loads(json.dumps(entry, allow_nan=False))
+    (certificate, key) = signer
+    entry = json.loads(json.dumps(entry, allow_nan=False))
     descriptor = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
     with os.fdopen(descriptor, "wb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -59,9 +60,15 @@ def append(path: Path, entry: Mapping[str, object], signer: Signer = (None, None
 
 def lines_of(content: bytes, authority: bytes | None = None) -> Iterator[Line]:
     """Verify a log line by line, whatever line ends its copy has. With `authority`, that CA must vouch for signers."""
-    since, certificate, issued, was_chained, was_signed = sha256(), b"", b"", False, False
+    since = sha256()
+    certificate = b""
+    issued = b""
+    was_chained = False
+    was_signed = False
     for number, raw in enumerate(content.removeprefix(_BOM).splitlines(), start=1):
-        entry, signer, problem = _parsed(raw), None, ""
+        entry = _parsed(raw)
+        signer = None
+        problem = ""
         certificate = str(entry.get("certificate", "")).encode(errors="replace") or certificate
         if "previous" in entry and entry["previous"] != since.hexdigest():
             problem = "does not follow the line before it: an entry was removed, moved or changed there"
@@ -76,7 +83,9 @@ def lines_of(content: bytes, authority: bytes | None = None) -> Iterator[Line]:
         elif entry and (was_signed or (was_chained and "previous" not in entry)):
             problem = f"is not {'signed' if was_signed else 'chained'}, unlike the entries before it"
         if "previous" in entry:
-            since, was_chained, was_signed = sha256(), True, was_signed or "signature" in entry
+            since = sha256()
+            was_chained = True
+            was_signed = was_signed or "signature" in entry
         since.update(raw + b"\n")
         yield Line(number, entry, signer, problem)
 

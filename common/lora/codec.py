@@ -139,7 +139,8 @@ def blocks_of(file: BinaryIO, layout: Layout, name: str) -> Iterator[tuple[int, 
     The file is read rather than memory-mapped because it may be larger than the reader's memory limit.
     Raises WrongSize if the file is truncated.
     """
-    count, dtype = math.prod(layout.shapes[name]), _NUMPY[layout.dtype]
+    count = math.prod(layout.shapes[name])
+    dtype = _NUMPY[layout.dtype]
     for start in range(0, count, _CHECKED_BLOCK):
         length = min(_CHECKED_BLOCK, count - start) * dtype.itemsize
         raw = os.pread(file.fileno(), length, layout.offsets[name] + start * dtype.itemsize)
@@ -155,7 +156,8 @@ def read_part(
 
     Raises WrongSize if the file is truncated.
     """
-    dtype, width = _NUMPY[layout.dtype], layout.shapes[name][1]
+    dtype = _NUMPY[layout.dtype]
+    width = layout.shapes[name][1]
     if columns == (0, width):  # full rows are contiguous, so one read is enough
         rows, columns, width, shape = (0, 1), (rows[0] * width, rows[1] * width), 0, (rows[1] - rows[0], width)
     else:
@@ -236,7 +238,8 @@ def _fill(file: BinaryIO, target: Array, offset: int, name: str) -> None:
         length = os.preadv(file.fileno(), [view], offset)
         if length == 0:
             raise WrongSize(f"{name}: the file ends inside this tensor")
-        view, offset = view[length:], offset + length
+        view = view[length:]
+        offset = offset + length
 
 
 def _read(path: Path, layout: Layout, name: str, whose: str) -> Array:

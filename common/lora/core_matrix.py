@@ -93,7 +93,8 @@ def as_lora(adapter: Adapter, spec: AdapterSpec, *, scaling: float) -> Adapter:
 
     `scaling` is the factor by which clients multiply U K V.
     """
-    modules, tensors = {}, dict(adapter.tensors)
+    modules = {}
+    tensors = dict(adapter.tensors)
     with threadpool_limits(limits=1):  # the result can depend on the number of BLAS threads
         for module in spec.modules:
             core = tensors.pop(name_of_core(module.name)).astype(np.float64)
@@ -108,7 +109,8 @@ def from_lora(adapter: Adapter, spec: AdapterSpec) -> Adapter:
     """Convert factors made by `as_lora` back to core matrices of the same rank, for use with the same scaling."""
     cores = {}
     for module in spec.modules:
-        fixed, factors = directions(module, adapter.rank), adapter.modules[module.name]
+        fixed = directions(module, adapter.rank)
+        factors = adapter.modules[module.name]
         core = (fixed.lora_B.T @ factors.lora_B) @ (factors.lora_A @ fixed.lora_A.T)
         cores[name_of_core(module.name)] = core.astype(np.float32)
     return Adapter({}, {**cores, **adapter.tensors})

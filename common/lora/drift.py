@@ -49,7 +49,8 @@ def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], rec
     drift = {}
     with threadpool_limits(limits=1):
         for name, factors in received.items():
-            units, own = directions_of(name, factors), result[name]
+            units = directions_of(name, factors)
+            own = result[name]
             projected = (units.lora_B.T @ own.lora_B) @ (own.lora_A @ units.lora_A.T)
             drift[name_of_core(name)] = np.float32(recipe.drift_share) * (np.diag(strengths_of(factors)) - projected)
     return drift

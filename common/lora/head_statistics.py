@@ -90,7 +90,8 @@ def site_impurity(counts: Numbers) -> float:
 
 def implied_shares(weight: Numbers) -> Numbers:
     """Return the shares p that minimize |p W| for the weight W [classes, width] of a closed-form head."""
-    count, gram = len(weight), weight @ weight.T
+    count = len(weight)
+    gram = weight @ weight.T
     ridge = _RIDGE * (np.trace(gram) / count or 1.0)
     solution = np.linalg.solve(gram + ridge * np.eye(count), np.ones(count))
     shares: Numbers = np.maximum(solution / solution.sum(), _MIN_SHARE / count)

@@ -29,7 +29,8 @@ NO_REMAINDER: Remainder = MappingProxyType({})
 Precision: TypeAlias = Literal["coarse", "fine", "ternary"]
 
 _LONGEST_BLOCK = 384  # values that share a scale; an outlier reduces the precision of its own block only
-_SCALE, _SCALE_BYTES = np.dtype(ml_dtypes.bfloat16), 2
+_SCALE = np.dtype(ml_dtypes.bfloat16)
+_SCALE_BYTES = 2
 # The distance of a block's largest magnitude from zero, in steps. It lies beyond the last code and is clipped, which
 # gives the other values finer steps. For normally distributed values this reduces the error by a quarter (7 to 9 % of
 # the energy is lost).
@@ -50,11 +51,13 @@ class _Code:
     @cached_property
     def steps(self) -> list[Array]:
         """Lookup tables from a valid byte to its codes, as steps from zero: one table for each part of a block."""
-        valid, places = np.arange(self.levels**self.per_byte), range(self.per_byte)
+        valid = np.arange(self.levels**self.per_byte)
+        places = range(self.per_byte)
         return [(valid // self.levels**place % self.levels - self.zero).astype(np.float32) for place in places]
 
 
-_SIX_LEVELS, _THREE_LEVELS = _Code(6, 2, 3), _Code(3, 1, 5)
+_SIX_LEVELS = _Code(6, 2, 3)
+_THREE_LEVELS = _Code(3, 1, 5)
 
 
 @dataclass(frozen=True)
@@ -109,7 +112,8 @@ class RemainderLayout(TensorFile):
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
         """The shapes of the packed codes and scales by wire name, in file order."""
-        above, parts = self.global_rank - self.rank, 2 if self.is_fine else 1
+        above = self.global_rank - self.rank
+        parts = 2 if self.is_fine else 1
         widths = sorted(_widths(self.spec))
         return {name: (above, parts * _Blocks(width, self.precision).size_bytes) for name, width in widths}
 
@@ -151,7 +155,8 @@ class QuantizedAdapter:
 
 def quantize_adapter(adapter: Adapter, precision: Precision = "coarse") -> QuantizedAdapter:
     """Quantize the adapter's factors. Non-LoRA tensors are left out because every slice includes them in full."""
-    codes, quantize = {}, _quantize_twice if precision == "fine" else partial(_quantize, precision=precision)
+    codes = {}
+    quantize = _quantize_twice if precision == "fine" else partial(_quantize, precision=precision)
     for name, factors in adapter.modules.items():
         codes[name_of_lora_A(name)] = quantize(factors.lora_A)
         codes[name_of_lora_B(name)] = quantize(factors.lora_B.T)
@@ -237,7 +242,8 @@ def _pack(blocks: Array, code: _Code, quantized: Codes) -> None:
 
 
 def _six_level_codes(blocks: Array) -> tuple[Array, Codes]:
-    high, low = blocks.max(axis=2, keepdims=True), blocks.min(axis=2, keepdims=True)
+    high = blocks.max(axis=2, keepdims=True)
+    low = blocks.min(axis=2, keepdims=True)
     # The scale takes the sign of the largest magnitude, so that this value falls on the side with more codes.
     scales = (np.where(high >= -low, high, low) / np.float32(_STEPS_TO_FARTHEST)).astype(_SCALE)
     rounded = scales.astype(np.float32)

@@ -25,7 +25,8 @@ def with_ridge_head(
     adapter: Adapter, layer: OutputLayer, sums: HeadStatistics, *, of_labels: bool, recipe: Recipe = FIRST
 ) -> Adapter | None:
     """Return the adapter with the computed output layer, or None if the features do not vary. Deterministic."""
-    total, width = float(sums.counts.sum()), layer.num_features
+    total = float(sums.counts.sum())
+    width = layer.num_features
     means = sums.sums[0] / max(total, 1.0)
     moment = sums.second_moment[:width] / max(total, 1.0)
     if of_labels:
@@ -60,8 +61,10 @@ def without_small_groups(
     occur together is replaced by an upper bound. For each label, `unknown` [labels, features + 1] holds the sum of the
     features of the records in which it is unknown, and their number.
     """
-    width, total = layer.num_features, sums.counts[0]
-    first, second = sums.sums.copy(), sums.second_moment.copy()
+    width = layer.num_features
+    total = sums.counts[0]
+    first = sums.sums.copy()
+    second = sums.second_moment.copy()
     unknown = np.zeros((layer.num_targets, width + 1)) if unknown is None else unknown
     known = np.where(total - unknown[:, -1] < min(min_records, total), 0.0, total - unknown[:, -1])
     mean = first[0, :width] / max(total, 1.0)

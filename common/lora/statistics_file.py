@@ -20,7 +20,9 @@ from raflora.common.tasks import Target, task_spec
 MAX_WIDTH = 8192  # the second moment of a wider layer takes more than 512 MiB of memory
 MAX_FEATURE = 1024.0  # the largest root mean square of one feature over all records
 MAX_TOKENS_PER_RECORD = 1 << 16
-COUNTS, SECOND_MOMENT, SUMS = "counts", "second_moment", "sums"
+COUNTS = "counts"
+SECOND_MOMENT = "second_moment"
+SUMS = "sums"
 _ROUNDING = 1e-6  # of the second moment's trace; rounding to float32 moves an eigenvalue by at most a quarter of this
 _TINY = 1e-30  # lets statistics without any records pass
 
@@ -36,7 +38,8 @@ class StatisticsLayout(TensorFile):
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
         """Tensor shapes by name, in file order."""
-        classes, width = self.layer.num_classes, self.layer.width
+        classes = self.layer.num_classes
+        width = self.layer.width
         return {COUNTS: (classes,), SECOND_MOMENT: (width * (width + 1) // 2,), SUMS: (classes, width)}
 
     @property
@@ -95,9 +98,11 @@ def read_values(content: bytes, layout: StatisticsLayout, whose: str) -> Numbers
 
 def statistics_of(values: Numbers, layer: OutputLayer) -> HeadStatistics:
     """Build statistics from their values in file order."""
-    classes, width = layer.num_classes, layer.width
+    classes = layer.num_classes
+    width = layer.width
     counts, triangle, sums = np.split(values, [classes, len(values) - classes * width])
-    moment, is_upper = np.empty((width, width)), _upper_triangle(width)
+    moment = np.empty((width, width))
+    is_upper = _upper_triangle(width)
     moment[is_upper] = moment.T[is_upper] = triangle
     return HeadStatistics(counts.copy(), sums.reshape(classes, width).copy(), moment)
 
@@ -121,7 +126,9 @@ def check_statistics(statistics: HeadStatistics, max_count: int, whose: str, *, 
 
     `error` is the largest absolute error of a value, in addition to its rounding to float32.
     """
-    counts, sums, moment = statistics.counts, statistics.sums, statistics.second_moment
+    counts = statistics.counts
+    sums = statistics.sums
+    moment = statistics.second_moment
     _check_counts(counts, max_count, whose)
     if len(empty := np.flatnonzero((counts == 0) & sums.any(axis=1))):
         raise OutOfBounds(f"{whose}: {SUMS} of class {empty[0]} is not zero, but the class has no records")
@@ -130,7 +137,8 @@ def check_statistics(statistics: HeadStatistics, max_count: int, whose: str, *, 
             f"{whose}: {SECOND_MOMENT} of feature {np.diag(moment).argmax()} implies a root mean square above "
             f"{MAX_FEATURE:g}"
         )
-    means, width = sums / np.maximum(counts, 1.0)[:, None], len(moment)
+    means = sums / np.maximum(counts, 1.0)[:, None]
+    width = len(moment)
     of_sums = 2 * math.sqrt(width) * np.linalg.norm(means, axis=1).sum() + sums.size * error
     slack = float(_ROUNDING * abs(np.trace(moment)) + error * (width + of_sums) + _TINY)
     # The scatter around the class means is a sum of outer products, so none of its eigenvalues is negative.

@@ -46,7 +46,8 @@ def target_range(labels: Sequence[str]) -> TargetRange:
     low = high = math.nan
     if found := _LABEL.fullmatch(labels[0]) if len(labels) == 1 else None:
         with suppress(ValueError):
-            low, high = float(found[2]), float(found[3])
+            low = float(found[2])
+            high = float(found[3])
     if found is None or not -_LARGEST < low < high < _LARGEST or high - low < _NARROWEST * max(-low, high):
         raise ConfigError(
             "a regression needs the name of its target and the range in which nearly all values lie, as "

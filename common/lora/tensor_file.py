@@ -45,7 +45,8 @@ class TensorFile(ABC):
     @cached_property
     def offsets(self) -> Mapping[str, int]:
         """The offset of each tensor from the start of the file."""
-        offset, offsets = len(self.header), {}
+        offset = len(self.header)
+        offsets = {}
         for name, shape in self.shapes.items():
             offsets[name] = offset
             offset += self._size_of(shape)
@@ -54,7 +55,8 @@ class TensorFile(ABC):
     @cached_property
     def header(self) -> bytes:
         """The header as safetensors writes it: a length, then JSON padded with spaces to a multiple of eight bytes."""
-        entries, offset = {}, 0
+        entries = {}
+        offset = 0
         for name, shape in self.shapes.items():
             end = offset + self._size_of(shape)
             entries[name] = {
@@ -98,7 +100,8 @@ def _difference(start: bytes, expected: TensorFile) -> str:
 
 
 def _compared(found: Mapping[str, tuple[str, list[int]]], expected: TensorFile) -> str:
-    missing, extra = sorted(expected.shapes.keys() - found.keys()), sorted(found.keys() - expected.shapes.keys())
+    missing = sorted(expected.shapes.keys() - found.keys())
+    extra = sorted(found.keys() - expected.shapes.keys())
     if missing or extra:
         return f"tensor names differ: missing {_brief(missing)}, unexpected {_brief(extra)}"
     for name, shape in expected.shapes.items():

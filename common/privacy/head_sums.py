@@ -58,8 +58,11 @@ class HeadSum:
     """One of the head's sums, to which a site's units are added one at a time."""
 
     def __init__(self, query: Query, layer: OutputLayer, whitening: Whitening) -> None:
-        self._query, self._layer, self._whitening = query, layer, whitening
-        self._matrix, self._lengths = np.zeros(matrix_shape(query, layer)), np.zeros(LENGTH_BINS)
+        self._query = query
+        self._layer = layer
+        self._whitening = whitening
+        self._matrix = np.zeros(matrix_shape(query, layer))
+        self._lengths = np.zeros(LENGTH_BINS)
         self._waiting: list[tuple[Numbers, Numbers]] = []  # one product of many rows is far faster
 
     def add(self, features: Numbers, targets: Numbers) -> None:
@@ -67,7 +70,8 @@ class HeadSum:
         whitened = self._whitening.shortened(features - self._whitening.center)
         lengths = np.linalg.norm(whitened, axis=1)
         is_used = np.isfinite(lengths) & (lengths > 0) & np.isfinite(targets).all(axis=1)
-        right, lengths = whitened[is_used] / lengths[is_used, None], lengths[is_used]
+        right = whitened[is_used] / lengths[is_used, None]
+        lengths = lengths[is_used]
         left = {Query.MEAN: np.ones((len(right), 1)), Query.MOMENTS: right}.get(self._query, targets[is_used])
         if self._query is Query.CLASSES:
             right = np.pad(DIRECTION_WEIGHT * right, ((0, 0), (0, 1)), constant_values=COUNT_WEIGHT)

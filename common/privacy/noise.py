@@ -52,7 +52,9 @@ def with_noise(values: Numbers, variance: float, seed: bytes) -> Numbers:
 
 def discrete_gaussian(size: int, deviation: float, seed: bytes) -> Numbers:
     """Return integers with probabilities proportional to exp(-x^2 / (2 deviation^2)). A seed always gives the same."""
-    scale, found, filled = deviation // 1 + 1, np.empty(size), 0
+    scale = deviation // 1 + 1
+    found = np.empty(size)
+    filled = 0
     for block in count():
         if filled == size:
             break
@@ -107,7 +109,9 @@ def whole_variance(budgets: Sequence[Budget | None]) -> float:
 
 def gaussian_mu(epsilon: float, delta: float) -> float:
     """Return the largest distance mu between two unit Gaussians for which (epsilon, delta)-DP holds."""
-    cdf, low, high = NormalDist().cdf, 1e-6, 100.0
+    cdf = NormalDist().cdf
+    low = 1e-6
+    high = 100.0
     while high / low > 1.001:
         middle = sqrt(low * high)
         implied_delta = cdf(middle / 2 - epsilon / middle) - exp(min(epsilon, 700.0)) * cdf(

@@ -9,7 +9,10 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import Target, task_spec
 
-LOW, HIGH, CHANCE = "score_low", "score_high", "score_by_chance"  # reported with the score
+# Reported with the score.
+LOW = "score_low"
+HIGH = "score_high"
+CHANCE = "score_by_chance"
 MAX_ROWS = 10  # with more classes, the noise of one row each would swamp the counts
 _METRICS = {Target.TAGS: "f1", Target.LABEL_SET: "f1", Target.NUMBER: "mae", Target.PREFERENCE: "preference_accuracy"}
 _CHANCE = {Target.TAGS: 0.0, Target.LABEL_SET: 0.0, Target.PREFERENCE: 0.5, Target.TEXT: 0.5}
@@ -32,14 +35,19 @@ def noised_metrics(values: Sequence[float], task: str, labels: Sequence[str]) ->
     """Return the score, its 95 % interval, and what chance gives. Raises InvalidRequest for a malformed sum."""
     if len(values) != 2 * num_rows(task, labels) + 1 or values[-1] < 0:
         raise InvalidRequest(f"noised counts: {len(values)} values do not fit the task {task}")
-    (right, wrong), noise = np.maximum(np.reshape(values[:-1], (-1, 2)), 0.0).T, values[-1]
+    (right, wrong) = np.maximum(np.reshape(values[:-1], (-1, 2)), 0.0).T
+    noise = values[-1]
     total = np.maximum(right + wrong, 1e-9)
-    shares, smoothed = right / total, (right + 1) / (total + 2)
+    shares = right / total
+    smoothed = (right + 1) / (total + 2)
     variances = smoothed * (1 - smoothed) / total + noise * (smoothed**2 + (1 - smoothed) ** 2) / total**2
     # A row that the noise hides could have any share.
     variances = np.where(total > 2 * sqrt(2 * noise), np.minimum(variances, 0.25), 0.25)
-    score, half = float(shares.mean()), _Z * sqrt(variances.sum()) / len(shares)
-    low, high, target = max(0.0, score - half), min(1.0, score + half), task_spec(task).target
+    score = float(shares.mean())
+    half = _Z * sqrt(variances.sum()) / len(shares)
+    low = max(0.0, score - half)
+    high = min(1.0, score + half)
+    target = task_spec(task).target
     if target is Target.NUMBER:
         width = 4 * target_range(labels).unit
         return {"mae": width * (1 - score), LOW: width * (1 - high), HIGH: width * (1 - low)}

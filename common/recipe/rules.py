@@ -16,7 +16,9 @@ import numpy as np
 from raflora.common.recipe.versions import FIRST, Recipe
 
 MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
-_MOST_KEPT, _HALF_KEPT = 0.85, 0.47  # fitted to docs/results/epsilon.csv
+# Fitted to docs/results/epsilon.csv.
+_MOST_KEPT = 0.85
+_HALF_KEPT = 0.47
 FORECAST_CLASSES = 64  # fewer count as this many, because two classes can be as hard to tell apart as many
 
 
@@ -82,10 +84,8 @@ def rate_under_skew(recipe: Recipe, mix: float) -> float:
 
 def head_margin(recipe: Recipe, num_classes: int, skew: float, *, of_tokens: bool) -> float:
     """Return the largest margin of the published head. The less the sites will train, the more it keeps."""
-    classes, margins = (
-        (recipe.few_classes, recipe.many_classes),
-        (recipe.few_classes_margin, recipe.many_classes_margin),
-    )
+    classes = (recipe.few_classes, recipe.many_classes)
+    margins = (recipe.few_classes_margin, recipe.many_classes_margin)
     return float((recipe.token_margin if of_tokens else np.interp(num_classes, classes, margins)) / skew**0.5)
 
 
@@ -103,7 +103,8 @@ def head_signal(records: float, classes: int, width: int, variance: float) -> fl
 def head_shares(recipe: Recipe, signal: float) -> tuple[float, float, float]:
     """Return the share of the remaining budget that each of the private head's sums takes, for a `head_signal`."""
     whole = min(recipe.max_head_share, max(recipe.min_head_share, (recipe.head_signal / signal) ** 2))
-    mean, moments = whole * recipe.mean_share, whole * recipe.moments_share
+    mean = whole * recipe.mean_share
+    moments = whole * recipe.moments_share
     return mean, moments / (1 - mean), (whole - mean - moments) / (1 - mean - moments)
 
 

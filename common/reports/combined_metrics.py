@@ -8,13 +8,15 @@ from math import fsum, hypot, sqrt
 
 LABELS_PER_RECORD = "labels_per_record"  # true plus predicted labels, the denominator of micro-F1
 REFERENCE_WORDS = "words_per_record"  # the denominator of the word error rate
-TARGET_MEAN, TARGET_SD = "target_mean", "target_sd"
+TARGET_MEAN = "target_mean"
+TARGET_SD = "target_sd"
 RATIOS = {"f1": LABELS_PER_RECORD, "wer": REFERENCE_WORDS}
 
 
 def combined_metrics(sites: Sequence[tuple[int, Mapping[str, float]]]) -> dict[str, float]:
     """Return micro-F1, the word error rate, RMSE and R², given each site's number of records and metrics."""
-    found, sites = {}, [(count, own) for count, own in sites if count > 0]
+    found = {}
+    sites = [(count, own) for count, own in sites if count > 0]
     for name, weight in RATIOS.items():
         parts = [(own[name], count * own[weight]) for count, own in sites if name in own and own.get(weight, 0) > 0]
         if parts:

@@ -24,7 +24,9 @@ from raflora.common.reports.counts import (
 )
 
 _STEPS_PER_LOG_ODDS = 1 << 20  # about the precision of float32 logits
-_LOWEST, _HIGHEST = -750.0, 40.0  # the log-odds given to 0 and 1; no other float64 probability reaches them
+# The log-odds given to 0 and 1; no other float64 probability reaches them.
+_LOWEST = -750.0
+_HIGHEST = 40.0
 _FINEST = 0.02  # a bin holds at most this fraction of the records above it, and a quarter of that of all records
 _COARSEST = 16.0
 _BYTES_PER_CLASS = 20  # about the size of one class's histograms, times the coarseness
@@ -70,7 +72,8 @@ def count_predictions(probabilities: ArrayLike, labels: ArrayLike, limits: Count
     hidden = small_classes(np.bincount(true, minlength=num_classes).tolist(), minimum)
     if hidden:
         is_kept = ~np.isin(true, list(hidden))
-        scores, true = scores[is_kept], true[is_kept]
+        scores = scores[is_kept]
+        true = true[is_kept]
     exact = Counter(zip(true.tolist(), scores.argmax(axis=1).tolist(), strict=True))
     confusion = _round_small_cells(exact, limits.min_cell_size)
     if sum(confusion.values()) > 2 * len(true):  # more than a coordinator accepts
@@ -138,14 +141,18 @@ def count_label_sets(probabilities: ArrayLike, labels: ArrayLike, limits: CountL
 
     A label counts only where it is known. One that too few records have, or lack, is left out altogether.
     """
-    scores, marks = np.asarray(probabilities, dtype=np.float64), np.asarray(labels, dtype=np.float64)
-    true, known = marks > 0, marks != UNKNOWN
-    size, minimum = scores.shape[1], max(limits.min_class_records, limits.min_cell_size)
+    scores = np.asarray(probabilities, dtype=np.float64)
+    marks = np.asarray(labels, dtype=np.float64)
+    true = marks > 0
+    known = marks != UNKNOWN
+    size = scores.shape[1]
+    minimum = max(limits.min_class_records, limits.min_cell_size)
     smaller = np.minimum(true.sum(axis=0), (known & ~true).sum(axis=0))
     kept = [index for index in range(size) if not any(0 < n < minimum for n in (smaller[index], known[:, index].sum()))]
     cells = Counter[tuple[int, int]]()
     for index in kept:
-        has, found = true[:, index], known[:, index] & (scores[:, index] > THRESHOLD)
+        has = true[:, index]
+        found = known[:, index] & (scores[:, index] > THRESHOLD)
         for cell, chosen in (
             ((index, index), has & found),
             ((index, size), has & ~found),
@@ -175,7 +182,8 @@ def _with_scores(
 
 
 def _checked(probabilities: ArrayLike, labels: ArrayLike) -> tuple[Probabilities, Integers]:
-    scores, true = np.asarray(probabilities, dtype=np.float64), np.asarray(labels)
+    scores = np.asarray(probabilities, dtype=np.float64)
+    true = np.asarray(labels)
     if scores.ndim != 2 or scores.shape[1] < 2 or true.shape != scores.shape[:1]:
         raise ValueError(
             f"probabilities of shape {scores.shape} and labels of shape {true.shape}; expected [records, classes] "
@@ -195,7 +203,8 @@ def _round_small_cells(cells: Mapping[tuple[int, int], int], minimum: int) -> di
 
 def _merge_small_errors(cells: Mapping[tuple[int, int], int], minimum: int) -> Counter[tuple[int, int]]:
     """Add each class's small error cells to the largest of them, after which rounding at most doubles the class."""
-    merged, targets = Counter[tuple[int, int]](), dict[int, int]()
+    merged = Counter[tuple[int, int]]()
+    targets = dict[int, int]()
     for (true, predicted), count in sorted(cells.items(), key=lambda cell: (-cell[1], cell[0])):
         is_small_error = true != predicted and count < minimum
         merged[true, targets.setdefault(true, predicted) if is_small_error else predicted] += count
@@ -204,7 +213,8 @@ def _merge_small_errors(cells: Mapping[tuple[int, int], int], minimum: int) -> C
 
 def _calibration(scores: Probabilities, true: Integers, minimum: int) -> tuple[int, ...]:
     """Return ClassCounts.calibration. A bin with fewer than `minimum` records is added to the fullest one."""
-    confidence, is_right = scores.max(axis=1), scores.argmax(axis=1) == true
+    confidence = scores.max(axis=1)
+    is_right = scores.argmax(axis=1) == true
     places = np.minimum((confidence * CALIBRATION_BINS).astype(np.int64), CALIBRATION_BINS - 1)
     sizes = np.bincount(places, minlength=CALIBRATION_BINS)
     places = np.where(sizes[places] < minimum, sizes.argmax(), places)
@@ -219,7 +229,8 @@ def _with_histograms(
     coarseness: float,
     minimum: int,
 ) -> ClassCounts:
-    positives, negatives = dict[int, tuple[Bin, ...]](), dict[int, tuple[Bin, ...]]()
+    positives = dict[int, tuple[Bin, ...]]()
+    negatives = dict[int, tuple[Bin, ...]]()
     for index, is_member in members.items():
         with np.errstate(divide="ignore"):
             log_odds = np.log(scores[:, index]) - np.log1p(-scores[:, index])
@@ -233,17 +244,22 @@ def _with_histograms(
 def _histogram(keys: Integers, coarseness: float, minimum: int) -> tuple[Bin, ...]:
     """Bin the scores from the highest down. Equal scores always share a bin."""
     distinct, repeats = np.unique(-keys, return_counts=True)
-    values, above = (-distinct).tolist(), [0, *np.cumsum(repeats).tolist()]
-    bins, start, total = list[Bin](), 0, len(keys)
+    values = (-distinct).tolist()
+    above = [0, *np.cumsum(repeats).tolist()]
+    bins = list[Bin]()
+    start = 0
+    total = len(keys)
     while start < len(values):
         size = coarseness * min(above[start], total / 4)
         end = max(bisect_right(above, above[start] + size) - 1, bisect_left(above, above[start] + minimum))
         if end >= len(values) or total - above[end] < minimum:
             end = len(values)
-        low, high = values[end - 1], values[start]
+        low = values[end - 1]
+        high = values[start]
         if minimum > 1 and high > low:  # exact edges would be the scores of single records
             grid = 1 << ((high - low).bit_length() - 1)
-            low, high = low // grid * grid, -(-high // grid) * grid
+            low = low // grid * grid
+            high = -(-high // grid) * grid
         bins.append((low, high, above[end] - above[start]))
         start = end
     return tuple(sorted(bins))

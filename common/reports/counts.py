@@ -111,7 +111,8 @@ def small_classes(records: Sequence[int], minimum: int) -> frozenset[int]:
 
     The total is known, so further classes are withheld, smallest first, until the withheld records reach the minimum.
     """
-    hidden, num_hidden = set(), 0
+    hidden = set()
+    num_hidden = 0
     for count, index in sorted((count, index) for index, count in enumerate(records) if count):
         if count >= minimum and not 0 < num_hidden < minimum:
             break
@@ -124,7 +125,8 @@ def add_counts(parts: Sequence[ClassCounts]) -> ClassCounts:
     """Return the counts of the pooled predictions. Raises ValueError unless all parts have the same classes."""
     if len({(part.num_classes, part.of_entities, part.of_label_sets) for part in parts}) != 1:
         raise ValueError("class counts: expected at least one part, and the same classes in all parts")
-    confusion, false_words = Counter[tuple[int, int]](), Counter[int]()
+    confusion = Counter[tuple[int, int]]()
+    false_words = Counter[int]()
     for part in parts:
         false_words.update(part.false_words)
         confusion.update(part.confusion)
@@ -219,14 +221,17 @@ def _counts_from(numbers: Iterator[int]) -> ClassCounts:
             f"{MAX_CLASSES}"
         )
     signed = [next(numbers) for _ in range(CALIBRATION_BINS)]
-    confusion, place, size = {}, -1, num_classes + bool(of_entities)
+    confusion = {}
+    place = -1
+    size = num_classes + bool(of_entities)
     for _ in range(next(numbers)):
         place += next(numbers) + 1
         cell = divmod(place, num_classes + 1)
         if max(cell) >= size or min(cell) == num_classes:
             raise InvalidRequest(f"class counts: the cell {cell} is outside a matrix of {num_classes} classes")
         confusion[cell] = next(numbers) + 1
-    positives, negatives = dict[int, tuple[Bin, ...]](), dict[int, tuple[Bin, ...]]()
+    positives = dict[int, tuple[Bin, ...]]()
+    negatives = dict[int, tuple[Bin, ...]]()
     false_words = {}
     for index in range(num_classes if num_scored else 0):
         if of_entities and (count := next(numbers)):
@@ -240,7 +245,8 @@ def _counts_from(numbers: Iterator[int]) -> ClassCounts:
 
 
 def _histogram_from(numbers: Iterator[int]) -> tuple[Bin, ...]:
-    bins, low = [], 0
+    bins = []
+    low = 0
     for _ in range(next(numbers)):
         low += next(numbers)
         count = next(numbers) + 1

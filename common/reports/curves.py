@@ -31,7 +31,8 @@ def curves_of(positives: Sequence[Bin], negatives: Sequence[Bin]) -> Curves:
     """Return the curves for two histograms, neither of which is empty."""
     num_positive, num_negative = (sum(count for _, _, count in side) for side in (positives, negatives))
     found = false = ordered_pairs = precision_sum = 0.0
-    roc, pr = [(0.0, 0.0)], list[Point]()
+    roc = [(0.0, 0.0)]
+    pr = list[Point]()
     for more_found, more_false, is_tie in _steps(positives, negatives):
         ordered_pairs += more_false * (found + more_found / 2)
         if more_found:
@@ -42,12 +43,14 @@ def curves_of(positives: Sequence[Bin], negatives: Sequence[Bin]) -> Curves:
             if len(pr) > 1 and point[0] - pr[-2][0] < _RESOLUTION:
                 pr.pop()
             pr.append(point)
-        found, false = found + more_found, false + more_false
+        found = found + more_found
+        false = false + more_false
         point = (false / num_negative, found / num_positive)
         if len(roc) > 1 and sum(point) - sum(roc[-2]) < 2 * _RESOLUTION:
             roc.pop()
         roc.append(point)
-    auroc, pr_auc = ordered_pairs / (num_positive * num_negative), precision_sum / num_positive
+    auroc = ordered_pairs / (num_positive * num_negative)
+    pr_auc = precision_sum / num_positive
     return Curves(min(1.0, auroc), min(1.0, pr_auc), _rounded(roc), _rounded(pr))
 
 
@@ -70,7 +73,8 @@ def _steps(positives: Sequence[Bin], negatives: Sequence[Bin]) -> Iterator[tuple
             yield positive_density * width, negative_density * width, False
         positive, negative, positive_change, negative_change = edges[score]
         yield positive, negative, True
-        positive_density, negative_density = positive_density + positive_change, negative_density + negative_change
+        positive_density = positive_density + positive_change
+        negative_density = negative_density + negative_change
         previous = score
 
 

@@ -11,7 +11,9 @@ from raflora.common.reports.data_summary import WITHHELD, DataSummary
 
 _SHOWN = 5  # names in a sentence
 _MOSTLY = 0.5
-_MANY_DUPLICATES, _MANY_EMPTY = 0.1, 0.01  # fractions of a site's records
+# Fractions of a site's records.
+_MANY_DUPLICATES = 0.1
+_MANY_EMPTY = 0.01
 _RARE = 0.05  # a class is rare below this fraction of the largest class
 _FEW_TEST_EXAMPLES = 10  # with fewer, the 95 % interval of a sensitivity can be wider than 50 points
 _FAR = 0.5  # total variation distance: half of a site's records would have to change class or length bin
@@ -90,7 +92,8 @@ def _class_findings(sites: Sequence[SiteData], names: Sequence[str]) -> Iterator
         if lacking := [name for name, count, found in zip(names, counts, holders, strict=True) if found and not count]:
             yield f"{who} has no training examples of {_listed(lacking)}"
     total = total_of(sites)
-    largest, num_all = max(total.class_counts), sum(count for count in total.class_counts if count > 0)
+    largest = max(total.class_counts)
+    num_all = sum(count for count in total.class_counts if count > 0)
     pairs = zip(names, total.class_counts, strict=True)
     if rare := [f"{name} ({count / num_all:.1%})" for name, count in pairs if 0 < count < _RARE * largest]:
         yield f"rare classes: {_listed(rare)}; judge the model by their sensitivity and precision, not by accuracy"

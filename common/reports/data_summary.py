@@ -50,7 +50,8 @@ def length_histogram(lengths: Iterable[int]) -> tuple[int, ...]:
 
 def disclosed(summary: DataSummary, limits: CountLimits, class_status: CountsStatus) -> DataSummary:
     """Return the summary with small counts withheld. Class counts are kept only if `class_status` is SENT."""
-    cell, fewest = limits.min_cell_size, max(limits.min_class_records, limits.min_cell_size)
+    cell = limits.min_cell_size
+    fewest = max(limits.min_class_records, limits.min_cell_size)
     if summary.num_records < fewest:
         return DataSummary(status=CountsStatus.TOO_FEW.value)
     if class_status is CountsStatus.SENT and len(summary.class_counts) > MAX_CLASSES:

@@ -77,7 +77,8 @@ def counts_by_score(train: Numbers, test: Numbers) -> Numbers:
 
 def attack_of(counts: Numbers, independent: tuple[float, float] | None = None) -> Attack:
     """Return an attack's success. `independent`: how many independent draws each split amounts to, if not all."""
-    (train, test), (num_train, num_test) = counts, counts.sum(axis=1).tolist()
+    (train, test) = counts
+    (num_train, num_test) = counts.sum(axis=1).tolist()
     auc = float(train @ (np.cumsum(test) - test / 2)) / (num_train * num_test)
     members, others = independent or (num_train, num_test)
     p_value = NormalDist().cdf((0.5 - auc) / sqrt((members + others + 1) / (12 * members * others)))

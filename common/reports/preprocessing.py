@@ -12,7 +12,9 @@ from typing import Any
 
 from raflora.common.errors import InvalidRequest
 
-CHAT, TEMPLATE, PLAIN_TEXT = "chat", "template", "text"
+CHAT = "chat"
+TEMPLATE = "template"
+PLAIN_TEXT = "text"
 MAX_TEMPLATE_CHARACTERS = 16_384
 MAX_CHAT_TEMPLATE_CHARACTERS = 65_536
 # Differences between sites. Exports store them, and messages show them after "the sites differ in".
@@ -91,7 +93,8 @@ def has_changed(before: Preprocessing | None, now: Preprocessing | None) -> bool
 
 def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing | None:
     """Return the preprocessing of the most examples, given each site's with its number of examples."""
-    weights, ranges = Counter[Preprocessing](), Counter[tuple[float, ...]]()
+    weights = Counter[Preprocessing]()
+    ranges = Counter[tuple[float, ...]]()
     for each, num_examples in weighted:
         weights[replace(each, image_range=(), has_context=False)] += num_examples
         if each.image_range:

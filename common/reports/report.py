@@ -54,18 +54,21 @@ class MetricsReport:
 
 def report_of(counts: ClassCounts) -> MetricsReport:
     """Compute all metrics from the counts of one site or from their sum."""
-    support, predicted = Counter[int](), Counter[int]()
+    support = Counter[int]()
+    predicted = Counter[int]()
     for (true, guess), count in counts.confusion.items():
         support[true] += count
         predicted[guess] += count
-    indices, total = range(counts.num_classes), counts.total
+    indices = range(counts.num_classes)
+    total = counts.total
     classes = [_class_metrics(counts, index, support[index], predicted[index], total) for index in indices]
     positive = int(support[1] <= support[0]) if counts.num_classes == 2 and not counts.of_entities else None
     if counts.of_entities:
         metrics = _entity_metrics(counts, classes)
         baseline = {"macro_f1": 0.0, "f1": 0.0, "recall": 0.0, "auroc": 0.5}
     else:
-        metrics, baseline = _classifier_metrics(counts, classes, positive), _baseline(classes, positive)
+        metrics = _classifier_metrics(counts, classes, positive)
+        baseline = _baseline(classes, positive)
     ranked = sorted((one.metrics["pr_auc"].value, index) for index, one in enumerate(classes) if one.pr)
     drawn = {index for _, index in ranked[:MAX_CURVES]} if positive is None else {positive}
     largest = sorted(counts.confusion.items(), key=lambda cell: (-cell[1], cell[0]))[:MAX_CELLS]
@@ -100,7 +103,8 @@ def beats_baseline(low: float, baseline: float) -> bool:
 
 def wilson(successes: float, trials: float) -> Estimate:
     """Return a proportion with its Wilson score interval, which stays valid for few trials and at 0 and 1."""
-    share, widening = successes / trials, _Z * _Z / trials
+    share = successes / trials
+    widening = _Z * _Z / trials
     center = (share + widening / 2) / (1 + widening)
     half = _Z * sqrt(max(0.0, share * (1 - share)) / trials + widening / (4 * trials)) / (1 + widening)
     return Estimate(share, min(share, max(0.0, center - half)), max(share, min(1.0, center + half)))
@@ -109,13 +113,15 @@ def wilson(successes: float, trials: float) -> Estimate:
 def _class_metrics(counts: ClassCounts, index: int, support: int, predicted: int, total: int) -> ClassMetrics:
     if not support:
         return ClassMetrics(0, predicted)
-    right, others = counts.confusion.get((index, index), 0), total - support
+    right = counts.confusion.get((index, index), 0)
+    others = total - support
     metrics = {"sensitivity": wilson(right, support), "f1": _f1(right, support + predicted)}
     if predicted:
         metrics["precision"] = wilson(right, predicted)
     if others and not counts.of_entities:
         metrics["specificity"] = wilson(others - (predicted - right), others)
-    positives, negatives = counts.positives.get(index), counts.negatives.get(index)
+    positives = counts.positives.get(index)
+    negatives = counts.negatives.get(index)
     if not positives or not negatives:
         return ClassMetrics(support, predicted, metrics)
     curves = curves_of(positives, negatives)
@@ -179,9 +185,11 @@ def _widening(counts: ClassCounts, classes: Sequence[ClassMetrics]) -> float:
     slopes = {index: classes[index].metrics["f1"].value / size for index, size in sizes.items()}
     variance = covariance = 0.0
     for (true, guess), count in counts.confusion.items():
-        one, other = slopes.get(true, 0.0), slopes.get(guess, 0.0)
+        one = slopes.get(true, 0.0)
+        other = slopes.get(guess, 0.0)
         if true != guess:
-            variance, covariance = variance + count * (one**2 + other**2), covariance + 2 * count * one * other
+            variance = variance + count * (one**2 + other**2)
+            covariance = covariance + 2 * count * one * other
         elif true in sizes:
             variance += count * (2 / sizes[true] - 2 * one) ** 2
     return sqrt(1 + covariance / variance) if variance else 1.0
@@ -195,7 +203,8 @@ def _classifier_metrics(
     right = sum(count for (true, guess), count in counts.confusion.items() if true == guess)
     found: dict[str, Estimate | None] = {"accuracy": wilson(right, counts.total)}
     if sum(one.support > 0 for one in classes) > 1:  # on one class, a constant answer would get full marks
-        ranked, widening = classes if positive is None else [classes[positive]], _widening(counts, classes)
+        ranked = classes if positive is None else [classes[positive]]
+        widening = _widening(counts, classes)
         found |= {"balanced_accuracy": _macro(classes, "sensitivity"), "macro_f1": _macro(classes, "f1", widening)}
         found |= {"auroc": _macro(ranked, "auroc", widening), "pr_auc": _macro(ranked, "pr_auc", widening)}
     found["calibration_error"] = _calibration_error(counts)
@@ -208,7 +217,8 @@ def _entity_metrics(counts: ClassCounts, classes: Sequence[ClassMetrics]) -> dic
     if macro_f1 is None:
         return {}
     right = sum(count for (true, guess), count in counts.confusion.items() if true == guess)
-    support, predicted = sum(one.support for one in classes), sum(one.predicted for one in classes)
+    support = sum(one.support for one in classes)
+    predicted = sum(one.predicted for one in classes)
     found = {
         "macro_f1": macro_f1,
         "f1": _f1(right, support + predicted),
@@ -234,7 +244,8 @@ def _baseline(classes: Sequence[ClassMetrics], positive: int | None) -> dict[str
     supports = [one.support for one in classes if one.support]
     if not supports:
         return {}
-    total, share = sum(supports), max(supports) / sum(supports)
+    total = sum(supports)
+    share = max(supports) / sum(supports)
     return {
         "accuracy": share,
         "balanced_accuracy": 1 / len(supports),

@@ -36,7 +36,8 @@ def scale_of(task: str, labels: Sequence[str]) -> TargetRange | None:
 
 def metric_vectors(metrics: Mapping[str, float], num_examples: int, scale: TargetRange | None) -> Sums:
     """Return for each metric the sum over the records of a term whose mean gives it, and the number of records."""
-    terms, to = {name: value for name, value in metrics.items() if not (scale and name == "r2")}, scale or _NO_SCALE
+    terms = {name: value for name, value in metrics.items() if not (scale and name == "r2")}
+    to = scale or _NO_SCALE
     terms |= {name: terms[name] * terms[weight] for name, weight in RATIOS.items() if {name, weight} <= terms.keys()}
     terms |= {name: terms[name] / to.unit for name in terms.keys() & {"mae", "rmse", TARGET_SD}}
     terms |= {name: terms[name] * terms[name] for name in terms.keys() & {"rmse", TARGET_SD}}
@@ -49,7 +50,8 @@ def metric_vectors(metrics: Mapping[str, float], num_examples: int, scale: Targe
 def metrics_from(sums: Sums, scale: TargetRange | None) -> tuple[int, dict[str, float]]:
     """Return the number of records and their metrics."""
     own = {name.removeprefix(METRICS): one for name, one in sums.items() if name.startswith(METRICS)}
-    own, to = {name: one for name, one in own.items() if len(one) == 2 and one[1] >= 1}, scale or _NO_SCALE
+    own = {name: one for name, one in own.items() if len(one) == 2 and one[1] >= 1}
+    to = scale or _NO_SCALE
     found = {name: total / count for name, (total, count) in own.items()}
     if {TARGET_MEAN, TARGET_SD} <= found.keys():
         mean = found[TARGET_MEAN]
@@ -63,8 +65,10 @@ def metrics_from(sums: Sums, scale: TargetRange | None) -> tuple[int, dict[str, 
 
 def counts_vector(counts: ClassCounts, num_examples: int) -> tuple[float, ...]:
     """Return the class counts with a dense confusion matrix, and with score bins that all sites share."""
-    size, edges = counts.num_classes, _edges(counts.num_classes)
-    confusion, histograms = np.zeros((size + 1, size + 1)), np.zeros((2, size, len(edges) - 1))
+    size = counts.num_classes
+    edges = _edges(counts.num_classes)
+    confusion = np.zeros((size + 1, size + 1))
+    histograms = np.zeros((2, size, len(edges) - 1))
     for cell, count in counts.confusion.items():
         confusion[cell] = count
     for side, own in enumerate((counts.positives, counts.negatives)):
@@ -79,7 +83,8 @@ def counts_vector(counts: ClassCounts, num_examples: int) -> tuple[float, ...]:
 
 def counts_from(values: Sequence[float], num_classes: int, task: str) -> tuple[int, ClassCounts]:
     """Return the number of records and their class counts. Raises InvalidRequest."""
-    edges, size = _edges(num_classes), num_classes + 1
+    edges = _edges(num_classes)
+    size = num_classes + 1
     lengths = (3, num_classes, size * size, 2 * num_classes * (len(edges) - 1))
     numbers = _whole(values[CALIBRATION_BINS:], sum(lengths), "class counts")
     (records, scored, reduced), false_words, cells, bins = np.split(numbers, np.cumsum(lengths[:-1]))
@@ -129,7 +134,8 @@ def summary_from_sums(sums: Sums, num_classes: int) -> DataSummary:
     sites, max_length, records, truncated, empty, duplicates, *lengths = counts(
         DATA_SUMMARY.name, len(LENGTH_EDGES) + 7
     )
-    classes, bins = tuple(counts(CLASS_TOTALS, num_classes)), tuple(lengths) if any(lengths) else ()
+    classes = tuple(counts(CLASS_TOTALS, num_classes))
+    bins = tuple(lengths) if any(lengths) else ()
     return DataSummary(
         records, classes, (), bins, max(0, max_length) // max(1, sites) % (1 << 32), truncated, empty, duplicates
     )

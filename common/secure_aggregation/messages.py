@@ -94,7 +94,8 @@ def read_offer(content: bytes, whose: str) -> Offer:
         raise InvalidRequest(f"{whose}: keys of {len(content)} bytes; at most {_MAX_OFFER_BYTES} are accepted")
     payload = _read(content, whose, None)
     flags = {name: payload.pop(name, True) for name in _FLAGS}
-    noise, shares_noise = payload.pop("noise", 0.0), payload.pop("shares_noise", False)
+    noise = payload.pop("noise", 0.0)
+    shares_noise = payload.pop("shares_noise", False)
     if not (isinstance(noise, float) and 0 <= noise <= MAX_OFFERED_NOISE and isinstance(shares_noise, bool)):
         raise InvalidRequest(f"{whose}: the key offer has an invalid noise multiplier")
     if set(payload) != set(_OFFERED) or not all(isinstance(flag, bool) for flag in flags.values()):
@@ -118,7 +119,8 @@ def read_offer(content: bytes, whose: str) -> Offer:
 
 def read_shares(content: bytes, roster: Roster, member: Member) -> Shares:
     """Parse and validate one member's shares, which must cover every member of the roster."""
-    whose, segments = f"client {member.client_id!r}", roster.segments_of(member)
+    whose = f"client {member.client_id!r}"
+    segments = roster.segments_of(member)
     payload = _read(content, whose, {"sealed", "seed_digests"})
     length = (1 + segments) * SHARE_BYTES + SEAL_BYTES
     sealed = _by_member(payload["sealed"], set(roster.places), whose)

@@ -93,7 +93,8 @@ class ReportRoster(Roster):
     def withheld(self, arrived: Collection[str]) -> str:
         """Say which figures are missing from the sum, and why. Empty if none are."""
         closed = [(part.name, _DROPPED) for place, part in enumerate(self.parts) if not self.opens(place, arrived)]
-        titles, summed = defaultdict[str, dict[str, None]](dict), {part.name for part in self.parts}
+        titles = defaultdict[str, dict[str, None]](dict)
+        summed = {part.name for part in self.parts}
         for name, reason in (*self.left_out, *closed):
             title = name.partition("/")[0].replace("_", " ")
             titles[reason][f"some sites' {title}" if name in summed and reason != _DROPPED else title] = None
@@ -128,7 +129,10 @@ def report_roster(attempt: Attempt, members: Sequence[Member], plans: Sequence[s
         for name, (size, tag) in read_holdings(plan, f"member {member.client_id!r}").items():
             holders[name, size, tag is not None][member.client_id] = tag or ""
     roster = ReportRoster(attempt, tuple(replace(member, rank=MAX_PARTS) for member in members), MAX_SUM, fewest)
-    parts, left_out, cells, room = list[Part](), list[tuple[str, str]](), list[Group](), MAX_WORDS
+    parts = list[Part]()
+    left_out = list[tuple[str, str]]()
+    cells = list[Group]()
+    room = MAX_WORDS
     # The fixed parts come first, then those that most members offer.
     for (name, size, is_fixed), tags in sorted(holders.items(), key=lambda one: (not one[0][2], -len(one[1]), one[0])):
         groups = list[Group]()
@@ -143,20 +147,23 @@ def report_roster(attempt: Attempt, members: Sequence[Member], plans: Sequence[s
         reasons = {"": _TOO_FEW.format(fewest), RESAMPLED: _RESAMPLED}
         left_out += sorted({(name, reasons.get(tags[one], _MISSING)) for one in absent})
         if groups:
-            parts, room = [*parts, part], room - size
+            parts = [*parts, part]
+            room = room - size
     final = (one if one.is_fixed else replace(one, groups=tuple(c for c in cells if c <= one.members)) for one in parts)
     return replace(roster, parts=tuple(final), left_out=tuple(left_out))
 
 
 def _whole_groups(tags: Mapping[str, str], hides: Callable[[Group], bool]) -> list[Group]:
     """Return the groups of which no member is missing. Members without a group form one if they are enough."""
-    groups, new = list[Group](), frozenset(name for name, tag in tags.items() if not tag)
+    groups = list[Group]()
+    new = frozenset(name for name, tag in tags.items() if not tag)
     for tag in sorted(set(tags.values()) - {""}):
         group = frozenset(name for name, own in tags.items() if own == tag)
         # Members that dropped out of the group's first sum before they had stored its tag are among the new ones.
         some = islice((one for size in range(len(new)) for one in combinations(sorted(new), size)), _MAX_GUESSES)
         if whole := next((found for one in chain(some, [new]) if tag_of(found := group.union(one)) == tag), None):
-            groups, new = [*groups, whole], new - whole
+            groups = [*groups, whole]
+            new = new - whole
     return [group for group in (*groups, new) if hides(group)]
 
 
@@ -164,9 +171,11 @@ def _cells_for(
     holders: Group, cells: Sequence[Group], hides: Callable[[Group], bool]
 ) -> tuple[list[Group], list[Group]]:
     """Return the cells that a further part may cover, and all cells after it has divided them."""
-    covered, others = list[Group](), list[Group]()
+    covered = list[Group]()
+    others = list[Group]()
     for cell in (*cells, holders.difference(*cells)):
-        inside, outside = cell & holders, cell - holders
+        inside = cell & holders
+        outside = cell - holders
         if hides(inside) and (not outside or hides(outside)):
             covered.append(inside)
             others += [outside] if outside else []

@@ -95,7 +95,8 @@ class _ForkServer:
             connection.sendall(READY)
             length, pipes, _, _ = socket.recv_fds(connection, LENGTH_BYTES, 3)
             request = json.loads(_exactly(connection, int.from_bytes(length, "big")))
-            theirs, ours = read_at_import(request["environment"]), self._imported_with
+            theirs = read_at_import(request["environment"])
+            ours = self._imported_with
             if theirs == ours:
                 return self._fork(connection, request, pipes)
             others = sorted(name for name in {*theirs, *ours} if theirs.get(name) != ours.get(name))

@@ -117,7 +117,8 @@ def _open(path: Path) -> tuple[BinaryIO, bytes]:
 
 def _readings(line: bytes, place: int) -> str:
     """Show the offending word in each legacy encoding. Almost any byte is valid in all, so the user must choose."""
-    before, after = line[max(0, place - _AROUND) : place].split(), line[place : place + _AROUND].split()
+    before = line[max(0, place - _AROUND) : place].split()
+    after = line[place : place + _AROUND].split()
     word = (before[-1] if before and not line[place - 1 : place].isspace() else b"") + (after[0] if after else b"")
     return ", ".join(f"{word.decode(name, 'ignore')!r} in {name.upper()}" for name in _LEGACY)
 

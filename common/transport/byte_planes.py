@@ -19,7 +19,8 @@ from raflora.common.transport.transfer import CHUNK_BYTES
 
 NUMBER_BYTES = (2, 4)
 _HEAD = struct.Struct("<BI")
-_AS_IT_IS, _DEFLATED = 0, 1
+_AS_IT_IS = 0
+_DEFLATED = 1
 _SAMPLE = 4096  # bytes sampled to estimate a plane's entropy
 _WORTH_BITS = 7.5  # planes with more bits of entropy per byte are stored uncompressed
 _RAW_DEFLATE = -15

@@ -10,7 +10,8 @@ from io import BufferedIOBase, BytesIO, RawIOBase
 
 from raflora.common.transport import byte_planes
 
-_TAG_PLAIN, _TAG_PLANES = 0x0A, 0x12  # fields 1 and 2, length-delimited
+_TAG_PLAIN = 0x0A  # field 1, length-delimited
+_TAG_PLANES = 0x12  # field 2, length-delimited
 _LONGEST_LENGTH = 4  # bytes in a length varint; messages are far smaller than 256 MiB
 
 

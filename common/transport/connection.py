@@ -100,7 +100,8 @@ class Connection:
 @asynccontextmanager
 async def reach(connection: Connection) -> AsyncIterator[grpc.aio.Channel]:
     """Open a channel to the leader. gRPC errors inside the block are re-raised as a RafloraError."""
-    tls, seconds = connection.tls, connection.timeout_seconds
+    tls = connection.tls
+    seconds = connection.timeout_seconds
     connection = replace(connection, coordinator=await serving_address(connection.address, tls, seconds))
     async with client_channel(connection.address, tls) as channel:
         try:

@@ -50,7 +50,8 @@ class OneBehind:
 
     async def start(self, work: Callable[[], object], pool: Executor | None = None) -> None:
         """Schedule `work`, optionally on another pool, and return once all earlier jobs have finished."""
-        before, self._last = self._last, _Piece(pool or self._pool, work)
+        before = self._last
+        self._last = _Piece(pool or self._pool, work)
         if before is None:
             self._last.begin()
             return
@@ -120,8 +121,10 @@ class _Piece:
         else:
             self._outcome.set_exception(error)
         with self._lock:
-            self._is_over, self._work = True, _nothing  # release the callable, which may hold a megabyte of data
-            follower, self._follower = self._follower, None
+            self._is_over = True
+            self._work = _nothing  # release the callable, which may hold a megabyte of data
+            follower = self._follower
+            self._follower = None
         _start_follower(error, follower)
 
 

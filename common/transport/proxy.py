@@ -18,7 +18,8 @@ _SERVER = re.compile(r"(\[[0-9a-fA-F:.]+\]|[\w.-]+)(?::([0-9]{1,5}))?/?", re.ASC
 _STATUS = re.compile(rb"HTTP/1\.[01] ([0-9]{3})")
 _SCHEMES = re.compile(rb"(?im)^proxy-authenticate: *([a-z]{1,20})")
 _MAX_HEADER_BYTES = 64 << 10
-_HTTP_PORT, _HTTPS_PORT = 80, 443
+_HTTP_PORT = 80
+_HTTPS_PORT = 443
 PROXY_FORM = "http://USER:PASSWORD@HOST:PORT"
 
 
@@ -62,7 +63,8 @@ def unusable_variable(host: str) -> str:
 
 def open_tunnel(proxy: Proxy, host: str, port: int, timeout_seconds: float) -> socket.socket:
     """Return a connection to the host through the proxy. Raises ProxyFailed, which names the cause and its cure."""
-    target, bypass = _joined(host, port), f"if {host} needs no proxy, add it to no_proxy"
+    target = _joined(host, port)
+    bypass = f"if {host} needs no proxy, add it to no_proxy"
     login = f"Proxy-Authorization: {proxy.authorization}\r\n" if proxy.authorization else ""
     try:
         connection = socket.create_connection((proxy.host, proxy.port), timeout_seconds)

@@ -22,7 +22,8 @@ from raflora.common.transport.proxy import Proxy, open_tunnel
 _HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])  # HTTP/2 preface and empty SETTINGS
 _SETTINGS_FRAME = 4
 _TLS_RECORDS = (0x15, 0x16)  # the record types alert and handshake
-_EXPIRED, _NOT_YET = 10, 9
+_EXPIRED = 10
+_NOT_YET = 9
 _OTHER_AUTHORITY = (2, 18, 19, 20, 21)
 _OTHER_NAME = (62, 64)
 _FEW_NAMES = 5
@@ -134,7 +135,8 @@ def _over_tls(connection: socket.socket, route: _Route, how: _Tls) -> ProbeResul
             server = describe(shown) if shown else None
             failed, cause = _hello(secured, "TLS")
             if failed is ContactStep.HTTP2 and cause.endswith(_CLOSED):
-                failed, cause = ContactStep.TLS, _why_rejected(how.pem, how.now)
+                failed = ContactStep.TLS
+                cause = _why_rejected(how.pem, how.now)
             return ProbeResult(failed, cause, server=server)
     except ssl.SSLCertVerificationError as error:
         server = _fetch_certificate(route)
@@ -225,7 +227,8 @@ def _context(files: Tls | Pem) -> ssl.SSLContext:
 def _fetch_certificate(route: _Route) -> CertificateDescription | None:
     """Fetch a server's certificate without verifying it. No data is sent after the handshake."""
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with (
         suppress(OSError, ConfigError, ProxyFailed),
         route.connect() as connection,

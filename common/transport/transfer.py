@@ -123,7 +123,8 @@ class PartFile:
         # Unbuffered, so that a later flush cannot write bytes that a full disk has rejected.
         self._file = path.open("r+b" if path.exists() else "w+b", buffering=0)
         reach("part.opened")
-        self._written, self._synced = self._file.seek(0, os.SEEK_END), 0
+        self._written = self._file.seek(0, os.SEEK_END)
+        self._synced = 0
         self._begun = 0  # the offset up to which write-back has been started
         if self._digest.size_bytes != self._written:
             self._digest = RunningDigest()
@@ -244,7 +245,8 @@ class PartFile:
         self._file.truncate(size_bytes)
         reach("part.truncated")
         self._file.seek(size_bytes)
-        self._written, self._synced = size_bytes, min(self._synced, size_bytes)
+        self._written = size_bytes
+        self._synced = min(self._synced, size_bytes)
         self._begun = self._synced
         if not size_bytes or self._digest.size_bytes > size_bytes:
             # The digest covers discarded bytes. Unless the file is now empty, it is reread in full at the end.

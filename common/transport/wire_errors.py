@@ -41,7 +41,8 @@ def error_from_status(code: str, details: str, trailing: Mapping[str, str], addr
 
     A status with a reason comes from the coordinator. A status without one comes from gRPC, a proxy or a crash.
     """
-    reason, details = trailing.get(REASON_KEY), plain(details, _LONGEST_SENTENCE)  # untrusted text
+    reason = trailing.get(REASON_KEY)
+    details = plain(details, _LONGEST_SENTENCE)  # untrusted text
     if reason is None:
         return _without_reason(code, details, address)
     kind = by_reason(reason)

@@ -22,7 +22,8 @@ def check_shapes(previous: Factors, updates: Sequence[Factors], num_examples: Se
         raise InvalidRequest(f"{len(updates)} updates with {len(num_examples)} num_examples; one each is expected")
     if min(num_examples) < 1:
         raise InvalidRequest(f"num_examples {min(num_examples)}: at least 1 is expected")
-    out_features, in_features = previous.lora_B.shape[0], previous.lora_A.shape[1]
+    out_features = previous.lora_B.shape[0]
+    in_features = previous.lora_A.shape[1]
     for part in parts_of(updates):
         if part.shape != (out_features, in_features):
             raise AdapterMismatch(f"an update has shape {part.shape}, but the layer is {(out_features, in_features)}")

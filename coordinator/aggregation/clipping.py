@@ -48,7 +48,8 @@ class MuonReach:
 
     def of_cores(self, steps: Iterable[int]) -> Matrix:
         """Return the largest root mean square of a core after so many steps, in the unit of `ChangeRule.scale_of`."""
-        plan, unit = self.plan, sqrt(self.rank) * Recipe.core_step * self.plan.learning_rate
+        plan = self.plan
+        unit = sqrt(self.rank) * Recipe.core_step * self.plan.learning_rate
         reach = (core_reach(plan.recipe, plan.muon_step, each, corrects_drift=plan.corrects_drift) for each in steps)
         return np.fromiter(reach, np.float64) / unit
 
@@ -155,7 +156,8 @@ def squares_of(previous: Factors, parts: Sequence[Part], scalings: Sequence[floa
     for found, part, scaling in zip(squares, parts, scalings, strict=True):
         rank = part.rank
         part.read_lora_A(lora_A[:rank])
-        rows, columns = lora_A[:rank] - previous.lora_A[:rank], part.read_lora_B(scratch) - previous.lora_B[:, :rank]
+        rows = lora_A[:rank] - previous.lora_A[:rank]
+        columns = part.read_lora_B(scratch) - previous.lora_B[:, :rank]
         found[:rank] = np.einsum("ij,ij->i", rows, rows)
         found[:rank] += np.einsum("ij,ij->j", columns, columns) / scaling**2
     return squares
@@ -172,9 +174,12 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     reference = changes
     if rule.by_factors and changes.numbers[0]:
         reference = replace(changes, beside=np.zeros_like(changes.beside), numbers=(changes.numbers[0], 0))
-    steps, overall = np.asarray(changes.steps, np.float64), _distances(reference) / rule.learning_rate
+    steps = np.asarray(changes.steps, np.float64)
+    overall = _distances(reference) / rule.learning_rate
     usual = np.array([_usual(rule, overall, steps, client) for client in range(len(steps))])
-    kept, clipped, furthest = KeptFractions(), [], 0.0
+    kept = KeptFractions()
+    clipped = []
+    furthest = 0.0
     for (low, high), distances in _by_partition(changes):
         judged = times = distances / rule.learning_rate / usual
         if rule.muon is not None and (low, high) == NON_LORA:
@@ -186,7 +191,8 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
             judged = np.where(times * usual <= steps, times * rule.muon.slice_rate, times)
         furthest = max(furthest, float(judged.max()))
         for client in np.flatnonzero(judged > rule.times):
-            client_id, share = changes.client_ids[client], 1.0 / float(times[client])
+            client_id = changes.client_ids[client]
+            share = 1.0 / float(times[client])
             clipped.append(Clipped(client_id, low, high, float(times[client])))
             if (low, high) == NON_LORA:
                 kept.beside[client_id] = share

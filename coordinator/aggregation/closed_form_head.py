@@ -86,9 +86,12 @@ def _discriminant(
     statistics: HeadStatistics, recipe: Recipe, *, max_margin: float, confidence: float
 ) -> tuple[Numbers, Numbers] | None:
     """Return the weight [classes, width] and the bias [classes]."""
-    counts, total, is_known = statistics.counts, statistics.counts.sum(), statistics.counts > 0
+    counts = statistics.counts
+    total = statistics.counts.sum()
+    is_known = statistics.counts > 0
     sizes = np.maximum(counts, 1.0)
-    means, center = statistics.sums / sizes[:, None], statistics.sums.sum(axis=0) / total
+    means = statistics.sums / sizes[:, None]
+    center = statistics.sums.sum(axis=0) / total
     scatter = statistics.second_moment - means.T @ statistics.sums
     if np.trace(scatter) <= _MIN_VARIANCE * np.trace(statistics.second_moment):
         return None
@@ -119,7 +122,8 @@ def _calibrated(
     centroids: Numbers, variances: Numbers, counts: Numbers, log_shares: Numbers, max_margin: float
 ) -> tuple[float, float]:
     """Return t and its margin, fitted on records simulated from the classes' Gaussians in whitened coordinates."""
-    shares, freedom = counts / counts.sum(), variances.sum()
+    shares = counts / counts.sum()
+    freedom = variances.sum()
     logits = centroids @ centroids.T - np.sum(centroids**2, axis=1) / 2  # [true class, class], at the class means
     largest = max_margin / (shares @ (np.diag(logits) - logits.mean(axis=1)))
     # New records vary more than those that the head was fitted on, and did not pull their class mean toward themselves.

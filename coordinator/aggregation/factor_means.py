@@ -44,5 +44,6 @@ def without_decomposition(lora_B: Matrix, lora_A: Matrix, base_change: Factors |
 
 def apply_changes(previous: Factors, lora_B: Matrix, lora_A: Matrix) -> MergedModule:
     """Add the given changes to the previous factors and decompose the product into the next global factors."""
-    left, right = previous.lora_B + lora_B, previous.lora_A + lora_A
+    left = previous.lora_B + lora_B
+    right = previous.lora_A + lora_A
     return canonical(truncate_product(left, right, reserve=previous.lora_A.astype(np.float64)))

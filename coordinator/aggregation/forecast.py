@@ -30,7 +30,8 @@ def forecast_collapse(census: Sequence[tuple[int, int]], cohort: int = 0) -> Col
     if not census:
         return CollapseForecast(0, 0, 1.0, 0.0, "no clients yet: nothing to forecast")
     ranks = [rank for rank, _ in census]
-    smallest, largest = min(ranks), max(ranks)
+    smallest = min(ranks)
+    largest = max(ranks)
     if len(ranks) == 1:
         sentence = f"one client so far, of rank {smallest}: nothing to forecast"
         return CollapseForecast(smallest, largest, 1.0, 0.0, sentence)

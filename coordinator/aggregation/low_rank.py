@@ -47,13 +47,17 @@ def truncate_product(left: Matrix, right: Matrix, reserve: Matrix, middle: Matri
     if middle is None:
         # Drop zero-weight directions so that they cost nothing.
         if (used := _used(left)) is not None:
-            left, right = left[:, used], right[used]
+            left = left[:, used]
+            right = right[used]
     else:
         if (used := _used(left)) is not None:
-            left, middle = left[:, used], middle[used]
+            left = left[:, used]
+            middle = middle[used]
         if (used := _used(right.T)) is not None:
-            right, middle = right[used], middle[:, used]
-    columns, rows = _compress(left), _compress(right.T)
+            right = right[used]
+            middle = middle[:, used]
+    columns = _compress(left)
+    rows = _compress(right.T)
     between = columns.core if middle is None else columns.core @ middle
     U, sigma, V = small_svd(between @ rows.core.T, rank)
     sigma = sigma[sigma > _noise_of(columns, rows, middle)]
@@ -74,17 +78,20 @@ def truncate_by_squares(left: Matrix, right: Matrix, reserve: Matrix) -> LowRank
 
     Returns None if this would be less accurate: the last direction is missing or is lost in the rounding of squares.
     """
-    rank, directions = len(reserve), len(right)
+    rank = len(reserve)
+    directions = len(right)
     if not rank <= directions <= min(len(left), right.shape[1]):
         return None
-    columns, rows = left.T @ left, right @ right.T
+    columns = left.T @ left
+    rows = right @ right.T
     try:
         triangle = np.linalg.cholesky(columns).T
     except np.linalg.LinAlgError:
         return None
     across = triangle @ rows
     squares, vectors = np.linalg.eigh(across @ triangle.T)
-    squares, vectors = squares[::-1], vectors[:, ::-1]
+    squares = squares[::-1]
+    vectors = vectors[:, ::-1]
     # Compare with the terms' norms, not just the largest square: updates that cancel leave their rounding errors.
     terms = float(np.sqrt(columns.diagonal()) @ np.sqrt(rows.diagonal()))
     if not squares[rank - 1] * SQUARED**2 > _ROUNDOFF * terms**2:
@@ -104,7 +111,8 @@ def truncate_by_squares(left: Matrix, right: Matrix, reserve: Matrix) -> LowRank
 def small_svd(matrix: Matrix, rank: int) -> tuple[Matrix, Matrix, Matrix]:
     """Return a small matrix's left vectors, singular values and first `rank` right vectors. Vectors are columns."""
     squares, vectors = np.linalg.eigh(matrix @ matrix.T)
-    squares, vectors = squares[::-1], vectors[:, ::-1]
+    squares = squares[::-1]
+    vectors = vectors[:, ::-1]
     if len(squares) >= rank > 0 and squares[rank - 1] > SQUARED**2 * squares[0]:
         # Rounding turns a zero into a square of up to this size.
         values = np.sqrt(np.where(squares > len(squares) * _ROUNDOFF * squares[0], squares, 0.0))
@@ -138,7 +146,8 @@ def captured_share(captured: float, lost: float) -> float:
 
 def product_singular_values(left: Matrix, right: Matrix) -> Matrix:
     """Return all min(m, n, R) singular values of `left @ right` in descending order, with rounding noise set to 0."""
-    columns, rows = _compress(left), _compress(right.T)
+    columns = _compress(left)
+    rows = _compress(right.T)
     sigma = np.linalg.svd(columns.core @ rows.core.T, compute_uv=False)
     return np.where(sigma > _noise_of(columns, rows), sigma, np.float64(0.0))
 

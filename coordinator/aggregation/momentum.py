@@ -40,7 +40,8 @@ class Momentum:
 
     def on_module(self, name: str, merged: MergedModule, previous: Factors) -> MergedModule:
         """Add the momentum term to a module's aggregate, whose lora_A must have orthonormal rows."""
-        earlier, rows = module_in(self.earlier, name), merged.factors.lora_A
+        earlier = module_in(self.earlier, name)
+        rows = merged.factors.lora_A
         change = previous.lora_B @ (previous.lora_A @ rows.T) - earlier.lora_B @ (earlier.lora_A @ rows.T)
         columns = merged.factors.lora_B + self.beta * change.astype(np.float64)
         # Slices are prefixes, so the directions must be orthogonal and sorted by strength again.

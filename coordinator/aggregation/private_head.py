@@ -39,7 +39,8 @@ class NoisedSum:
 
 def read_sum(values: Numbers, variance: float, query: Query, layer: OutputLayer) -> NoisedSum:
     """Split an unmasked sum whose noise has this variance."""
-    matrix, bins = values[:-LENGTH_BINS].reshape(matrix_shape(query, layer)), values[-LENGTH_BINS:]
+    matrix = values[:-LENGTH_BINS].reshape(matrix_shape(query, layer))
+    bins = values[-LENGTH_BINS:]
     is_seen = np.convolve((bins > _VISIBLE * sqrt(variance)) | (bins == bins.max()), np.ones(3), "same") > 0
     is_seen &= np.abs(np.arange(LENGTH_BINS) - bins.argmax()) <= LENGTH_BINS // 8
     weights = np.maximum(bins, 1e-9) * is_seen
@@ -74,7 +75,8 @@ def with_private_head(
     adapter: Adapter, layer: OutputLayer, classes: NoisedSum, used: Whitening, *, target: Target, recipe: Recipe
 ) -> Adapter:
     """Return the adapter with the output layer for the class sums of features that were whitened by `used`."""
-    directions, counts = classes.matrix[:, :-1] / sums.DIRECTION_WEIGHT, classes.matrix[:, -1] / sums.COUNT_WEIGHT
+    directions = classes.matrix[:, :-1] / sums.DIRECTION_WEIGHT
+    counts = classes.matrix[:, -1] / sums.COUNT_WEIGHT
     noise = classes.noise / sums.DIRECTION_WEIGHT, classes.noise / sums.COUNT_WEIGHT
     if layer.num_targets:
         weight, bias = _per_target(directions, counts, noise, target, recipe)
@@ -96,12 +98,14 @@ def _discriminant(
     directions: Numbers, counts: Numbers, noise: tuple[float, float], total: float, recipe: Recipe
 ) -> tuple[Numbers, Numbers]:
     """Return the weight and the bias for whitened directions."""
-    (classes, width), equal = directions.shape, total / len(directions)
+    (classes, width) = directions.shape
+    equal = total / len(directions)
     kept = max(0.0, 1 - noise[1] ** 2 / max(float(np.mean((counts - equal) ** 2)), 1e-30))
     counts = np.maximum(equal + kept * (counts - equal), min(equal, max(0.5, noise[1])))
     overall = _denoised(directions.sum(axis=0, keepdims=True), classes * noise[0] ** 2)[0] / counts.sum()
     offsets = directions - np.outer(counts, overall)
-    lengths, error = np.maximum(np.linalg.norm(offsets, axis=1), 1e-30), width * noise[0] ** 2
+    lengths = np.maximum(np.linalg.norm(offsets, axis=1), 1e-30)
+    error = width * noise[0] ** 2
     # The typical squared length of a class mean, mostly from the classes in which the noise leaves it visible.
     certainty = 1 / (2 / width * (error / counts**2) ** 2 + _TYPICAL_SPREAD**2)
     spread = max(float(np.average((lengths**2 - error) / counts**2, weights=certainty)), _TYPICAL_SPREAD / 100)
@@ -109,7 +113,8 @@ def _discriminant(
     trust = 1 / (1 + (recipe.count_margin * np.hypot(noise[1], 1e-9) / counts) ** 2)
     common = np.average(own, weights=1 - trust + 1e-9)
     means = offsets * ((trust * own + (1 - trust) * common) / lengths)[:, None]
-    weight, shares = means * width / recipe.direction_variance, counts / counts.sum()
+    weight = means * width / recipe.direction_variance
+    shares = counts / counts.sum()
     damping = recipe.private_margin / max(recipe.private_margin, float(shares @ np.sum(weight * means, axis=1)))
     return damping * weight, damping * (np.log(shares) - np.sum(weight * (means / 2 + overall), axis=1))
 
@@ -118,7 +123,8 @@ def _per_target(
     directions: Numbers, counts: Numbers, noise: tuple[float, float], target: Target, recipe: Recipe
 ) -> tuple[Numbers, Numbers]:
     """Return the weight and the bias of a regression, or of each label's log-odds against the other records."""
-    total, width = max(1.0, counts[-1] / sums.TOTAL_WEIGHT), directions.shape[1]
+    total = max(1.0, counts[-1] / sums.TOTAL_WEIGHT)
+    width = directions.shape[1]
     overall = _denoised(directions[-1:], noise[0] ** 2)[0] / sums.TOTAL_WEIGHT / total
     found, unknown = np.split(counts[:-1] / sums.TARGET_WEIGHT, 2)
     offsets = directions[: len(found)] / sums.TARGET_WEIGHT - np.outer(found, overall)
@@ -130,7 +136,8 @@ def _per_target(
     least = min(total / 2, max(0.5, noise[1]))
     known = np.maximum(total - unknown * (unknown > _VISIBLE * noise[1]), 2 * least)
     found = np.clip(found, least, known - least)
-    with_label, without = offsets / found[:, None], -offsets / np.maximum(total - found, least)[:, None]
+    with_label = offsets / found[:, None]
+    without = -offsets / np.maximum(total - found, least)[:, None]
     weight = precision * (with_label - without)
     return weight, np.log(found / (known - found)) - np.sum(weight * ((with_label + without) / 2 + overall), axis=1)
 

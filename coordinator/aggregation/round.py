@@ -217,7 +217,8 @@ def _clipped_stored(job: AggregationJob, run: MapFunction) -> tuple[KeptFraction
     """Compute the fraction of each stored update's change to keep, and the clipping statistics."""
     if job.rule is None:
         return KeptFractions(), NO_CLIPPING
-    spec, names = job.spec, [tensor.name for tensor in job.spec.tensors]
+    spec = job.spec
+    names = [tensor.name for tensor in job.spec.tensors]
     beside = dict(zip(names, run(partial(_square_stored, job, job.rule), names), strict=True))
     changes = Changes(
         client_ids=tuple(entry.client_id for entry in job.inputs),
@@ -239,8 +240,11 @@ def _clipped(
     """Return the clipped updates and the clipping statistics."""
     if rule is None:
         return updates, NO_CLIPPING
-    modules, tensors = sorted(previous.modules.items()), sorted(previous.tensors.items())  # the order of a spec
-    scalings, cores = [update.scaling for update in updates], slice_core_names(previous.modules, previous.tensors)
+    # The order of a spec.
+    modules = sorted(previous.modules.items())
+    tensors = sorted(previous.tensors.items())
+    scalings = [update.scaling for update in updates]
+    cores = slice_core_names(previous.modules, previous.tensors)
     squares = (squares_of(f, parts_of([u.adapter.modules[name] for u in updates]), scalings) for name, f in modules)
     beside = {
         name: square_of(before, [u.adapter.tensors[name] for u in updates]) / rule.scale_of(name, cores) ** 2
@@ -268,8 +272,10 @@ def _summed(parts: Iterable[Matrix], *shape: int) -> Matrix:
 
 
 def _apply_clipping(previous: Adapter, update: EffectiveUpdate, kept: KeptFractions) -> Adapter | MixedRankAdapter:
-    adapter, client_id = update.adapter, update.client_id
-    modules, tensors = adapter.modules, adapter.tensors
+    adapter = update.adapter
+    client_id = update.client_id
+    modules = adapter.modules
+    tensors = adapter.tensors
     if (of_factors := kept.factors.get(client_id)) is not None:
         modules = {name: clipped_factors(f, previous.modules[name], of_factors) for name, f in modules.items()}
     if (of_tensors := kept.beside.get(client_id)) is not None:

@@ -101,17 +101,21 @@ def apply_sum(
     momentum: Momentum | None,
 ) -> AggregationResult:
     """Return the global adapter that follows from an unmasked sum."""
-    ranks, examples = tuple(m.rank for m in mean.members), tuple(m.num_examples for m in mean.members)
+    ranks = tuple(m.rank for m in mean.members)
+    examples = tuple(m.num_examples for m in mean.members)
     spec, rank = (
         (previous.spec, previous.rank)
         if isinstance(previous, Adapter)
         else (previous.layout.spec, previous.layout.rank)
     )
-    shrinkage, merged, tensors = weight_rule(options)(ranks, examples, rank).updates.sum(axis=0), {}, dict[str, Array]()
+    shrinkage = weight_rule(options)(ranks, examples, rank).updates.sum(axis=0)
+    merged = {}
+    tensors = dict[str, Array]()
     with blas().limit(limits=1):
         for name in (module.name for module in spec.modules):
             lora_A, lora_B = (mean.changes[name_of(name)] for name_of in (name_of_lora_A, name_of_lora_B))
-            before, changes = module_in(previous, name), (lora_B * shrinkage, shrinkage[:, None] * lora_A)
+            before = module_in(previous, name)
+            changes = (lora_B * shrinkage, shrinkage[:, None] * lora_A)
             core = mean.changes.get(name_of_core(name))
             module = apply_changes(before, *changes) if core is None else _with_core(name, before, *changes, core)
             merged[name] = module if momentum is None else momentum.on_module(name, module, before)
@@ -128,12 +132,15 @@ def apply_sum(
 
 def _with_core(name: str, previous: Factors, lora_B: Numbers, lora_A: Numbers, core: Numbers) -> MergedModule:
     """Add the changes to the balanced factors from which the sites started, and the mean core to their product."""
-    started, rows = balanced(name, previous), previous.lora_A.astype(np.float64)
-    columns, changed = started.lora_B + lora_B, lora_A.any(axis=1)
+    started = balanced(name, previous)
+    rows = previous.lora_A.astype(np.float64)
+    columns = started.lora_B + lora_B
+    changed = lora_A.any(axis=1)
     along_rows = columns * np.linalg.norm(started.lora_A, axis=1) + core_delta(
         name, previous, core.reshape(len(rows), -1)
     )
-    left, right = np.hstack([along_rows, columns[:, changed]]), np.vstack([rows, lora_A[changed]])
+    left = np.hstack([along_rows, columns[:, changed]])
+    right = np.vstack([rows, lora_A[changed]])
     return canonical(truncate_by_squares(left, right, rows) or truncate_product(left, right, rows))
 
 
@@ -158,16 +165,21 @@ def dequantized(
         changes[name_of_lora_B(module.name)] = np.zeros((module.out_features, global_rank))
     cores = slice_core_names((module.name for module in spec.modules), changes)
     of_cores = sum(weight for name, weight in roster.core_weights.items() if name in arrived) or inf
-    offset, meters, members = 0, np.zeros(len(METERS)), len(roster.members)
+    offset = 0
+    meters = np.zeros(len(METERS))
+    members = len(roster.members)
     for segment, bounds in enumerate(roster.segments):
         count = segment_words(spec, bounds)
         if roster.opens(segment, arrived):
-            words, at = total(segment, offset, count), 0
+            words = total(segment, offset, count)
+            at = 0
             sent = sum(weight for name, weight in roster.weights(segment).items() if name in arrived)
             for piece in pieces_of(spec, bounds):
-                limit, weight = roster.scaled_limit if piece.is_scaled else roster.limit, sent
+                limit = roster.scaled_limit if piece.is_scaled else roster.limit
+                weight = sent
                 if piece.name in cores:
-                    limit, weight = roster.core_limit * layer_factor(piece.name), of_cores
+                    limit = roster.core_limit * layer_factor(piece.name)
+                    weight = of_cores
                 numbers = from_words(words[at : at + piece.count], limit=limit, members=members) / weight
                 changes[piece.name][slice(*piece.rows), slice(*piece.columns)] = numbers.reshape(piece.shape)
                 at += piece.count
@@ -189,7 +201,8 @@ def wide_total(inputs: MaskedInputs, count: int) -> WideWords:
 
 def wide_totals(inputs: MaskedInputs, sizes: Sequence[int]) -> dict[int, WideWords]:
     """Unmask those segments of a 64-bit sum that may be unmasked, given the number of words in each."""
-    unmasking, opened = _Unmasking(inputs), (n for n in range(len(sizes)) if inputs.roster.opens(n, inputs.vectors))
+    unmasking = _Unmasking(inputs)
+    opened = (n for n in range(len(sizes)) if inputs.roster.opens(n, inputs.vectors))
     return {n: unmasking.total(n, sum(sizes[:n]), sizes[n], np.uint64) for n in opened}
 
 

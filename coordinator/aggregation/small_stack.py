@@ -32,10 +32,12 @@ def factors_of(entries: Sequence[WeightedPart]) -> Product:
     """Stack [B_k] and [diag(v_k) A_k], omitting directions of weight zero."""
     out_features, in_features = entries[0].part.shape
     used = [np.flatnonzero(entry.weights) for entry in entries]
-    left, right = np.empty((out_features, sum(map(len, used)))), np.empty((sum(map(len, used)), in_features))
+    left = np.empty((out_features, sum(map(len, used))))
+    right = np.empty((sum(map(len, used)), in_features))
     at = 0
     for entry, kept, (lora_A, lora_B) in zip(entries, used, _read(entries), strict=True):
-        end, chosen = at + len(kept), kept if len(kept) < len(entry) else slice(None)  # a slice avoids a copy
+        end = at + len(kept)
+        chosen = kept if len(kept) < len(entry) else slice(None)  # a slice avoids a copy
         left[:, at:end] = lora_B[:, chosen]
         np.multiply(lora_A[chosen], entry.weights[chosen, None], out=right[at:end])
         at = end
@@ -45,16 +47,18 @@ def factors_of(entries: Sequence[WeightedPart]) -> Product:
 def changes_of(entries: Sequence[WeightedPart], previous: Factors, weights: Matrix) -> Product:
     """Stack [B | D_k], M and [A ; E_k]. `weights` are the weights of the previous global adapter's directions."""
     out_features, in_features = entries[0].part.shape
-    rank, directions = previous.rank, previous.rank + sum(map(len, entries))
-    left, middle, right = (
-        np.empty((out_features, directions)),
-        np.zeros((directions,) * 2),
-        np.empty((directions, in_features)),
-    )
-    left[:, :rank], middle[:rank, :rank], right[:rank] = previous.lora_B, np.diag(weights), previous.lora_A
+    rank = previous.rank
+    directions = previous.rank + sum(map(len, entries))
+    left = np.empty((out_features, directions))
+    middle = np.zeros((directions,) * 2)
+    right = np.empty((directions, in_features))
+    left[:, :rank] = previous.lora_B
+    middle[:rank, :rank] = np.diag(weights)
+    right[:rank] = previous.lora_A
     at = rank
     for entry, (lora_A, lora_B) in zip(entries, _read(entries), strict=True):
-        first, end = np.arange(len(entry)), at + len(entry)
+        first = np.arange(len(entry))
+        end = at + len(entry)
         own = at + first
         np.subtract(lora_B, left[:, : len(entry)], out=left[:, at:end])
         np.subtract(lora_A, right[: len(entry)], out=right[at:end])
@@ -68,7 +72,8 @@ def _read(entries: Sequence[WeightedPart]) -> Iterator[tuple[Array, Array]]:
     """Yield each client's lora_A and lora_B, in buffers that the next iteration overwrites."""
     out_features, in_features = entries[0].part.shape
     largest = max(map(len, entries))
-    rows, scratch = np.empty((largest, in_features), np.float32), np.empty(out_features * largest, np.float32)
+    rows = np.empty((largest, in_features), np.float32)
+    scratch = np.empty(out_features * largest, np.float32)
     for entry in entries:
         entry.part.read_lora_A(rows[: len(entry)])
         yield rows[: len(entry)], entry.part.read_lora_B(scratch)

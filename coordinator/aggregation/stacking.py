@@ -83,7 +83,8 @@ def truncated_stack(
     parts = parts_of(updates)
     weights = rule([part.rank for part in parts], num_examples, previous.rank)
     entries = [WeightedPart(part, share[: part.rank]) for part, share in zip(parts, weights.updates, strict=True)]
-    reserve, check = previous.lora_A.astype(np.float64), partial(check_finite, updates)
+    reserve = previous.lora_A.astype(np.float64)
+    check = partial(check_finite, updates)
     iterates = is_large(sum(part.rank for part in parts), parts[0].shape, previous.rank)
     keeps_previous = bool(weights.previous.any())
     if core_change is not None or (iterates and keeps_previous):

@@ -38,7 +38,9 @@ class Leadership:
         self._heard_at = self._tried_at = time.monotonic()
         self._others_at = -_REMEMBERED_SECONDS
         self._failure: Exception | None = None
-        self._confirming, self._confirmed_at, self._last_error = asyncio.Lock(), -math.inf, ""
+        self._confirming = asyncio.Lock()
+        self._confirmed_at = -math.inf
+        self._last_error = ""
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._renew_loop, name="first place", daemon=True)
         self._thread.start()
@@ -121,5 +123,6 @@ class Leadership:
                 return
             self._heard_at = time.monotonic()
             if self.others:
-                self._others_at, self._had_others = self._heard_at, True
+                self._others_at = self._heard_at
+                self._had_others = True
             self._has_lost_standby = self._had_others and not self.others

@@ -116,7 +116,8 @@ class LeaderCandidate:
         asked_at = time.monotonic()
         try:
             answer = await self._run_watched(query)
-            self._refusal, self._waits_since = _ON_STANDBY, min(self._waits_since, asked_at)
+            self._refusal = _ON_STANDBY
+            self._waits_since = min(self._waits_since, asked_at)
             return answer
         except (TooBusy, Unavailable) as error:
             self._refusal = _DATABASE_UNREACHABLE
@@ -147,8 +148,11 @@ class LeaderCandidate:
     def _start_term(self, term: Term) -> tuple[Path, StateLock, Replayed]:
         """Start the term, and return its state folder, the folder's lock and the replayed state."""
         self._journal.serve_in(term.number)
-        config, replayed = self._config, replay(self._config.name, self._journal)  # other writers are now fenced
-        state, has_store, keep_rounds = replayed.state, bool(config.store.blobs), config.store.keep_rounds
+        config = self._config
+        replayed = replay(self._config.name, self._journal)  # other writers are now fenced
+        state = replayed.state
+        has_store = bool(config.store.blobs)
+        keep_rounds = config.store.keep_rounds
         folder, lock = enter(config.state_dir, term.folder, term.number, state, keep_rounds, has_store=has_store)
         if folder != config.state_dir / term.folder:
             self._leader_lock.move(term.number, "" if folder == config.state_dir else folder.name)
@@ -156,7 +160,8 @@ class LeaderCandidate:
         return folder, lock, replayed
 
     async def _wait(self, stopping: asyncio.Event) -> Term | None:
-        server, healthy = grpc.aio.server(), health.aio.HealthServicer()
+        server = grpc.aio.server()
+        healthy = health.aio.HealthServicer()
         await healthy.set("", health_pb2.HealthCheckResponse.NOT_SERVING)
         health_pb2_grpc.add_HealthServicer_to_server(healthy, server)
         server.add_generic_rpc_handlers((_RejectAllHandler(lambda: self._refusal),))
@@ -188,7 +193,8 @@ async def unless_stopped(
     stopping: asyncio.Event, work: Awaitable[_T | None], leadership: Leadership | None = None
 ) -> _T | None:
     """Return the work's result, or None as soon as `stopping` is set. Raises NotLeader if the leadership is lost."""
-    task, stopped = asyncio.ensure_future(work), asyncio.create_task(stopping.wait())
+    task = asyncio.ensure_future(work)
+    stopped = asyncio.create_task(stopping.wait())
     lost = None if leadership is None else asyncio.create_task(leadership.watch())
     waiting = {each for each in (task, stopped, lost) if each is not None}
     try:

@@ -546,7 +546,9 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
 def _evaluated(state: State, event: EvaluationClosed) -> State:
     if state.open is not None and state.open.quantity:
         return _without_round(replace(state, audits=(*state.audits, event.audit_in(state))))
-    latest, rules, secure = state.record_of(state.round), state.known_rules, event.secure or SecureSum()
+    latest = state.record_of(state.round)
+    rules = state.known_rules
+    secure = event.secure or SecureSum()
     assert latest is not None, "an evaluation closed, but there is no adapter"  # noqa: S101
     record = replace(latest, evaluations=event.evaluations_in(state), evaluated_at=event.evaluated_at)
     record = replace(record, pooled=event.pooled, sums=event.sums, withheld=secure.withheld)
@@ -572,8 +574,10 @@ def _rolled_back(state: State, event: RolledBack) -> State:
         ended = SecureSum("there is no secure sum: a rollback ended it") if state.open.roster_size else None
         state = _evaluated(state, EvaluationClosed(event.at, secure=ended))
     state = with_retraining(state, event.retraining) if event.retraining else state
-    before, state = state.adapter_round, _changed(state, event.change)
-    target, kept = state.record_of(state.adapter_round), state.lineage_of(state.adapter_round)
+    before = state.adapter_round
+    state = _changed(state, event.change)
+    target = state.record_of(state.adapter_round)
+    kept = state.lineage_of(state.adapter_round)
     if target is not None and target.number != before:
         state = replace(
             state,

@@ -33,7 +33,8 @@ def explain(state: State, now: float) -> str:
 
 def explain_no_best(state: State) -> str:
     """Explain why there is no best adapter. Call this only if there is none."""
-    rules, evaluated = state.known_rules, state.newest_evaluated
+    rules = state.known_rules
+    evaluated = state.newest_evaluated
     if not rules.evaluate_every:
         return "there is no best adapter: rounds.evaluate_every is 0, so no round is evaluated"
     if evaluated is None:
@@ -93,7 +94,8 @@ def _between_rounds(state: State, now: float) -> str:
         # After a divergence, resuming would only diverge again.
         first = "`raflora set training.learning_rate=RATE` with a lower rate, then " * has_paused_for_divergence(state)
         return f"paused before {what}{why}; run {first}`raflora resume` to continue"
-    here, needed = len(state.training_clients), state.known_rules.min_clients
+    here = len(state.training_clients)
+    needed = state.known_rules.min_clients
     if is_waiting_for_members(state):
         left = _format_duration(max(0.0, state.rejoin_until - now))
         return f"waiting up to {left} for {_named(state.missing_members)} from the last round; {here} are active"
@@ -153,7 +155,8 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
             f"at most {_format_duration(left)} more{waiting}"
         )
     if opened.step is not MaskedStep.WORK:
-        fewest, what = needed(state.known_rules, opened), ANSWERS[opened.step]
+        fewest = needed(state.known_rules, opened)
+        what = ANSWERS[opened.step]
         away = [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]
         gone = f"; lost: {', '.join(away[:3])}" if away else ""
         return f"round {opened.number} is trained; {opened.tally.done} of at least {fewest} {what}{waiting}{gone}"

@@ -52,9 +52,11 @@ class EvaluationClosed:
 
     def evaluations_in(self, state: State) -> tuple[tuple[str, int, Evaluation], ...]:
         """Return the open round's evaluations as its record keeps them."""
-        found, counted = [], set(self.secure.counted if self.secure else ())
+        found = []
+        counted = set(self.secure.counted if self.secure else ())
         for assignment, result in _evaluated(state):
-            name, status = assignment.client_id, result.counts_status
+            name = assignment.client_id
+            status = result.counts_status
             status = CountsStatus.NOT_SUMMED.value if status == CountsStatus.SUMMED and name not in counted else status
             kept = replace(result, counts="", sums={}, counts_status=status, is_copy=name in self.copies)
             has_withdrawn = state.clients[name].membership is Membership.WITHDRAWN  # during the secure sum
@@ -70,7 +72,8 @@ def max_count_bytes(state: State) -> int:
 
 def copies_in(state: State) -> tuple[str, ...]:
     """Return the clients that evaluated on the same records as another. One with counts and the highest rank counts."""
-    seen, copies = set[tuple[str, bool, int]](), list[str]()
+    seen = set[tuple[str, bool, int]]()
+    copies = list[str]()
     for assignment, result in sorted(_evaluated(state), key=lambda both: (not both[1].counts, -both[0].rank)):
         data = state.clients[assignment.client_id].profile.data
         if data is not None and data.test_digest:

@@ -15,7 +15,8 @@ def updates_in(state: State, number: int) -> Mapping[str, int]:
 
 def statistics_in(state: State, number: int) -> frozenset[str]:
     """Return the clients whose head statistics are in a round's adapter, or in a head that it was trained below."""
-    lineage, since = state.lineage_of(number), state.head.since if state.head else {}
+    lineage = state.lineage_of(number)
+    since = state.head.since if state.head else {}
     found = {name for name, last_without in since.items() if not number or number > last_without}
     for each in state.retrainings:
         newest = max((one for one in lineage if one <= each.after_round), default=0)
@@ -39,10 +40,14 @@ def audit_of(state: State, number: int) -> Audit | None:
 
 def privacy_record(state: State, number: int) -> PrivacyRecord:
     """Return the record of a round's adapter, with every site whose data it holds or that has withdrawn."""
-    updates, in_head, audit = updates_in(state, number), statistics_in(state, number), audit_of(state, number)
-    sites, tested = [], set(audit.tested if audit else ())
+    updates = updates_in(state, number)
+    in_head = statistics_in(state, number)
+    audit = audit_of(state, number)
+    sites = []
+    tested = set(audit.tested if audit else ())
     for name, client in sorted(state.clients.items()):
-        has_withdrawn, claim = client.membership is Membership.WITHDRAWN, client.profile.privacy
+        has_withdrawn = client.membership is Membership.WITHDRAWN
+        claim = client.profile.privacy
         budget = (claim.epsilon, claim.delta, claim.unit, claim.shares_noise) if claim else (None, None, "", False)
         if updates.get(name) or name in in_head or has_withdrawn:
             sites.append(

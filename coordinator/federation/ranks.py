@@ -109,7 +109,8 @@ def _from_table(rules: Rules, client_id: str, profile: Profile) -> Grant:
 
 def _from_hardware(rules: Rules, profile: Profile) -> Grant:
     """Grant the highest level that fits the measured memory, or the lowest if none fits or the memory is unknown."""
-    highest, levels = min(profile.max_rank, rules.global_rank), sorted(rules.rank_levels)
+    highest = min(profile.max_rank, rules.global_rank)
+    levels = sorted(rules.rank_levels)
     allowed = [level for level in levels if level <= highest]
     if not allowed:
         return _bounded(Grant(levels[0], f"hardware: the smallest level is {levels[0]}"), rules, profile)

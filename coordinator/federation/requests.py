@@ -331,7 +331,8 @@ Request: TypeAlias = (
 
 def check_join(request: Join) -> None:
     """Raise InvalidRequest if a join request is invalid regardless of the federation's state."""
-    whose, profile = f"client {request.client_id[:80]!r}", request.profile
+    whose = f"client {request.client_id[:80]!r}"
+    profile = request.profile
     if not _CLIENT_ID.fullmatch(request.client_id):
         raise InvalidRequest(f"{whose}: a client id is 1 to 100 letters, digits, dots, dashes or underscores")
     if not _ENROL_KEY.fullmatch(request.enrol_key):

@@ -181,7 +181,8 @@ class OpenRound:
     def with_assignment(self, assignment: Assignment) -> "OpenRound":
         """Return a copy with one assignment replaced."""
         place = self._places[assignment.client_id]
-        before, after = self.assignments[:place], self.assignments[place + 1 :]
+        before = self.assignments[:place]
+        after = self.assignments[place + 1 :]
         changed = replace(self, assignments=(*before, assignment, *after))
         # Update the tally incrementally. Recounting on every request would make a round quadratic in its cohort size.
         replaced = Tally.of([self.assignments[place]])

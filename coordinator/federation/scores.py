@@ -91,7 +91,8 @@ def best_after(
     """
     best = _by_fallback(best, record, stopping, history)
     stopping = rules_in_force(stopping, best, record)
-    value, evaluations_since = counted_value(record, stopping), 0
+    value = counted_value(record, stopping)
+    evaluations_since = 0
     if isnan(value):
         return best
     if best is not None and _is_comparable(best, stopping):
@@ -114,7 +115,9 @@ def best_after(
 
 def best_after_rollback(state: State, stored: Set[int], before: int) -> Best | None:
     """Return the best of the `stored` rounds that are not discarded. `before` had the global adapter until now."""
-    best, rules, records = state.best, state.known_rules, state.kept_history
+    best = state.best
+    rules = state.known_rules
+    records = state.kept_history
     if best is not None and best.round and state.history[best.round - 1].is_discarded:
         best = None
     candidates = stored if best is None else stored - {0} - state.lineage_of(before)  # it has beaten those

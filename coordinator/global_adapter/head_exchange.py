@@ -47,7 +47,8 @@ def compute_head(command: SumStatistics, manifest: Manifest, blobs: FileBlobs) -
 
     Raises NoHead, CorruptStore if a blob changed on disk, or InvalidRequest if a secure sum is invalid.
     """
-    layout, masked = manifest.statistics_layout, command.masked
+    layout = manifest.statistics_layout
+    masked = command.masked
     if masked and command.query:
         return _private_head(command, masked, manifest, blobs)
     stored = StatisticsLayout(layout.layer, is_sum=True)
@@ -69,7 +70,8 @@ def summed(statistics: Iterator[HeadStatistics]) -> tuple[HeadStatistics, float]
     total = next(statistics)
     impurities = site_impurity(total.counts)
     for each in statistics:
-        total, impurities = total + each, impurities + site_impurity(each.counts)
+        total = total + each
+        impurities = impurities + site_impurity(each.counts)
     return total, impurities
 
 
@@ -81,7 +83,8 @@ def publication(
     recipe: Recipe = FIRST,
 ) -> PublishHead:
     """Return the request that publishes a head. `digests` are those of the adapter and of the running sum."""
-    impurities, missing = command.site_impurities + new_impurities, int(np.sum(total.counts == 0))
+    impurities = command.site_impurities + new_impurities
+    missing = int(np.sum(total.counts == 0))
     return PublishHead(command.attempt, *digests, missing, impurities, skew_factor(impurities, total.counts, recipe))
 
 
@@ -89,7 +92,8 @@ def solve_head(
     command: SumStatistics, previous: Adapter, sums: tuple[HeadStatistics, float], manifest: Manifest
 ) -> Adapter:
     """Return the adapter with the head for the sum of all statistics and the new sites' impurities. Raises NoHead."""
-    total, site_impurities = sums[0], command.site_impurities + sums[1]
+    total = sums[0]
+    site_impurities = command.site_impurities + sums[1]
     records = sum(each.update.num_examples for each in command.inputs)
     if not command.statistics_digest and total.counts.sum() < MIN_COVERAGE * records:
         raise NoHead(
@@ -99,7 +103,8 @@ def solve_head(
     layer = manifest.closed_form_layer
     assert layer is not None, "the federation has no closed-form head"  # noqa: S101
     recipe = manifest.recipe
-    skew, target = skew_factor(site_impurities, total.counts, recipe), task_spec(manifest.model.task).target
+    skew = skew_factor(site_impurities, total.counts, recipe)
+    target = task_spec(manifest.model.task).target
     try:
         if layer.num_targets:
             adapter = with_ridge_head(previous, layer, total, of_labels=target is Target.LABEL_SET, recipe=recipe)
@@ -145,9 +150,11 @@ def _unmasked(closed: OpenRound, manifest: Manifest, blobs: FileBlobs) -> tuple[
     """Unmask a secure sum and check it, since no member's statistics could be checked."""
     for each in closed.contributions:
         blobs.verify(each.update.digest)
-    inputs, layout = inputs_of(manifest, closed, blobs), manifest.statistics_layout
+    inputs = inputs_of(manifest, closed, blobs)
+    layout = manifest.statistics_layout
     total, impurities = from_secure_sum(from_wide_words(wide_total(inputs, layout.num_words)), layout)
-    num_examples, members = sum(inputs.roster.member(name).num_examples for name in inputs.vectors), len(inputs.vectors)
+    num_examples = sum(inputs.roster.member(name).num_examples for name in inputs.vectors)
+    members = len(inputs.vectors)
     whose = f"the secure sum of the head statistics of {members} sites"
     check_statistics(total, max_count_of(manifest.model.task, num_examples), whose, error=members * STEP / 2)
     if not 0 <= impurities <= total.counts.sum():

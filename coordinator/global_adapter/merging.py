@@ -130,7 +130,8 @@ def merge(
     Raises CorruptStore if a blob changed on disk, NotFinite if the result is not finite, and AdapterDiverged if its
     values are too large.
     """
-    started, train_loss = time.perf_counter(), None
+    started = time.perf_counter()
+    train_loss = None
     try:
         if command.masked is None:
             aggregated = _aggregate_unmasked(command, manifest, levels, blobs, pool, rule=rule)
@@ -185,7 +186,8 @@ def finish_round(
 
 def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> float:
     """Return the root mean square by which a round changed the adapted layers' outputs, for inputs of unit variance."""
-    rank, square = manifest.adapter.global_rank, 0.0
+    rank = manifest.adapter.global_rank
+    square = 0.0
     layout = Layout(manifest.trained_spec, rank)
     for module in manifest.spec.modules:
         if manifest.trained_parts is TrainedParts.CORE:
@@ -193,8 +195,10 @@ def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> flo
             moved = manifest.scaling(rank) * (adapter.tensors[name] - read_tensor(previous, layout, name))
             square += float(np.vdot(moved, moved))
         else:
-            new, old = adapter.modules[module.name], read_module(previous, layout, module.name)
-            left, right = np.hstack([new.lora_B, -old.lora_B]), np.vstack([new.lora_A, old.lora_A])
+            new = adapter.modules[module.name]
+            old = read_module(previous, layout, module.name)
+            left = np.hstack([new.lora_B, -old.lora_B])
+            right = np.vstack([new.lora_A, old.lora_A])
             square += float(np.vdot(left.T @ left, right @ right.T))
     return round(sqrt(max(0.0, square) / sum(module.out_features for module in manifest.spec.modules)), 3)
 
@@ -277,7 +281,8 @@ def _magnitudes(adapter: Adapter, manifest: Manifest, ranks: Iterable[int]) -> I
 
 def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     """Return the clipping rule for the open round, or None if updates are not clipped."""
-    times, opened = manifest.aggregation.max_change, state.open
+    times = manifest.aggregation.max_change
+    opened = state.open
     if times is None or opened is None:
         return None
     plan = manifest.plan(opened.number, "", num_rounds=opened.num_rounds, head=state.head, training=opened.training)

@@ -41,13 +41,15 @@ class Unmasked:
 
 def sum_request(manifest: Manifest, state: State, opened: OpenRound, whitening: bytes = b"") -> SumRequest:
     """Return what the open round asks of every site. `whitening` is what the head's earlier sums have given."""
-    left, every = max(0, opened.num_rounds - opened.number), state.known_rules.evaluate_every
+    left = max(0, opened.num_rounds - opened.number)
+    every = state.known_rules.evaluate_every
     if opened.kind is Kind.TRAIN:
         return SumRequest(Query.GRADIENTS, 1 / (left + 1))
     if opened.kind is Kind.EVALUATE:
         later = -(-opened.num_rounds // every) - opened.number // every if left and every else 0
         return SumRequest(Query.TEST, 1 / (later + 1))
-    sites, query = [state.clients[each.client_id] for each in opened.assignments], Query(state.head_query)
+    sites = [state.clients[each.client_id] for each in opened.assignments]
+    query = Query(state.head_query)
     signal = signal_of_head(_layer_of(manifest), manifest.model.task, *announced(sites))
     return SumRequest(query, head_shares(manifest.recipe, signal)[HEAD_QUERIES.index(query)], whitening)
 
@@ -73,9 +75,11 @@ def expected_gain(layer: OutputLayer, task: str, records: int, variance: float) 
 
 def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, total: Unmasked) -> tuple[Adapter, bytes]:
     """Return the adapter and the whitening after one of the head's sums. Only the last changes the adapter."""
-    layer, recipe = _layer_of(manifest), manifest.recipe
+    layer = _layer_of(manifest)
+    recipe = manifest.recipe
     found = private_head.read_sum(total.values, total.variance, request.query, layer)
-    used, target = Whitening.from_bytes(request.whitening, layer.num_features), task_spec(manifest.model.task).target
+    used = Whitening.from_bytes(request.whitening, layer.num_features)
+    target = task_spec(manifest.model.task).target
     with blas().limit(limits=1):
         if request.query is Query.CLASSES:
             return private_head.with_private_head(
@@ -88,8 +92,12 @@ def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, to
 
 def step_of(manifest: Manifest, opened: OpenRound, total: Unmasked) -> MaskedSum:
     """Return the change of the cores: a step against the sum of the gradients, whose own length does not matter."""
-    rank, modules, recipe = manifest.adapter.global_rank, manifest.spec.modules, manifest.recipe
-    values, (logs, count), noise = total.values[:-2], total.values[-2:], sqrt(total.variance)
+    rank = manifest.adapter.global_rank
+    modules = manifest.spec.modules
+    recipe = manifest.recipe
+    values = total.values[:-2]
+    (logs, count) = total.values[-2:]
+    noise = sqrt(total.variance)
     # One standard deviation of the noise is added, so that an error in the slope rather shortens the step.
     slope = exp(MAX_LOG_SLOPE * min(1.0, max(-1.0, (logs + noise) / max(count, noise, SLOPE_WEIGHT))))
     signal = step_signal(

@@ -143,11 +143,14 @@ class Publisher:
 
         Also exports the latest adapter again once its evaluation has given it a temperature, or a test a result.
         """
-        engine, version, swept = self._context.engine, -1, 1
+        engine = self._context.engine
+        version = -1
+        swept = 1
         changes = len(engine.state.changes)
         while not engine.is_stopping:
             version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
-            attempt, has_changed = engine.state.attempt, len(engine.state.changes) > changes
+            attempt = engine.state.attempt
+            has_changed = len(engine.state.changes) > changes
             changes = len(engine.state.changes)
             if (attempt > 1 and attempt != swept) or has_changed or self._context.blobs.is_behind:
                 await self.sweep_if_possible()
@@ -171,7 +174,9 @@ class Publisher:
         """Export the best adapter once at startup and whenever it changes. Runs until stopped."""
         if self._on_best is None:
             return
-        engine, version, exported = self._context.engine, -1, ("", 0)
+        engine = self._context.engine
+        version = -1
+        exported = ("", 0)
         while not engine.is_stopping:
             version = await engine.wait_for_change(version, _MAX_WAIT_SECONDS)
             best = engine.state.best
@@ -182,10 +187,8 @@ class Publisher:
                 await self._export(self._on_best, best.round, best.adapter_digest)
 
     async def _publish_round(self, command: Aggregate) -> None:
-        wait, what = (
-            self._context.retry_while_storage_is_blocked,
-            f"round {command.number} is closed but not yet published",
-        )
+        wait = self._context.retry_while_storage_is_blocked
+        what = f"round {command.number} is closed but not yet published"
         merged = await wait(what, lambda: self._merge(command))
         if merged is not None:
             with self._context.slices.holding(merged.adapter_digest, merged.adapter):
@@ -194,7 +197,8 @@ class Publisher:
 
     async def _publish_head(self, command: SumStatistics) -> None:
         """Compute and publish the head, or end the exchange with a reason."""
-        context, engine = self._context, self._context.engine
+        context = self._context
+        engine = self._context.engine
         if command not in pending(engine.state):  # aborted while waiting for storage
             return
         compute = compute_head if command.inputs else restore_head
@@ -225,7 +229,8 @@ class Publisher:
 
     async def _merge(self, command: Aggregate) -> MergedRound | None:
         context = self._context
-        manifest, state = context.known_manifest, context.engine.state
+        manifest = context.known_manifest
+        state = context.engine.state
         rule = change_rule(manifest, state)
         merging = partial(merge, command, manifest, state.rank_levels, context.blobs, rule=rule)
         if command not in pending(state):  # aborted while waiting for storage
@@ -279,13 +284,15 @@ class Publisher:
     @property
     def _newest(self) -> tuple[int, int, float | None, int]:
         """The latest round, the global adapter's round, its temperature, and a count of changes to its record."""
-        state, manifest = self._context.engine.state, self._context.manifest
+        state = self._context.engine.state
+        manifest = self._context.manifest
         temperature = temperature_of(manifest, state, state.adapter_round) if manifest else None
         return state.round, state.adapter_round, temperature, state.round and self._records
 
     async def _export_newest(self, export: Callable[[PublishedAdapter], None]) -> None:
         async with self._exporting:
-            context, state = self._context, self._context.engine.state
+            context = self._context
+            state = self._context.engine.state
             if self._newest == self._exported:
                 return
             self._exported = self._newest
@@ -293,14 +300,16 @@ class Publisher:
                 await self._export(export, state.adapter_round, state.adapter_digest)
 
     async def _export(self, export: Callable[[PublishedAdapter], None], number: int, digest: str) -> None:
-        context, manifest = self._context, self._context.known_manifest
+        context = self._context
+        manifest = self._context.known_manifest
         try:
             read = await context.on_disk(read_global_adapter, context.blobs, manifest, digest)
             adapter = await context.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
             state = context.engine.state
             used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
-            num_rounds, protection = state.known_rules.num_rounds, protection_of(manifest, state)
+            num_rounds = state.known_rules.num_rounds
+            protection = protection_of(manifest, state)
             published = PublishedAdapter(
                 adapter,
                 manifest,

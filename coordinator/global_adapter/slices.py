@@ -239,7 +239,8 @@ class Slices:
             del self._read[digest]
 
     def _make(self, adapter: Adapter, part: "_SliceKey") -> BlobReference:
-        manifest, rank = self._manifest, part.rank
+        manifest = self._manifest
+        rank = part.rank
         if part.is_as_lora:
             sliced = slice_adapter(published_form(manifest, adapter), rank, scaling=manifest.scaling(rank))
         else:

@@ -43,7 +43,8 @@ class GivenAdapter:
     def start_of(self, task: str) -> WarmStart:
         """Return what is known of a warm start from this adapter before the federation's layers are."""
         spec = task_spec(task)
-        template, is_reference = self.chat_template if spec.is_language_model else "", spec.target is Target.PREFERENCE
+        template = self.chat_template if spec.is_language_model else ""
+        is_reference = spec.target is Target.PREFERENCE
         return WarmStart(self.digest, self.factors.rank, 0.0, False, (), template, is_reference)
 
 
@@ -52,7 +53,8 @@ AdapterReader: TypeAlias = Callable[[Path], GivenAdapter]
 
 def check_given(given: GivenAdapter, config: CoordinatorConfig) -> None:
     """Raise ConfigError if the adapter is not the pinned one, or was trained on another base model."""
-    pinned, model = config.adapter.initial_digest, config.model
+    pinned = config.adapter.initial_digest
+    model = config.model
     if pinned not in ("", given.digest):
         raise ConfigError(
             f"adapter.initial_digest: {pinned[:12]}, but the weights in {given.name} are {given.digest[:12]}; restore "
@@ -143,7 +145,9 @@ def _check_layers(given: GivenAdapter, manifest: Manifest) -> None:
 
 def _head(given: GivenAdapter, manifest: Manifest) -> tuple[dict[str, Array], tuple[str, ...]]:
     """Return the given fully trained tensors in the federation's class order, and the classes that they lacked."""
-    tensors, labels, added = dict(given.factors.tensors), manifest.model.labels, tuple[str, ...]()
+    tensors = dict(given.factors.tensors)
+    labels = manifest.model.labels
+    added = tuple[str, ...]()
     layer = output_layer_of(manifest.spec, len(labels))
     if layer is not None and (weight := tensors.get(f"{layer.name}.weight")) is not None:
         known = given.labels or labels[: len(weight)]
@@ -154,7 +158,8 @@ def _head(given: GivenAdapter, manifest: Manifest) -> tuple[dict[str, Array], tu
                 f"{len(labels)}; list the adapter's classes first, followed by any new ones"
             )
         rows = {label: index for index, label in enumerate(known)}
-        order, added = [rows.get(label, len(known)) for label in labels], tuple(c for c in labels if c not in rows)
+        order = [rows.get(label, len(known)) for label in labels]
+        added = tuple(c for c in labels if c not in rows)
         kept = [index for index in order if index < len(known)]
         for name in tensors.keys() & {f"{layer.name}.weight", f"{layer.name}.bias"}:
             # A new class gets the mean logit of the others, so it is never predicted before it is trained.
@@ -172,7 +177,8 @@ def _head(given: GivenAdapter, manifest: Manifest) -> tuple[dict[str, Array], tu
 
 def _cores(given: GivenAdapter, manifest: Manifest) -> tuple[dict[str, Array], float]:
     """Return the projections of the given layers onto the fixed bases, and the energy in them."""
-    rank, cores = manifest.adapter.global_rank, {}
+    rank = manifest.adapter.global_rank
+    cores = {}
     for module in manifest.spec.modules:
         if (factors := given.factors.modules.get(module.name)) is not None:
             fixed = directions(module, rank)

@@ -87,7 +87,8 @@ def new_authority(federation: str, now: Callable[[], float]) -> Authority:
 def load_authority(folder: Path, now: Callable[[], float]) -> Authority:
     """Load the CA that `raflora init` created. Raises ConfigError if it is missing or invalid."""
     try:
-        certificate, key = (folder / CERTIFICATE_FILE).read_bytes(), (folder / KEY_FILE).read_bytes()
+        certificate = (folder / CERTIFICATE_FILE).read_bytes()
+        key = (folder / KEY_FILE).read_bytes()
         found = x509.load_pem_x509_certificate(certificate).public_key()
         fits = found == private_key(key).public_key()
     except FileNotFoundError:

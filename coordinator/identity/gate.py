@@ -41,7 +41,8 @@ class Gate:
 
     def check(self, certificate: Certificate) -> None:
         """Check that a certificate is still valid. TLS checks the dates only on connect, and never the registry."""
-        now, subject = self._now(), certificate.subject
+        now = self._now()
+        subject = certificate.subject
         if now >= certificate.not_after:
             refusal = BadJoinToken if subject.role is Role.JOIN else NotAuthenticated
             raise refusal(f"{subject}: the certificate has expired; renew it, or ask the operator for a join token")

@@ -55,7 +55,8 @@ def _own_authority(identity: IdentityConfig, now: Callable[[], float]) -> Securi
             f"server.identity.folder: other users on this machine can access {identity.folder}, "
             f"which holds the CA's private key; run chmod 700 {identity.folder}"
         )
-    registry, seconds = Registry(identity.folder), identity.certificate_days * DAY_SECONDS
+    registry = Registry(identity.folder)
+    seconds = identity.certificate_days * DAY_SECONDS
     return Security(
         "mutual TLS: every caller presents a certificate from this federation's own CA",
         IssuedCertificates(authority, identity.names, seconds),

@@ -54,7 +54,8 @@ class WatchedCertificates:
         """Read the files. Raises ConfigError if they cannot be used."""
         self._tls = tls
         self._lock = threading.Lock()
-        self._mark, self._pem = self._marks(), _checked(tls)
+        self._mark = self._marks()
+        self._pem = _checked(tls)
 
     def __call__(self) -> Pem:
         """Return the current certificate, reloading the files first if they have changed."""

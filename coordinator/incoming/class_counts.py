@@ -16,7 +16,8 @@ def with_counts(evaluation: Evaluation, content: bytes, status: str, config: Coo
     if not content:
         is_reason = status in set(CountsStatus) - {CountsStatus.SENT, CountsStatus.REDUCED}
         return Evaluation(evaluation.num_examples, evaluation.metrics, counts_status=status if is_reason else "")
-    counts, task = decode_counts(content), config.model.task
+    counts = decode_counts(content)
+    task = config.model.task
     num_classes = len(class_names(task, config.model.labels))
     kind = task_spec(task).counts_matches, task_spec(task).target is Target.LABEL_SET
     if (counts.num_classes, counts.of_entities, counts.of_label_sets) != (num_classes, *kind):

@@ -209,7 +209,8 @@ def _limit(seconds: float, memory_bytes: int) -> None:
 def _grams_of_lora_A(file: BinaryIO, layout: Layout, module: ModuleShape, partitions: Partitions) -> list[Matrix]:
     grams = []
     for low, high in partitions:
-        gram, step = np.zeros((high - low, high - low)), max(1, _BLOCK_NUMBERS // (high - low))
+        gram = np.zeros((high - low, high - low))
+        step = max(1, _BLOCK_NUMBERS // (high - low))
         for start in range(0, module.in_features, step):
             columns = (start, min(start + step, module.in_features))
             part = read_part(file, layout, name_of_lora_A(module.name), rows=(low, high), columns=columns)

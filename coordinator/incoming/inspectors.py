@@ -100,7 +100,8 @@ class _Process:
 
     def ask(self, inspection: Inspection, allowance: InspectionLimits) -> dict[str, Any]:
         """Return the process's response. Raises InspectionFailed if there is none; the caller must then call `end`."""
-        self._is_asked, self._is_late = True, False
+        self._is_asked = True
+        self._is_late = False
         started = time.monotonic()
         timer = threading.Timer(allowance.seconds, self._kill_on_timeout)
         timer.daemon = True
@@ -144,7 +145,8 @@ class _Process:
                     pipe.close()
 
     def _exchange(self, line: bytes) -> bytes:
-        stdin, stdout = self._running.stdin, self._running.stdout
+        stdin = self._running.stdin
+        stdout = self._running.stdout
         if stdin is None or stdout is None:
             raise RuntimeError("the inspection process has no stdin or stdout pipe")
         try:

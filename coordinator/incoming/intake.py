@@ -144,7 +144,9 @@ class Intake:
         return await self._run_shielded(self._collect(client_id, reference))
 
     async def _collect(self, client_id: str, reference: BlobReference) -> DeliveryProgress:
-        digest, size_bytes, context = reference.digest, reference.size_bytes, self._context
+        digest = reference.digest
+        size_bytes = reference.size_bytes
+        context = self._context
         stream = partial(self._uploads.open, client_id, digest, self._uploads.announcements(client_id))
         before = committed = await context.on_disk(self._uploads.committed_bytes, client_id, digest)
         delivery = context.deliveries.of(client_id, digest)
@@ -197,7 +199,8 @@ class Intake:
     async def _receive(
         self, client_id: str, digest: str, offset: int, chunks: AsyncIterator[bytes | memoryview]
     ) -> int:
-        on_disk, whose = self._context.on_disk, f"client {client_id!r}"
+        on_disk = self._context.on_disk
+        whose = f"client {client_id!r}"
         arrival = self._uploads.arrival(client_id, digest)
         ends_at = asyncio.get_running_loop().time() + STREAM_SECONDS
         writing = OneBehind(self._writers)  # each chunk is hashed and written while the next one arrives
@@ -238,7 +241,8 @@ class Intake:
 
     async def submit_update(self, request: SubmitUpdate, enrol_key: str) -> Outcome:
         """Validate an update, store it durably and record it. An invalid update is discarded and changes no state."""
-        client_id, update = request.client_id, request.update
+        client_id = request.client_id
+        update = request.update
         await self._known_member(client_id, enrol_key)
         _check_numbers(client_id, update.num_examples, update.metrics, update.training_seconds)
         self.ledger.check_examples(client_id, update.num_examples)
@@ -261,10 +265,13 @@ class Intake:
             lock.release()
 
     async def _submit(self, request: SubmitUpdate) -> Outcome:
-        client_id, update, on_disk = request.client_id, request.update, self._context.on_disk
+        client_id = request.client_id
+        update = request.update
+        on_disk = self._context.on_disk
         state = self._engine.state
         assignment = state.takeable_by(client_id)
-        opened, asked = state.open, (request.number, kind_of_upload(request.number))
+        opened = state.open
+        asked = (request.number, kind_of_upload(request.number))
         if assignment is not None and assignment.update is not None:
             assignment = None  # the update was already accepted; secure aggregation keeps the task open for more steps
         if opened is None or assignment is None or (opened.number, opened.kind) != asked:
@@ -283,7 +290,8 @@ class Intake:
         return await self._commit(replace(request, update=replace(update, size_bytes=size_bytes)))
 
     async def _commit(self, request: SubmitUpdate) -> Outcome:
-        client_id, digest = request.client_id, request.update.digest
+        client_id = request.client_id
+        digest = request.update.digest
         with self._context.pinned(digest):
             await self._context.in_store(self._uploads.commit, client_id, digest)
             reach("update.stored")

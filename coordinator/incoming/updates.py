@@ -37,7 +37,8 @@ class MaskedUpdates:
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """See ExpectedUpdates."""
-        rank, expected = assignment.rank, self._context.known_manifest.update_bytes(assignment.rank)
+        rank = assignment.rank
+        expected = self._context.known_manifest.update_bytes(assignment.rank)
         if size_bytes != expected:
             raise WrongSize(
                 f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced, but a masked update "
@@ -59,7 +60,8 @@ class UnmaskedUpdates:
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """See ExpectedUpdates."""
-        manifest, rank = self._context.known_manifest, assignment.rank
+        manifest = self._context.known_manifest
+        rank = assignment.rank
         expected = manifest.update_bytes(rank)
         if size_bytes == expected:
             return
@@ -127,7 +129,8 @@ class StatisticsUploads:
         return self._size_bytes
 
     def _check(self, path: Path, request: SubmitUpdate) -> None:
-        whose, task = f"client {request.client_id!r}, head statistics", self._context.known_manifest.model.task
+        whose = f"client {request.client_id!r}, head statistics"
+        task = self._context.known_manifest.model.task
         statistics = decode_statistics(path.read_bytes(), self._layout, whose)
         # The state machine rejects a submission with more examples than the client declared.
         check_statistics(statistics, max_count_of(task, request.update.num_examples), whose)

@@ -47,7 +47,8 @@ class Removal:
 
     async def preview(self, site: str) -> RemovalResult:
         """Return what `remove` would return, without changing anything. Raises UnknownClient for an unknown site."""
-        state, issuer = self._engine.state, self._security.issuer
+        state = self._engine.state
+        issuer = self._security.issuer
         known = await asyncio.to_thread(issuer.registry.site, site) if issuer else None
         clients = tuple(name for name in sorted(state.clients) if self._security.organisation_of(name) == site)
         if not clients and known is None:

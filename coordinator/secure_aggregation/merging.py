@@ -41,7 +41,8 @@ def merge_masked(
     if manifest.protection is Protection.PRIVATE:
         total = noised_total(manifest, closed, blobs, gradient_size(manifest.spec, manifest.adapter.global_rank))
         previous = read_global_adapter(blobs, manifest, command.previous_digest)
-        options, momentum = manifest.aggregation.options, stored_momentum(command, manifest, blobs)
+        options = manifest.aggregation.options
+        momentum = stored_momentum(command, manifest, blobs)
         return apply_sum(previous, step_of(manifest, closed, total), options, levels, momentum), None
     job = MaskedJob(
         spec=manifest.update_spec,
@@ -72,7 +73,8 @@ def noised_total(manifest: Manifest, closed: OpenRound, blobs: BlobStore, size: 
 def inputs_of(manifest: Manifest, closed: OpenRound, blobs: BlobStore, head: Head | None = None) -> MaskedInputs:
     """Collect all messages that the members of a closed round have sent. Blocking."""
     roster = roster_of(manifest, closed, blobs, head)
-    sharers, arrived = sharers_of(closed), arrived_of(closed)
+    sharers = sharers_of(closed)
+    arrived = arrived_of(closed)
     shares = {part.client_id: shares_of(part, roster, blobs) for part in closed.assignments if part.shares}
     openings = {
         part.client_id: read_revealed_shares(

@@ -66,7 +66,8 @@ class MaskedRounds:
 
     async def task(self, opened: OpenRound, client_id: str) -> MaskedTask | None:
         """Return the client's secure aggregation task, or None if the round does not use secure aggregation."""
-        state, manifest = self._context.engine.state, self._context.known_manifest
+        state = self._context.engine.state
+        manifest = self._context.known_manifest
         if not is_masked(state.known_rules, opened):
             return None
         task = MaskedTask(opened.step, manifest.aggregation.min_organisations)
@@ -91,7 +92,8 @@ class MaskedRounds:
         """Validate, store and record an answer. The digest of `request` is computed here from `content`."""
         client = await self._known_member(request.client_id, enrol_key)
         state = self._context.engine.state
-        opened, part = state.open, state.takeable_by(request.client_id)
+        opened = state.open
+        part = state.takeable_by(request.client_id)
         request = replace(request, digest=digest_of(content))
         with self._context.pinned(request.digest):
             # An unexpected answer is not stored. The engine determines its outcome.
@@ -111,8 +113,10 @@ class MaskedRounds:
         submit: Callable[[SubmitEvaluation], Awaitable[Outcome]],
     ) -> Outcome:
         """Validate and store the keys that come with an evaluation, and then submit it."""
-        client, state = await self._known_member(request.client_id, enrol_key), self._context.engine.state
-        opened, digest = state.open, digest_of(content)
+        client = await self._known_member(request.client_id, enrol_key)
+        state = self._context.engine.state
+        opened = state.open
+        digest = digest_of(content)
         with self._context.pinned(digest):
             if opened is None or (opened.kind, opened.number, opened.attempt) != (
                 Kind.EVALUATE,
@@ -129,7 +133,8 @@ class MaskedRounds:
 
     def warnings(self, organisation_of: Callable[[str], str]) -> list[str]:
         """Return a warning for each rank partition that has too few organizations for its sum to be unmasked."""
-        state, config = self._context.engine.state, self._context.config.aggregation
+        state = self._context.engine.state
+        config = self._context.config.aggregation
         found: list[str] = []
         if not config.protection.is_masked or self._context.config.adapter.core:  # no site then trains such ranks
             return found
@@ -153,7 +158,8 @@ class MaskedRounds:
                 joined = client.profile.num_examples
                 raise InvalidRequest(f"{whose}: num_examples {offer.num_examples}, but it joined with {joined}")
             self._check_examples(client.client_id, offer.num_examples)
-            others, ranks = len(opened.assignments), len({part.rank for part in opened.assignments})
+            others = len(opened.assignments)
+            ranks = len({part.rank for part in opened.assignments})
             ranks = len(read_holdings(offer.plan, whose)) if opened.kind is Kind.EVALUATE else ranks
             if len(content) > (room := room_for_keys(others, ranks)):
                 raise InvalidRequest(
@@ -161,7 +167,8 @@ class MaskedRounds:
                     f"{room} per site: use shorter (elliptic-curve) certificates or a smaller rounds.fraction"
                 )
             attempt = attempt_of(self._context.known_manifest, opened)
-            signer, caller = signer_of(offer, attempt, client.client_id), current_caller()
+            signer = signer_of(offer, attempt, client.client_id)
+            caller = current_caller()
             # For example, a certificate from another CA, which the other members would reject.
             if caller is not None and (signer is None or signer.key_digest != caller.certificate.key_digest):
                 raise InvalidRequest(f"{whose}: the keys are not signed with the certificate that the client presents")
@@ -179,7 +186,8 @@ class MaskedRounds:
         """Return the round's message cache, which is shared because all members ask at about the same time."""
         parts = tuple((opened.number, opened.attempt, part.client_id, part.keys) for part in opened.assignments)
         if self._cache is None or self._cache.of != parts:
-            manifest, blobs = self._context.known_manifest, self._context.blobs
+            manifest = self._context.known_manifest
+            blobs = self._context.blobs
             head = self._context.engine.state.head
             self._cache = _MessageCache(parts, partial(roster_of, manifest, opened, blobs, head), blobs)
         return self._cache
@@ -202,7 +210,8 @@ class _MessageCache:
 
     def relayed_messages(self, client_id: str, opened: OpenRound) -> tuple[RelayedMessage, ...]:
         """Return all messages for this client. Blocking."""
-        roster, relayed_messages = self.roster, []
+        roster = self.roster
+        relayed_messages = []
         for part in opened.assignments:
             if not part.keys:
                 continue

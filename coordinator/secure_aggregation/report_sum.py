@@ -34,8 +34,10 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
     assert command.masked is not None, "an evaluation without a secure sum"  # noqa: S101
     for each in command.inputs:
         context.blobs.verify(each.update.digest)
-    inputs, model = inputs_of(context.known_manifest, command.masked, context.blobs), context.config.model
-    roster, num_classes = inputs.roster, len(class_names(model.task, model.labels))
+    inputs = inputs_of(context.known_manifest, command.masked, context.blobs)
+    model = context.config.model
+    roster = inputs.roster
+    num_classes = len(class_names(model.task, model.labels))
     assert isinstance(roster, ReportRoster), "not the roster of an evaluation"  # noqa: S101
     words = wide_totals(inputs, [part.size for part in roster.parts])
     sums = {roster.parts[place].name: tuple(from_wide_words(one).tolist()) for place, one in words.items()}
@@ -82,7 +84,8 @@ def _summary(
 
     A second sum of the same counts could have other members, and the difference would reveal those.
     """
-    model, layer = context.config.model, context.known_manifest.closed_form_layer
+    model = context.config.model
+    layer = context.known_manifest.closed_form_layer
     summary = summary_from_sums(sums, num_classes := len(class_names(model.task, model.labels)))
     if counts is not None and not counts.is_reduced:
         tested = (

@@ -16,7 +16,8 @@ from raflora.coordinator.stores.blobs import BlobStore
 def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Head | None = None) -> Roster:
     """Build the round's roster, once its members are fixed. Blocking."""
     attempt = attempt_of(manifest, opened)
-    members, plans = [], []
+    members = []
+    plans = []
     for part in opened.assignments:
         if part.keys:
             offer = _offer(part, blobs)
@@ -26,7 +27,8 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
         return report_roster(attempt, members, plans, manifest.aggregation.min_organisations)
     if opened.kind is Kind.STATISTICS or manifest.protection is Protection.PRIVATE:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
-    num_rounds, num_sites = opened.num_rounds, len(opened.assignments)
+    num_rounds = opened.num_rounds
+    num_sites = len(opened.assignments)
     plan = manifest.plan(
         opened.number, "", num_rounds=num_rounds, head=head, training=opened.training, num_sites=num_sites
     )

@@ -105,14 +105,16 @@ class AccessInterceptor(grpc.aio.ServerInterceptor):
             return None
         _, inner = method_of(handler)
         guard = self._guard_stream if inspect.isasyncgenfunction(inner) else self._guard
-        method, parse = handler_call_details.method, handler.request_deserializer
+        method = handler_call_details.method
+        parse = handler.request_deserializer
 
         async def read(context: _Context) -> Any:
             stream = handler.request_streaming
             return messages_in(context, method, parse) if stream else await only_message(context, method, parse)
 
         # Treat every request as a stream. The wire format is the same, and gRPC reads a stream only on demand.
-        of_stream, of_one = grpc.stream_stream_rpc_method_handler, grpc.stream_unary_rpc_method_handler
+        of_stream = grpc.stream_stream_rpc_method_handler
+        of_one = grpc.stream_unary_rpc_method_handler
         kind: Any = of_stream if handler.response_streaming else of_one
         return kind(guard(inner, method, read), None, handler.response_serializer)
 

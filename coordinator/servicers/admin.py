@@ -111,7 +111,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:
         """Go on from the adapter of an earlier round."""
         transition = await roll_back(self._service.context, request.round)
-        sites, answer = privacy_record(transition.state, request.round).sites, self._after_change(transition)
+        sites = privacy_record(transition.state, request.round).sites
+        answer = self._after_change(transition)
         for site in [site for site in sites if site.has_withdrawn and site.holds_data][:1]:
             answer["explanation"] += (
                 f"; this adapter holds data of {site.client_id}: see `raflora site remove --retrain`"
@@ -121,7 +122,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     @_recorded
     async def RemoveSite(self, request: pb.RemoveSiteRequest, context: _Context) -> pb.RemoveSiteResponse:
         """Remove a site permanently, or preview the removal."""
-        removal, retraining = self._service.removal, ""
+        removal = self._service.removal
+        retraining = ""
         removed = await removal.preview(request.site)
         if request.retrain and removed.clients:
             retraining = await self._retrain(request, tuple(one.client_id for one in removed.clients))
@@ -138,7 +140,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     @_recorded
     async def AuditSites(self, request: pb.AuditSitesRequest, context: _Context) -> pb.AuditSitesResponse:
         """Request a leakage test at all sites, or return its result."""
-        explanation, state = await self._execute(RequestAudit(request.again)), self._service.engine.state
+        explanation = await self._execute(RequestAudit(request.again))
+        state = self._service.engine.state
         is_open = state.open is not None and bool(state.open.quantity)
         if state.wants_audit:
             explanation = "the sites will test the adapter once training has finished, or after `raflora pause`"
@@ -153,7 +156,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
 
     async def _retrain(self, request: pb.RemoveSiteRequest, clients: tuple[str, ...]) -> str:
         """Remove a site and go on without its data, unless that is refused at the outset."""
-        service, engine = self._service, self._service.engine
+        service = self._service
+        engine = self._service.engine
         async with retraining_without(service.context, clients) as command:
             _, events = retrain(engine.state, command, engine.now)
             if not request.preview:
@@ -163,7 +167,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
             return "the global adapter and its head hold nothing of this site"
         sentences = [found[0].change.sentence]
         if found[0].retraining and found[0].retraining.dropped_head:
-            is_secure, again = engine.state.known_rules.masks_updates, "computed again from the other sites' statistics"
+            is_secure = engine.state.known_rules.masks_updates
+            again = "computed again from the other sites' statistics"
             trained = f"trained with the adapter, because {SECOND_SUM}"
             sentences.append(f"the head is {trained if is_secure else again}")
         return "\n".join(sentences if request.preview else [*sentences, service.explanation()])

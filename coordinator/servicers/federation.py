@@ -91,17 +91,20 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     async def Handshake(self, request: pb.HandshakeRequest, context: _Context) -> pb.HandshakeResponse:
         """Negotiate the protocol version and tell the worker which model to load."""
-        loading, now = self._service.counters.loading, self._service.engine.now
+        loading = self._service.counters.loading
+        now = self._service.engine.now
         if request.client_id:
             loading.begins(request.client_id, now)
         with loading.noting(request.client_id, now):
             protocol = _negotiate_protocol(request.protocol_min, request.protocol_max, request.software_version)
-        config, manifest = self._service.config, self._service.context.manifest
+        config = self._service.config
+        manifest = self._service.context.manifest
         digest = manifest.base_model_digest if manifest else config.model.base_model_digest
         response = handshake_response(config, digest, protocol)
         if (start := self._service.context.warm_start) is not None:
             response.initial_adapter_digest = start.digest
-            response.model.chat_template, response.model.has_reference = start.chat_template, start.is_reference
+            response.model.chat_template = start.chat_template
+            response.model.has_reference = start.is_reference
         if (training := self._service.engine.state.training) is not None:
             response.batch_size = training.batch_size
         return response
@@ -136,7 +139,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         client = await self._service.join(
             request.client_id, request.enrol_key, profile, spec, request.base_model_digest
         )
-        readings, members = self._service.counters.readings, self._service.engine.state.active_clients
+        readings = self._service.counters.readings
+        members = self._service.engine.state.active_clients
         readings.note(client.client_id, request.reading)
         manifest = self._service.context.known_manifest
         lease_ttl_seconds = self._service.config.rounds.lease_ttl_seconds
@@ -225,7 +229,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         metadata = _metadata_of(context)
         try:
             offset = _offset_in(metadata["raflora-offset"])
-            client_id, enrol_key = metadata["raflora-client-id"], metadata["raflora-enrol-key"]
+            client_id = metadata["raflora-client-id"]
+            enrol_key = metadata["raflora-enrol-key"]
             who = (own_client_id(client_id), own_enrol_key(enrol_key), metadata["raflora-digest"])
         except (KeyError, ValueError) as error:
             raise InvalidRequest(f"upload: missing or malformed metadata: {error}") from None
@@ -302,7 +307,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     async def FailTask(self, request: pb.FailTaskRequest, context: _Context) -> pb.FailTaskResponse:
         """Record that a task failed, and tell the client whether it will be retried."""
-        reason, message = request.reason[:MAX_FAILURE_CHARS], request.message[:MAX_FAILURE_CHARS]
+        reason = request.reason[:MAX_FAILURE_CHARS]
+        message = request.message[:MAX_FAILURE_CHARS]
         failure = f"{reason}: {message}" if message else reason
         # Workers up to version 0.2 report an upload timeout only through this text.
         is_upload = request.upload_timed_out or failure.startswith("time_limit: upload")
@@ -328,10 +334,12 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     async def _result_for(self, request: pb.PollTaskRequest) -> pb.Result | None:
         """Return the final adapter at this client's rank, or None if no adapter was ever published."""
-        state, context = self._service.engine.state, self._service.context
+        state = self._service.engine.state
+        context = self._service.context
         if state.round == 0:
             return None
-        rank, takes_configured = state.clients[request.client_id].rank, self._takes_configured(request)
+        rank = state.clients[request.client_id].rank
+        takes_configured = self._takes_configured(request)
         remainder = await context.slices.remainder_of(state.adapter_digest, rank, takes_configured=takes_configured)
         return pb.Result(
             adapter=_reference(await context.slices.to_keep(state.adapter_digest, rank)),
@@ -355,7 +363,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     def _check_capabilities(self, request: pb.JoinRequest) -> None:
         """Raise ProtocolTooOld if the worker lacks a feature that this federation requires."""
-        config, lacks = self._service.config, ""
+        config = self._service.config
+        lacks = ""
         protection = config.aggregation.protection
         parts = trained_parts_of(config)
         if config.adapter.gives_whole_adapter and not request.takes_remainder:
@@ -374,7 +383,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
         if protection is Protection.PRIVATE and not request.adds_noised_sums:
             lacks = "send noised sums, which this private federation requires (aggregation.epsilon)"
-        start, has_languages = self._service.context.warm_start, config.model.task == SEQ2SEQ and config.model.labels
+        start = self._service.context.warm_start
+        has_languages = config.model.task == SEQ2SEQ and config.model.labels
         if (
             has_languages or (start and (start.chat_template or start.is_reference))
         ) and not request.follows_conventions:
@@ -541,7 +551,8 @@ def _metrics_of(request: pb.SubmitUpdateRequest | pb.SubmitEvaluationRequest) ->
 
 
 def _spec_of(message: pb.AdapterSpec) -> AdapterSpec:
-    entries, axes = len(message.modules) + len(message.tensors), max((len(t.shape) for t in message.tensors), default=0)
+    entries = len(message.modules) + len(message.tensors)
+    axes = max((len(t.shape) for t in message.tensors), default=0)
     if entries > MAX_TENSORS or axes > MAX_AXES:  # check before converting them
         raise InvalidRequest(
             f"adapter spec: {entries} entries of up to {axes} axes; at most {MAX_TENSORS} of {MAX_AXES} are accepted"

@@ -69,7 +69,8 @@ def wanted_sums(config: CoordinatorConfig) -> list[str]:
 
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     """List everything that a federation with these settings asks a site to send."""
-    asked, preprocessing = handshake_response(config, ""), disclosure.describe_preprocessing(config.model.task)
+    asked = handshake_response(config, "")
+    preprocessing = disclosure.describe_preprocessing(config.model.task)
     protection = config.aggregation.protection
     names = asked_sums(
         config.model.task,

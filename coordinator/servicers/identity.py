@@ -48,7 +48,8 @@ class IdentityServicer(identity_pb2_grpc.IdentityServiceServicer):
     async def Renew(self, request: pb.RenewRequest, context: _Context) -> pb.RenewResponse:
         """Issue a new certificate for the same key."""
         caller = _caller()
-        who, now = str(caller.subject), self._clock()
+        who = str(caller.subject)
+        now = self._clock()
         self._rate_limiter.check(who, now)
         self._rate_limiter.spend(who, now)
         certificate = await asyncio.to_thread(self._issuer.renew, caller, request.signing_request)

@@ -25,7 +25,8 @@ _COPY = "the same test records as another site, which count once"
 
 def metrics_reports(state: State, config: CoordinatorConfig) -> Iterator[pb.MetricsReport]:
     """Yield the reports of the latest evaluation, then that of the best round if it is an earlier one."""
-    names, newest = _names(config), state.newest_evaluated
+    names = _names(config)
+    newest = state.newest_evaluated
     if not names or newest is None:
         return
     for is_central in (False, True):
@@ -76,10 +77,12 @@ def _names(config: CoordinatorConfig) -> list[str]:
 
 
 def _metrics_report(record: RoundRecord, names: Sequence[str], *, is_central: bool) -> pb.MetricsReport:
-    report, pooled = pb.MetricsReport(), record.pooled_of(is_central=is_central)
+    report = pb.MetricsReport()
+    pooled = record.pooled_of(is_central=is_central)
     if pooled is not None and pooled.report_json:
         report.CopyFrom(report_message(pooled.report_json, tuple(names)))
-    report.round, report.central = record.number, is_central
+    report.round = record.number
+    report.central = is_central
     reasons: dict[str, list[str]] = {}
     for client_id, _, result in record.evaluations:
         if result.is_central == is_central:

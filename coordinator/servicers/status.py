@@ -49,7 +49,8 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         """Stream status updates until the federation finishes or the coordinator stops."""
         engine = self._service.engine
         while True:
-            version, is_last = engine.version, engine.state.phase is Phase.FINISHED or engine.is_stopping
+            version = engine.version
+            is_last = engine.state.phase is Phase.FINISHED or engine.is_stopping
             yield pb.WatchStatusResponse(status=self._status.newest())
             if is_last:
                 return
@@ -58,7 +59,8 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
 
     async def ListRounds(self, request: pb.ListRoundsRequest, context: _Context) -> pb.ListRoundsResponse:
         """List the finished rounds, oldest first."""
-        state, size = self._service.engine.state, _page_size(request.page_size)
+        state = self._service.engine.state
+        size = _page_size(request.page_size)
         records = [r for r in state.history if r.number > request.after_round]
         initial = None if request.after_round else initial_round(state)
         if not records:
@@ -68,7 +70,8 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
 
     async def ListClients(self, request: pb.ListClientsRequest, context: _Context) -> pb.ListClientsResponse:
         """List every client that has ever joined, sorted by ID."""
-        size, known = _page_size(request.page_size), self._service.engine.state.clients
+        size = _page_size(request.page_size)
+        known = self._service.engine.state.clients
         clients = [known[name] for name in sorted(known) if name > request.after_client_id]
         summaries = [client_summary(self._service, client) for client in clients[:size]]
         return pb.ListClientsResponse(clients=summaries, more=len(clients) > size)

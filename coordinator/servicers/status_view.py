@@ -43,19 +43,24 @@ class SharedStatus:
     def newest(self) -> pb.FederationStatus:
         """Return the status, which callers must not modify. The phase, round and pause flag are always current."""
         engine = self._service.engine
-        state, now = engine.state, engine.now
+        state = engine.state
+        now = engine.now
         key = (state.phase, state.round, state.attempt, state.is_paused, state.exchange is None, len(state.changes))
         shared_seconds = SHARED_SECONDS_A_CLIENT * max(0, len(state.clients) - FRESH_CLIENTS)
         if key != self._made_in or now - self._made_at >= shared_seconds:
             self._status = status_of(self._service)
-            self._made_at, self._made_in = now, key
+            self._made_at = now
+            self._made_in = key
         return self._status
 
 
 def status_of(service: CoordinatorService) -> pb.FederationStatus:
     """Build the federation's status message."""
-    engine, config, state = service.engine, service.config, service.engine.state
-    opened, here = state.open, [c for c in state.active_clients if not engine.is_unheard(c.client_id)]
+    engine = service.engine
+    config = service.config
+    state = service.engine.state
+    opened = state.open
+    here = [c for c in state.active_clients if not engine.is_unheard(c.client_id)]
     status = pb.FederationStatus(
         federation=config.name,
         software_version=software_version(),
@@ -119,7 +124,9 @@ def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manife
 
 
 def _warnings(service: CoordinatorService) -> list[str]:
-    engine, config, state = service.engine, service.config, service.engine.state
+    engine = service.engine
+    config = service.config
+    state = service.engine.state
     return [
         *warnings_of(state, config.aggregation.options),
         *filter(None, [size_warning(service.context.manifest, state)]),
@@ -244,7 +251,8 @@ def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.Assig
     if assignment.lease_token > 0 and not assignment.is_done:
         progress = service.counters.progress.get(assignment.client_id, Progress())
         status.activity = _activity(service, assignment, progress)
-        status.step, status.total_steps = progress.step, progress.total_steps
+        status.step = progress.step
+        status.total_steps = progress.total_steps
         status.train_loss = progress.train_loss or nan
         if progress.waiting_seconds:
             status.waiting_seconds = progress.waiting_seconds + silent  # add the wait since the last heartbeat

@@ -16,7 +16,8 @@ MAX_CHANGES = 100
 
 def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.FederationStatus:
     """Return a status with only the fields on training, to be merged into the full one."""
-    rate, kept = _current_rate(state, manifest), kept_rounds(state, keep_rounds)
+    rate = _current_rate(state, manifest)
+    kept = kept_rounds(state, keep_rounds)
     return pb.FederationStatus(
         training=training_settings(state, manifest),
         learning_rate=rate,
@@ -31,7 +32,8 @@ def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.Fe
 
 def training_settings(state: State, manifest: Manifest) -> pb.TrainingSettings:
     """Describe the settings of the next round that opens."""
-    training, num_rounds = state.training or training_of(manifest.training), state.known_rules.num_rounds
+    training = state.training or training_of(manifest.training)
+    num_rounds = state.known_rules.num_rounds
     number = next_round(state)
     return pb.TrainingSettings(
         round=number,

@@ -202,7 +202,8 @@ def _copy_state(source: BackupSource, destination: Path, on_progress: Progress) 
 
 def _copy_journal(source: BackupSource, destination: Path) -> tuple[State, int]:
     """Copy the journal, verify every entry, and return the copy's state and last sequence number."""
-    copy, where = destination / JOURNAL_FILE, source.journal
+    copy = destination / JOURNAL_FILE
+    where = source.journal
     if isinstance(where, str):
         with named_failures(copy):
             copy_from_server(where, source.federation, copy)

@@ -73,7 +73,8 @@ _PRAGMAS = (
 logging.getLogger("sqlalchemy.pool").setLevel(logging.CRITICAL)  # it logs lost connections, which we already report
 _Operational = TypeVar("_Operational", OperationalError, sqlite3.OperationalError)
 # SQLSTATE prefixes. Unreachable: connection error, operator intervention, idle transaction timeout. Full: resources.
-_UNREACHABLE, _OUT_OF_RESOURCES = ("08", "57P", "25P03"), "53"
+_UNREACHABLE = ("08", "57P", "25P03")
+_OUT_OF_RESOURCES = "53"
 _READ_ONLY = "25006"  # SQLSTATE read_only_sql_transaction: a replica, or the former primary after a switchover
 # SQLSTATEs after which a retry may succeed: statement timeout, lock timeout, serialization failure and deadlock.
 _RETRYABLE = frozenset({_READ_ONLY, "57014", "55P03", "40001", "40P01"})
@@ -355,7 +356,8 @@ def _address_of(url: str) -> URL:
 def _chain_entries(connection: Connection) -> None:
     """Migrate from schema 1 to 2: verify each entry's version 1 checksum, then replace it with a chained one."""
     for federation in connection.execute(sql.select(ENTRIES.c.federation).distinct()).scalars().all():
-        before, sequence = first_link(federation), 0
+        before = first_link(federation)
+        sequence = 0
         while rows := connection.execute(
             sql.select(ENTRIES)
             .where(ENTRIES.c.federation == federation, ENTRIES.c.sequence > sequence)
@@ -369,7 +371,8 @@ def _chain_entries(connection: Connection) -> None:
                     raise CorruptStore(
                         f"journal of {federation}: entry {sequence + 1} is missing or corrupt (checksum mismatch)"
                     )
-                sequence, before = entry.sequence, link_of(before, entry)
+                sequence = entry.sequence
+                before = link_of(before, entry)
                 changes.append({"of": federation, "number": sequence, "checksum": before})
             connection.execute(
                 sql.update(ENTRIES)

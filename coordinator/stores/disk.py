@@ -143,7 +143,8 @@ class Disk:
         arrived_before = self._arrived_bytes
         used_bytes = self._bytes_below(self._folder)
         with self._lock:
-            self._used_bytes, self._measured_at = used_bytes, self._clock()
+            self._used_bytes = used_bytes
+            self._measured_at = self._clock()
             # The scan may have missed bytes that arrived during it. Counting them twice is safer than missing them.
             self._arrived_bytes -= arrived_before
 

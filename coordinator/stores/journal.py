@@ -130,8 +130,10 @@ class SqlJournal:
         self._address = prepare_url(url)
         self._is_file = self._address.get_backend_name() == "sqlite"
         self._engine = open_engine(self._address, WAIT_SECONDS)
-        self._newest, self._insert = Statement(_NEWEST, self._engine), Statement(_INSERT, self._engine)
-        self._select_term, self._begin = Statement(_TERM, self._engine), begin_statement(self._engine)
+        self._newest = Statement(_NEWEST, self._engine)
+        self._insert = Statement(_INSERT, self._engine)
+        self._select_term = Statement(_TERM, self._engine)
+        self._begin = begin_statement(self._engine)
         self._term = 0  # 0 means a single coordinator, which needs no fencing
         self.lines = OpenConnections(self._engine)
         self._heads: dict[str, HeadFile] = {}
@@ -195,7 +197,8 @@ class SqlJournal:
                         f"journal of {federation}: entry {entry.sequence} is corrupt or does not follow entry {after} "
                         "(checksum mismatch)"
                     )
-                after, link = entry.sequence, row.checksum
+                after = entry.sequence
+                link = row.checksum
                 self._check_head(federation, Head(after, link), head)
                 yield entry
         if head is not None and after < head.sequence:
@@ -265,7 +268,8 @@ class SqlJournal:
     def _note_commit(self) -> None:
         """Checkpoint the log periodically. StorageFailed is raised even though the commit held: the next may not."""
         # The first commit also checkpoints, so that a series of short-lived processes cannot grow the log forever.
-        is_due, self._commits = self._commits % CHECKPOINT_EVERY == 0, self._commits + 1
+        is_due = self._commits % CHECKPOINT_EVERY == 0
+        self._commits = self._commits + 1
         if not (is_due and self._is_file):
             return
         database = Path(str(self._address.database))
@@ -335,7 +339,8 @@ class SqlJournal:
     @contextmanager
     def _quick_transaction(self) -> Iterator[DBAPICursor]:
         """Like `_transaction`, but on a raw driver cursor, for latency-critical appends."""
-        dialect, is_committing = self._engine.dialect, False
+        dialect = self._engine.dialect
+        is_committing = False
         with self._named_errors():
             try:
                 with closing(self._connect(self._engine.raw_connection)) as connection:  # closing rolls back

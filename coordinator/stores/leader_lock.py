@@ -78,7 +78,8 @@ class LeaderLock:
     def __init__(self, url: str, federation: str, holder: str) -> None:
         self._federation = federation
         self._holder = holder
-        self._address, self._name = prepare_url(url), public_name(url)
+        self._address = prepare_url(url)
+        self._name = public_name(url)
         self._engine = open_engine(self._address, SILENCE_SECONDS)
         self._terms = open_engine(self._address, SILENCE_SECONDS)  # the term is committed while the lock is held
         key = hashlib.sha256(f"raflora coordinator of {federation}".encode()).digest()[:8]
@@ -162,7 +163,8 @@ class LeaderLock:
 
     def leave(self) -> None:
         """Release the lock immediately. Calling this again has no effect."""
-        connection, self._connection = self._connection, None
+        connection = self._connection
+        self._connection = None
         if connection is not None:
             with suppress(Exception):  # a broken connection has already lost the lock
                 connection.invalidate()

@@ -21,10 +21,13 @@ def replay(federation: str, journal: Journal) -> Replayed:
 
     This takes seconds for a long federation with thousands of clients, so it runs only once at startup.
     """
-    state, sequence, at = State(), 0, 0.0
+    state = State()
+    sequence = 0
+    at = 0.0
     snapshot = journal.latest_snapshot(federation)
     if snapshot is not None:
-        sequence, state = snapshot[0], state_of(snapshot[1])
+        sequence = snapshot[0]
+        state = state_of(snapshot[1])
     for entry in journal.read(federation, after=max(0, sequence - 1)):
         at = entry.at
         if entry.sequence > sequence:

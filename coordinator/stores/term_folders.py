@@ -59,7 +59,8 @@ def enter(
         log.warning("the coordinator before may still write to its folder; going on beside it", folder=str(before))
     folder = state_dir / f"term-{term}"
     lock = lock_state_folder(folder)
-    source, target = FileBlobs(before / "blobs"), FileBlobs(folder / "blobs")
+    source = FileBlobs(before / "blobs")
+    target = FileBlobs(folder / "blobs")
     for digest in _needed(state, keep_rounds):
         try:
             target.adopt(source.open(digest), digest)

@@ -18,7 +18,8 @@ class UploadSlot:
 
     def __init__(self, folder: Path, streams: threading.BoundedSemaphore, disk: Disk) -> None:
         self.lock = threading.Lock()
-        self.folder, self.client_id = folder, ""  # client_id is set once the client makes a call
+        self.folder = folder
+        self.client_id = ""  # client_id is set once the client makes a call
         self.part: PartFile | None = None
         self.announcements = 0
         self._digest = ""  # digest of the upload being streamed
@@ -56,7 +57,8 @@ class UploadSlot:
 
     def end_stream(self) -> None:
         """Close the stream if it is open. The bytes received so far are kept."""
-        part, self.part = self.part, None
+        part = self.part
+        self.part = None
         if part is not None:
             self._streams.release()
             part.close()

@@ -25,7 +25,8 @@ def baseline_warning(state: State, record: RoundRecord) -> str:
 
 def _accuracy_shortfall(state: State, record: RoundRecord) -> str:
     """Without class counts from an evaluation, estimate the baseline from the classes of the training records."""
-    right, expected = 0.0, list[float]()
+    right = 0.0
+    expected = list[float]()
     for client_id, _, result in record.evaluations:
         data = state.clients[client_id].profile.data if client_id in state.clients else None
         if data is None or not any(data.class_counts) or WITHHELD in data.class_counts:
@@ -36,7 +37,8 @@ def _accuracy_shortfall(state: State, record: RoundRecord) -> str:
             expected = [a + n * scale for a, n in zip_longest(expected, data.class_counts, fillvalue=0)]
     if not expected:
         return ""
-    accuracy, baseline = wilson(right, sum(expected)), max(expected) / sum(expected)
+    accuracy = wilson(right, sum(expected))
+    baseline = max(expected) / sum(expected)
     if beats_baseline(accuracy.low or 0.0, baseline):
         return ""
     return (
@@ -49,7 +51,8 @@ def _accuracy_shortfall(state: State, record: RoundRecord) -> str:
 def _shortfall(report_json: str) -> str:
     report = json.loads(report_json)
     name = deciding_metric(of_entities=report["of_entities"])
-    estimate, baseline = report["metrics"].get(name), report["baseline"].get(name)
+    estimate = report["metrics"].get(name)
+    baseline = report["baseline"].get(name)
     if estimate is None or beats_baseline(estimate["low"], baseline):
         return ""
     if report["of_entities"]:

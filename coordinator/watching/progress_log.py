@@ -41,7 +41,8 @@ async def log_progress(service: CoordinatorService) -> None:
         _log_changes(service, logged, state)
         if state.history is not logged.history:
             signs = _log_new_warnings(_health_warnings(service, state), signs)
-        version, logged = version_now, state
+        version = version_now
+        logged = state
 
 
 def _log_changes(service: CoordinatorService, before: State, state: State) -> None:
@@ -93,7 +94,8 @@ def _log_clients(before: State, state: State) -> None:
 
 
 def _log_head(before: State, state: State) -> None:
-    head, was = state.head, before.head or Head()
+    head = state.head
+    was = before.head or Head()
     if head is None or head is was:
         return
     if head.statistics_digest != was.statistics_digest and not state.head_query:

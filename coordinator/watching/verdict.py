@@ -104,11 +104,13 @@ def _recent_automatic_rollback(state: State) -> Change | None:
 
 def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: str) -> Verdict | None:
     """Return the verdict if the latest score is clearly below the best one."""
-    last, best = points[-1], max(points, key=lambda point: point.merit)
+    last = points[-1]
+    best = max(points, key=lambda point: point.merit)
     gain, drop = _thresholds(best, rules)
     if last.merit >= best.merit - drop:
         return None
-    course, is_over = _course(rules.metric, best, last), state.phase is Phase.FINISHED
+    course = _course(rules.metric, best, last)
+    is_over = state.phase is Phase.FINISHED
     is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
     if is_lasting and _train_loss(last) < _train_loss(best):
         sentence = f"overfitting: {course}, while the training loss fell"
@@ -117,8 +119,10 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
 
 
 def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> Verdict:
-    window, is_over = min(_MAX_WINDOW, max(2, len(points) // 4)), state.phase is Phase.FINISHED
-    last, best = points[-1], max(points, key=lambda point: point.merit)
+    window = min(_MAX_WINDOW, max(2, len(points) // 4))
+    is_over = state.phase is Phase.FINISHED
+    last = points[-1]
+    best = max(points, key=lambda point: point.merit)
     before = max(points[:-window], key=lambda point: point.merit)
     gain, _ = _thresholds(best, rules)
     if last.merit > before.merit + gain:

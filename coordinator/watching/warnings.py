@@ -99,7 +99,8 @@ def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
     signs = []
     for (low, high), rounds in uncovered_rounds(state.history).items():
         if rounds >= UNCOVERED_ROUNDS and (names := _missing_owners(state, high)):
-            about, more = f"{_ranks(low, high)} were trained by nobody", ", ..." if len(names) > _SHOWN else ""
+            about = f"{_ranks(low, high)} were trained by nobody"
+            more = ", ..." if len(names) > _SHOWN else ""
             owners = f"{', '.join(names[:_SHOWN])}{more}"
             message = f"{_ranks(low, high)} were not trained by any client for {rounds} rounds: {owners}"
             signs.append(HealthWarning(about, message))
@@ -171,10 +172,12 @@ def _halves(losses: Sequence[float]) -> tuple[float, float]:
 def _divergence(history: Sequence[RoundRecord], options: MethodOptions) -> Iterator[HealthWarning]:
     # Parse only the rounds that the check needs, since the history can be long.
     seen = history[-2 * SPAN :]
-    norms, losses = [_report(record).norm for record in seen], [_train_loss(record) for record in seen]
+    norms = [_report(record).norm for record in seen]
+    losses = [_train_loss(record) for record in seen]
     if not is_diverging(norms, losses):
         return
-    first, last = history[-1 - SPAN], history[-1]
+    first = history[-1 - SPAN]
+    last = history[-1]
     earlier, later = _halves(losses)
     about = "the global adapter seems to diverge"
     floor = f", or start the next federation with {_WEIGHT_FLOOR}" if _has_unbounded_single_owner(options) else ""
@@ -200,7 +203,8 @@ def _lone_owner(history: Sequence[RoundRecord], options: MethodOptions) -> Itera
     if not lone:
         return
     # A client that trains an index also trains all lower ones, so these partitions are contiguous.
-    low, high = lone[0].low, lone[-1].high
+    low = lone[0].low
+    high = lone[-1].high
     yield HealthWarning(
         f"one client alone trains {_ranks(low, high)}",
         f"{_ranks(low, high)} had at most one client in each of the last {UNCOVERED_ROUNDS} rounds, "

@@ -58,7 +58,8 @@ def with_cached_encoder(collator_for: CollatorFor) -> CollatorFor:
     """Return a collator factory that makes a speech model's frozen encoder run once per recording and process."""
 
     def cached(model: AdaptedModel) -> Collator:
-        encoder, kept = model.base.get_encoder(), dict[bytes, torch.Tensor]()
+        encoder = model.base.get_encoder()
+        kept = dict[bytes, torch.Tensor]()
         if any(parameter.requires_grad for parameter in encoder.parameters()):
             raise ModelError("model.trained_layers: the encoder is trained; limit target_modules to the decoder")
         encode = encoder.forward

@@ -56,7 +56,8 @@ def shard_partition(
     Every example goes to exactly one client. A client with fewer than `at_least` examples takes some from the largest
     client. Indices are sorted. Raises InvalidRequest if there are too few examples.
     """
-    kinds, num_shards = np.asarray(labels), num_clients * shards_per_client
+    kinds = np.asarray(labels)
+    num_shards = num_clients * shards_per_client
     if num_shards < 1 or kinds.size < max(num_shards, num_clients * at_least):
         raise InvalidRequest(
             f"partition: {kinds.size} examples, {num_clients} clients with {shards_per_client} shards and at least "

@@ -88,7 +88,8 @@ def rank_counts(ranks: Sequence[int], weights: Sequence[float], count: int) -> t
 def _parts(
     labels: Sequence[int], groups: Sequence[str] | None, clients: ClientsSection, seed: int
 ) -> Sequence[Indices]:
-    count, at_least = clients.count, clients.min_examples
+    count = clients.count
+    at_least = clients.min_examples
     match clients.partition:
         case "dirichlet":
             return dirichlet_partition(

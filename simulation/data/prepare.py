@@ -138,7 +138,8 @@ def prepare(experiment: ExperimentConfig, files: Files, progress: EncodingCallba
 
 def _check(experiment: ExperimentConfig) -> None:
     """Raise ConfigError for incompatible settings."""
-    model, data = experiment.model, experiment.data
+    model = experiment.model
+    data = experiment.data
     if model.class_name_head and model.task != TEXT_TASK:
         raise ConfigError(f"model.class_name_head is for task {TEXT_TASK!r}, not {model.task!r}")
     if model.class_name_head and model.modules_to_save:
@@ -173,7 +174,8 @@ def _with_class_name_head(
     progress: EncodingCallback,
 ) -> PreparedExperiment:
     train, test = corpora
-    trained_layers, folder = experiment.model.trained_layers, resolve_folder(source)
+    trained_layers = experiment.model.trained_layers
+    folder = resolve_folder(source)
     # Hash the texts, not their features, which may take gigabytes and are determined by the texts and the encoder.
     train_texts, test_texts = (_labelled_texts(corpus, experiment.data.text_column) for corpus in corpora)
     contents = _checked_digests(files, train, (train_texts, test_texts), folder)

@@ -62,7 +62,8 @@ class DataLocator:
     def find(self, name: Path, setting: str) -> Path:
         """Return the path of a data file. Raises ConfigError, listing the folders searched, if it does not exist."""
         name = name.expanduser()
-        own, environment = self.data.folder, data_folder()
+        own = self.data.folder
+        environment = data_folder()
         if own is not None:
             candidates = [self.experiment_folder / own.expanduser()]
         else:
@@ -97,7 +98,8 @@ def read_test(place: DataLocator, *, offline: bool, task: str = "") -> Corpus:
 
 def _unclassified(place: DataLocator, clients: ClientsSection, task: str, *, offline: bool) -> Corpus:
     """Read training records that have no class. Their group replaces the label for partitioning."""
-    column, spans = clients.group_column, place.data.spans_column
+    column = clients.group_column
+    spans = place.data.spans_column
     rows = _subsample(
         _drop_long_responses(_read(place, "train", offline, {column} - {""}), place.data), place.data.max_train
     )
@@ -113,7 +115,8 @@ def _rows_and_names(
     place: DataLocator, part: str, offline: bool, group_column: str = ""
 ) -> tuple[Sequence[Row], tuple[str, ...]]:
     """Return all rows of a split ("train" or "test") and the class names."""
-    data, source = place.data, place.data.train if part == "train" else place.data.test
+    data = place.data
+    source = place.data.train if part == "train" else place.data.test
     if (data.train == DIGITS) != (data.test == DIGITS):
         raise ConfigError(f"data.train {data.train!r} and data.test {data.test!r}: both or neither must be {DIGITS!r}")
     if source == DIGITS:
@@ -155,7 +158,8 @@ def read_image_zip(path: Path, part: str, data: DataSection) -> list[Row]:
 
     A file SPLIT.jsonl next to it may add columns, such as a site, to the images that it names.
     """
-    rows, listing = [], path.with_name(f"{part}.jsonl")
+    rows = []
+    listing = path.with_name(f"{part}.jsonl")
     listed = read_rows(listing, set()) if listing.is_file() else ()
     columns = {row.values.get(data.image_column): row.values for row in listed}
     try:

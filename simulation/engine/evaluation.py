@@ -24,7 +24,8 @@ def evaluation_rows(
     evaluate: Callable[[EvaluationSet], LocalEvaluation], sets: Sequence[EvaluationSet], *, number: int, rank: int
 ) -> list[dict[str, Any]]:
     """Return the fields of an AccuracyRow for each split. The temperature is fitted on the validation split."""
-    rows, place = [], None
+    rows = []
+    place = None
     for examples in sets:
         row = {"round": number, "split": examples.split, "rank": rank, **asdict(evaluate(examples))}
         losses = row.pop("tempered_losses")

@@ -213,7 +213,8 @@ class _FederationDriver:
         self._upload_bytes = 0
         self._trained: dict[str, Trained] = {}  # under secure aggregation, by client
         self._whitening = b""  # between the sums of a private head, which all precede the first checkpoint
-        self._started, self._cpu_started = time.perf_counter(), time.process_time()
+        self._started = time.perf_counter()
+        self._cpu_started = time.process_time()
 
     def advance(self) -> CheckpointUpdate:
         return CheckpointUpdate(self.checkpoint, tuple(self._events))
@@ -247,15 +248,19 @@ class _FederationDriver:
 
     def _add_noised_sums(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:
         """Run a private federation's exchange or round. Clients drop out only of rounds."""
-        setup, state, manifest = self._setup, self.checkpoint.state, self._setup.manifest
+        setup = self._setup
+        state = self.checkpoint.state
+        manifest = self._setup.manifest
         assert isinstance(setup.work, SumWork), "a custom training script has no noised sums"  # noqa: S101
         request = sum_request(manifest, state, opened, self._whitening)
-        got, values = AdapterDistributor(manifest, self.checkpoint.adapter).for_rank(manifest.adapter.global_rank), {}
+        got = AdapterDistributor(manifest, self.checkpoint.adapter).for_rank(manifest.adapter.global_rank)
+        values = {}
         for client in setup.population:
             assignment = opened.assignment_of(client.client_id)
             if assignment is None or (opened.kind is Kind.TRAIN and _drops_out(setup, opened, client.client_id)):
                 continue
-            token, name = self._claim(opened, assignment, got.digest), client.client_id
+            token = self._claim(opened, assignment, got.digest)
+            name = client.client_id
             values[name] = setup.work.clipped_sum(
                 SumTask(client, got.adapter, manifest.scaling(assignment.rank), request)
             )
@@ -278,10 +283,12 @@ class _FederationDriver:
 
     def _exchange_statistics(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:
         """Sum all clients' head statistics and publish the head. If they determine none, the head is trained."""
-        manifest, layer = self._setup.manifest, self._setup.manifest.closed_form_layer
+        manifest = self._setup.manifest
+        layer = self._setup.manifest.closed_form_layer
         assert layer is not None, "an exchange opened in a federation without a closed-form head"  # noqa: S101
         try:
-            contents, layout = self._statistics(opened, layer, callbacks), manifest.statistics_layout
+            contents = self._statistics(opened, layer, callbacks)
+            layout = manifest.statistics_layout
             if manifest.protection.is_masked:
                 words = (to_wide_words(secure_values(content, layout, "a client"), 1) for content in contents)
                 total, impurities = from_secure_sum(from_wide_words(reduce(np.add, words)), layout)
@@ -299,14 +306,18 @@ class _FederationDriver:
 
     def _statistics(self, opened: OpenRound, layer: OutputLayer, callbacks: RoundCallbacks) -> Iterator[bytes]:
         """Submit and yield each client's statistics, checked as by a coordinator. No client drops out."""
-        manifest, work, layout = self._setup.manifest, self._setup.work, StatisticsLayout(layer)
+        manifest = self._setup.manifest
+        work = self._setup.work
+        layout = StatisticsLayout(layer)
         assert isinstance(work, StatisticsWork), "the clients offered statistics"  # noqa: S101
         clients = {client.client_id: client for client in self._setup.population}
         for_rank = cache(AdapterDistributor(manifest, self.checkpoint.adapter).for_rank)
         work.put_base(self.checkpoint.base)
         for assignment in opened.assignments:
-            client, got = clients[assignment.client_id], for_rank(assignment.rank)
-            token, name = self._claim(opened, assignment, got.digest), client.client_id
+            client = clients[assignment.client_id]
+            got = for_rank(assignment.rank)
+            token = self._claim(opened, assignment, got.digest)
+            name = client.client_id
             task = StatisticsTask(client, got.adapter, layer, 1 if manifest.protection.is_masked else MIN_CLASS_RECORDS)
             content = encode_statistics(work.collect(task), layout)
             statistics = decode_statistics(content, layout, name)
@@ -321,7 +332,8 @@ class _FederationDriver:
 
     def _train(self, opened: OpenRound, callbacks: RoundCallbacks) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
         """Train the round's clients. Return their updates, and the new ranks of the clients that pruned."""
-        setup, checkpoint = self._setup, self.checkpoint
+        setup = self._setup
+        checkpoint = self.checkpoint
         updates: dict[str, EffectiveUpdate] = {}
         shrunk: dict[str, int] = {}
         setup.work.put_base(checkpoint.base)
@@ -354,16 +366,20 @@ class _FederationDriver:
     def _tasks(self, opened: OpenRound, order: Sequence[Assignment]) -> dict[str, tuple[LocalTask, str]]:
         """Return the task and slice digest of each client that does not drop out."""
         setup = self._setup
-        manifest, clients = setup.manifest, {client.client_id: client for client in setup.population}
-        handout, handed_out = AdapterDistributor(manifest, self.checkpoint.adapter), dict[int, ReceivedAdapter]()
+        manifest = setup.manifest
+        clients = {client.client_id: client for client in setup.population}
+        handout = AdapterDistributor(manifest, self.checkpoint.adapter)
+        handed_out = dict[int, ReceivedAdapter]()
         tasks = {}
         for assignment in order:
-            client_id, rank = assignment.client_id, assignment.rank
+            client_id = assignment.client_id
+            rank = assignment.rank
             if _drops_out(setup, opened, client_id):
                 continue
             if rank not in handed_out:
                 handed_out[rank] = handout.for_rank(rank)
-            got, client = handed_out[rank], clients[client_id]
+            got = handed_out[rank]
+            client = clients[client_id]
             plan = manifest.plan(opened.number, client_id, head=self.checkpoint.state.head, num_sites=len(order))
             task = LocalTask(
                 client=client,
@@ -388,7 +404,8 @@ class _FederationDriver:
 
     def _train_client(self, task: LocalTask) -> tuple[LocalUpdate, int]:
         """Train one client. Return its update and its rank after pruning."""
-        trained, share = self._setup.work.train(task), task.method.prune_share
+        trained = self._setup.work.train(task)
+        share = task.method.prune_share
         if share == 0.0:
             return trained, trained.adapter.rank
         rank = pruned_rank(task.adapter, trained.adapter, share)
@@ -397,8 +414,10 @@ class _FederationDriver:
     def _submit(
         self, opened: OpenRound, task: LocalTask, trained: LocalUpdate, lease: tuple[int, str]
     ) -> EffectiveUpdate:
-        manifest, (token, slice_digest) = self._setup.manifest, lease
-        layout, client_id = manifest.update_layout(trained.adapter.rank), task.client.client_id
+        manifest = self._setup.manifest
+        (token, slice_digest) = lease
+        layout = manifest.update_layout(trained.adapter.rank)
+        client_id = task.client.client_id
         content = encode(trained.adapter, manifest.adapter.wire_dtype)
         check_numbers(content, layout, client_id)
         received = decode(content, layout, client_id)
@@ -412,8 +431,10 @@ class _FederationDriver:
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
         if manifest.protection.is_masked:
             self._trained[client_id] = task, received
-        examples, scaling = task.client.num_examples, task.scaling
-        steps, core_steps = manifest.steps(examples), manifest.core_steps(examples)
+        examples = task.client.num_examples
+        scaling = task.scaling
+        steps = manifest.steps(examples)
+        core_steps = manifest.core_steps(examples)
         return EffectiveUpdate(client_id, effective(received, scaling=scaling), examples, steps, scaling, core_steps)
 
     def _is_open(self, opened: OpenRound) -> bool:
@@ -441,13 +462,16 @@ class _FederationDriver:
         total: MaskedSum | None = None,
     ) -> None:
         """Aggregate and publish the round, or abort it with the reason. A private federation gives its step."""
-        setup, state = self._setup, self.checkpoint.state
+        setup = self._setup
+        state = self.checkpoint.state
         started = time.perf_counter()
         inputs = [updates[contribution.client_id] for contribution in command.inputs if total is None]
         try:
-            options, rule = setup.manifest.aggregation.options, change_rule(setup.manifest, state)
+            options = setup.manifest.aggregation.options
+            rule = change_rule(setup.manifest, state)
             run = setup.work.run if isinstance(setup.work, ParallelWork) else map
-            previous, earlier = self.checkpoint.adapter, self.checkpoint.earlier
+            previous = self.checkpoint.adapter
+            earlier = self.checkpoint.earlier
             momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
             if setup.manifest.protection.is_masked:
                 trained = {each.client_id: self._trained[each.client_id] for each in inputs}
@@ -521,8 +545,10 @@ def _truncate(adapter: Adapter, rank: int) -> Adapter:
     """Return the adapter with all directions from index `rank` on set to zero."""
 
     def cut(factors: Factors) -> Factors:
-        lora_A, lora_B = factors.lora_A.copy(), factors.lora_B.copy()
-        lora_A[rank:], lora_B[:, rank:] = 0.0, 0.0
+        lora_A = factors.lora_A.copy()
+        lora_B = factors.lora_B.copy()
+        lora_A[rank:] = 0.0
+        lora_B[:, rank:] = 0.0
         return Factors(lora_A, lora_B)
 
     return Adapter({name: cut(factors) for name, factors in adapter.modules.items()}, adapter.tensors)

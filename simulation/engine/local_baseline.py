@@ -28,14 +28,16 @@ MAX_PENDING_CLIENTS = 64  # the maximum number of trained adapters that wait in 
 
 def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Results:
     """Run the baseline and return its rows, averaged over the clients of each rank. `told` gets the number done."""
-    started, rounds = time.perf_counter(), setup.manifest.rounds.num_rounds
+    started = time.perf_counter()
+    rounds = setup.manifest.rounds.num_rounds
     ranks = [client.rank for client in setup.population]
     cpu_seconds = math.nan
     try:
         rows, cpu_seconds = _pooled_rows(run, setup) if run.arm.pooled else (_local_rows(run, setup, told), math.nan)
         status = FINISHED
     except WorkDiverged as error:
-        status, rows = f"{DIVERGED}: {error}", []
+        status = f"{DIVERGED}: {error}"
+        rows = []
         if isinstance(setup.work, ParallelWork):
             setup.work.expect(())
     row = RunRow(
@@ -57,7 +59,8 @@ def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) 
 
 def _local_rows(run: RunPlan, setup: Setup, on_progress: Callable[[int], None]) -> list[AccuracyRow]:
     """Train and evaluate every client, grouped by rank (all under the largest when tuning). Raises WorkDiverged."""
-    work, is_tuning = setup.work, run.key.stage == TUNING
+    work = setup.work
+    is_tuning = run.key.stage == TUNING
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
     initial = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
     measured: dict[int, list[LocalEvaluation]] = {}
@@ -67,7 +70,8 @@ def _local_rows(run: RunPlan, setup: Setup, on_progress: Callable[[int], None]) 
         if isinstance(work, ParallelWork):
             work.expect(tasks)
         for done, task in enumerate(tasks, start=first + 1):
-            client, trained = task.client, work.train(task).adapter
+            client = task.client
+            trained = work.train(task).adapter
             if client.validation.size or not is_tuning:  # a client with a single record has no validation split
                 examples = EvaluationSet("validation", client.validation) if is_tuning else EvaluationSet("test")
                 found = work.evaluate(trained, examples, scaling=task.scaling)
@@ -78,7 +82,8 @@ def _local_rows(run: RunPlan, setup: Setup, on_progress: Callable[[int], None]) 
 
 def _pooled_rows(run: RunPlan, setup: Setup) -> tuple[list[AccuracyRow], float]:
     """Return the evaluations, with `rounds.validates` after each round's worth of steps, and training's CPU time."""
-    work, rounds = setup.work, run.experiment.rounds
+    work = setup.work
+    rounds = run.experiment.rounds
     task = _task(
         run, AdapterDistributor(setup.manifest, setup.manifest.first_adapter()), pooled_client(setup.population)
     )
@@ -89,7 +94,8 @@ def _pooled_rows(run: RunPlan, setup: Setup) -> tuple[list[AccuracyRow], float]:
     trained = work.train(replace(task, checkpoint_steps=tuple(steps)))
     cpu_seconds = time.process_time() - started
     adapters = {**dict(zip(steps.values(), trained.checkpoints, strict=True)), rounds.num_rounds: trained.adapter}
-    sets, rank = evaluation_sets(run, setup.population), task.client.rank
+    sets = evaluation_sets(run, setup.population)
+    rank = task.client.rank
     return [
         AccuracyRow(run.key, **row)
         for number, adapter in adapters.items()
@@ -101,7 +107,8 @@ def _pooled_rows(run: RunPlan, setup: Setup) -> tuple[list[AccuracyRow], float]:
 
 def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) -> LocalTask:
     """Return a single task with all of the client's steps, so that the optimizer is never reset."""
-    manifest, clients = initial.manifest, run.experiment.clients
+    manifest = initial.manifest
+    clients = run.experiment.clients
     of_all_rounds = manifest.steps(client.num_examples) * manifest.rounds.num_rounds
     if run.arm.pooled and manifest.training.local_steps:
         of_all_rounds *= clients.count  # the steps of all clients; with epochs, its record count covers that
@@ -118,7 +125,8 @@ def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) ->
 
 
 def _mean(run: RunPlan, rank: int, measured: Sequence[LocalEvaluation]) -> AccuracyRow:
-    sizes, is_tuning = [each.num_examples for each in measured], run.key.stage == TUNING
+    sizes = [each.num_examples for each in measured]
+    is_tuning = run.key.stage == TUNING
     return AccuracyRow(
         key=run.key,
         round=run.experiment.rounds.num_rounds,

@@ -30,7 +30,8 @@ def claim_of(section: PrivacySection | None, num_examples: int) -> PrivacyClaim 
 
 def share_of_whole(manifest: Manifest, state: State, query: Query) -> float:
     """Return the share of the whole budget that a worker spends on a sum if no attempt fails."""
-    left, layer = 1.0, manifest.closed_form_layer
+    left = 1.0
+    layer = manifest.closed_form_layer
     if layer is not None:
         shares = head_shares(
             manifest.recipe, signal_of_head(layer, manifest.model.task, *announced(state.enrolled_to_train))

@@ -56,7 +56,8 @@ def gains_of(
     key: RunKey, over: FinishedFederation, told: Callable[[int], None] = lambda _: None
 ) -> tuple[GainRow, ...]:
     """Return one row per client; `told` gets the number done. Raises NotFinite if the adapter cannot be encoded."""
-    setup, checkpoint = over.setup, over.checkpoint
+    setup = over.setup
+    checkpoint = over.checkpoint
     # Sort by rank, so that the model changes rank as rarely as possible.
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
     setup.work.put_base({})
@@ -107,7 +108,8 @@ def _best_baseline(
 
     Return None if there is no attempt, because training diverged.
     """
-    rounds, own = _rounds(finished, client), _with_own_head(finished, client, initial)
+    rounds = _rounds(finished, client)
+    own = _with_own_head(finished, client, initial)
     # Later attempts win ties, which a small or empty validation split makes common.
     attempts = [each for each in (alone, own) if each is not None]
     if attempts and rounds:
@@ -122,7 +124,8 @@ def _with_own_head(
     finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter
 ) -> ReceivedAdapter | None:
     """Return the untrained adapter with a head computed from the client's records, or None if there is none."""
-    manifest, work = finished.setup.manifest, finished.setup.work
+    manifest = finished.setup.manifest
+    work = finished.setup.work
     layer = own_head_layer(manifest.spec, len(manifest.model.labels), manifest.model.task)
     if layer is None or not isinstance(work, StatisticsWork):
         return None
@@ -139,7 +142,8 @@ def _with_class_prior(
     if task_spec(manifest.model.task).target is not Target.CLASS or not len(finished.train_labels):
         return None
     labels = np.array([finished.train_labels[index] for index in client.train], np.int64)
-    counts, is_closed_form = np.bincount(labels, minlength=len(manifest.model.labels)), finished.checkpoint.freezes_head
+    counts = np.bincount(labels, minlength=len(manifest.model.labels))
+    is_closed_form = finished.checkpoint.freezes_head
     shifted = with_class_prior(received.adapter, manifest.spec, counts.tolist(), has_closed_form_head=is_closed_form)
     return None if shifted is None else replace(received, adapter=shifted)
 
@@ -196,7 +200,8 @@ def _trained(
 
 def _score_examples(finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter) -> ExampleScores:
     """Score the client's validation split, then its test split. If evaluation diverges, every example scores 0."""
-    held_out, scaling = np.concatenate([client.validation, client.test]), finished.setup.manifest.scaling(client.rank)
+    held_out = np.concatenate([client.validation, client.test])
+    scaling = finished.setup.manifest.scaling(client.rank)
     try:
         return finished.setup.work.judge(received.adapter, held_out, scaling=scaling, remainder=received.remainder)
     except WorkDiverged:

@@ -15,13 +15,15 @@ from raflora.simulation.engine.federation import has_diverged
 from raflora.simulation.results import AccuracyRow, PartitionRow, Results, RoundRow, RunKey, RunRow
 from raflora.simulation.schedule import FINISHED, RunPlan
 
-DIVERGED, STOPPED = "diverged", "stopped"
+DIVERGED = "diverged"
+STOPPED = "stopped"
 
 
 def results_of(run: RunPlan, manifest: Manifest, population: Sequence[SimulatedClient], state: State) -> Results:
     """Return a run's measurements for every published round."""
     bodies = [(record, json.loads(record.report_json)) for record in state.history]
-    key, skew = run.key, state.head.skew_factor if state.head else 1.0
+    key = run.key
+    skew = state.head.skew_factor if state.head else 1.0
 
     def rate_of(number: int) -> float:
         return skew * manifest.learning_rate(number)
@@ -73,7 +75,8 @@ def _initial_energy_ratio(reports: Sequence[RoundReport]) -> float:
 
 
 def _round_row(key: RunKey, learning_rate: float, record: RoundRecord, body: dict[str, Any]) -> RoundRow:
-    report, measured = RoundReport.from_json(body["report"]), body["simulation"]
+    report = RoundReport.from_json(body["report"])
+    measured = body["simulation"]
     updates = [contribution.update for contribution in record.contributions]
     num_examples = sum(update.num_examples for update in updates)
     return RoundRow(

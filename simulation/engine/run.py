@@ -87,7 +87,8 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
     damaged.
     """
     _check(run)
-    clients, validation = run.experiment.clients, run.experiment.data.validation
+    clients = run.experiment.clients
+    validation = run.experiment.data.validation
     population = make_population(
         material.train_labels,
         material.train_groups,
@@ -129,8 +130,10 @@ def coordinator_config(
     per_rank: int = 0,
 ) -> CoordinatorConfig:
     """Return the settings with which a coordinator would run this federation. Raises ConfigError."""
-    experiment, arm = run.experiment, run.arm
-    rounds, per_round = experiment.rounds, min(experiment.clients.per_round, len(population))
+    experiment = run.experiment
+    arm = run.arm
+    rounds = experiment.rounds
+    per_round = min(experiment.clients.per_round, len(population))
     adapter: dict[str, Any] = {"global_rank": arm.global_rank, **arm.adapter_settings}
     aggregation = {name: getattr(arm, name) for name in MethodConfig.model_fields}
     if arm.preset:
@@ -223,7 +226,8 @@ def _check(run: RunPlan) -> None:
 
 
 def _federated_results(run: RunPlan, observer: "_RunObserver", store: RunStore, labels: Sequence[int]) -> Results:
-    setup, checkpoint = observer.setup, _run_rounds(observer, store)
+    setup = observer.setup
+    checkpoint = _run_rounds(observer, store)
     results = results_of(run, setup.manifest, setup.population, checkpoint.state)
     if run.experiment.home.test and run.key.stage != TUNING and results.runs[0].status == FINISHED:
         finished = FinishedFederation(setup, checkpoint, labels)
@@ -286,13 +290,17 @@ class _RunObserver:
 
     def _evaluate(self, candidate: Candidate) -> Evaluations:
         """Run the evaluations that are due in this round."""
-        manifest, work, number = self.setup.manifest, self.setup.work, candidate.number
+        manifest = self.setup.manifest
+        work = self.setup.work
+        number = candidate.number
         ranks = self._due(number)
         if not ranks:
             return Evaluations()
         work.put_base(candidate.base)
         sets = evaluation_sets(self._run, self.setup.population)
-        rows, diverged, handout = [], [], AdapterDistributor(manifest, candidate.adapter)
+        rows = []
+        diverged = []
+        handout = AdapterDistributor(manifest, candidate.adapter)
         for rank in ranks:
             try:
                 got = handout.for_rank(rank)
@@ -307,7 +315,8 @@ class _RunObserver:
 
     def _due(self, number: int) -> tuple[int, ...]:
         """Return the ranks to evaluate after a round, in ascending order."""
-        rounds, global_rank = self._run.experiment.rounds, self.setup.manifest.adapter.global_rank
+        rounds = self._run.experiment.rounds
+        global_rank = self.setup.manifest.adapter.global_rank
         is_tuning = self._run.key.stage == TUNING
         if number == rounds.num_rounds:
             is_one_rank = is_tuning or rounds.validates or self.setup.manifest.protection is Protection.PRIVATE

@@ -80,11 +80,14 @@ class RunStore:
             return self._read_checkpoint(manifest)
 
     def _read_checkpoint(self, manifest: Manifest) -> Checkpoint | None:
-        state, now, downloads = State(), 0.0, BaseDownloads()
+        state = State()
+        now = 0.0
+        downloads = BaseDownloads()
         for entry in self._journal.read(self._federation):
             event = event_of(entry)
             downloads = downloads.after(event, state.round)
-            state, now = evolve(state, event), entry.at
+            state = evolve(state, event)
+            now = entry.at
             self._sequence = entry.sequence
         if self._sequence == 0:
             return None
@@ -199,7 +202,8 @@ def _difference(found: Any, wanted: Any, key: str = "") -> tuple[str, str, str]:
     """Return the first setting in which two runs differ, with both values."""
     if isinstance(found, dict) and isinstance(wanted, dict):
         for name in sorted(found.keys() | wanted.keys()):
-            before, now = found.get(name), wanted.get(name)
+            before = found.get(name)
+            now = wanted.get(name)
             if before != now:
                 return _difference(before, now, f"{key}.{name}" if key else name)
     return key, _brief(found), _brief(wanted)

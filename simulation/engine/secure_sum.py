@@ -20,7 +20,8 @@ Trained = tuple[LocalTask, Adapter]  # with the update as the client stores it
 def secure_sum(manifest: Manifest, attempt: Attempt, trained: Mapping[str, Trained]) -> MaskedSum:
     """Return what a coordinator would unmask. Each client is an organization. Raises InvalidRequest for too few."""
     members = [_member(manifest, *trained[client_id]) for client_id in sorted(trained)]
-    plan, fewest = next(iter(trained.values()))[0].plan, manifest.aggregation.min_organisations
+    plan = next(iter(trained.values()))[0].plan
+    fewest = manifest.aggregation.min_organisations
     roster = training_roster(
         attempt, members, plan, fewest, has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
     )
@@ -37,7 +38,8 @@ def secure_sum(manifest: Manifest, attempt: Attempt, trained: Mapping[str, Train
 
 
 def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
-    name, has_cores = task.client.client_id, has_trained_cores(update, manifest.update_layout(update.rank))
+    name = task.client.client_id
+    has_cores = has_trained_cores(update, manifest.update_layout(update.rank))
     return Member(name, name, update.rank, task.client.num_examples, task.scaling, b"", b"", has_cores)
 
 

@@ -76,7 +76,9 @@ def store_input(each: Input, contents: Mapping[str, bytes], shelf: Path) -> None
 
 
 def _find_inputs(experiment: ExperimentConfig, folder: Path) -> Iterator[Input]:
-    data, clients, model = experiment.data, experiment.clients, experiment.model
+    data = experiment.data
+    clients = experiment.clients
+    model = experiment.model
     place = DataLocator(data, folder)
     for setting, name in (("data.train", data.train), ("data.test", data.test)):
         if kind_of(name) in FILE_KINDS or name.endswith(".zip"):

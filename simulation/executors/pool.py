@@ -254,7 +254,8 @@ class Pool:
         """Queue a lost trainer's job again, and count the failure against the device or the job."""
         if self._is_closed:
             return
-        job, complaint = slot.job, f"{slot.device.node}: {error}"
+        job = slot.job
+        complaint = f"{slot.device.node}: {error}"
         self.complaints.put(complaint)
         if isinstance(error, TrainerMismatch) or not slot.is_ready:
             self._false_starts[slot.device] += MAX_FAILED_STARTS if slot.is_ready else 1
@@ -281,7 +282,9 @@ def _execute_job(slot: _TrainerSlot, job: Job, known: dict[str, Loaded]) -> Any:
         first = known.setdefault(load.material, loaded)
         if (loaded.contents, loaded.base_model_digest) != (first.contents, first.base_model_digest):
             raise TrainerMismatch("its base model, data or library versions differ from those of the first trainer")
-        slot.material, slot.rank, slot.base = load.material, load.rank, None
+        slot.material = load.material
+        slot.rank = load.rank
+        slot.base = None
         if job.order is load:
             return loaded
     if slot.base is None or (slot.base is not job.base and (slot.base or job.base)):

@@ -50,7 +50,8 @@ class LocalTrainer:
 
     def ask(self, order: TrainerRequest, encoded: EncodingCallback = lambda *_: None) -> Any:
         """Send a request and return the response. Raises TrainerLost if the process dies or times out."""
-        process, connection = self._member.process, self._member.connection
+        process = self._member.process
+        connection = self._member.connection
         try:
             connection.send(order)
             while connection.poll(SILENCE_SECONDS):

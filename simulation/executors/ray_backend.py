@@ -32,7 +32,8 @@ class RayBackend:
         self._most = most
         self._on_gpus = with_gpu and has_gpu(self._ray)
         context = self._ray.get_runtime_context()
-        self._head, self._here = str(context.gcs_address), context.get_node_id()
+        self._head = str(context.gcs_address)
+        self._here = context.get_node_id()
 
     def devices(self) -> Sequence[Device]:
         """Return the live devices. Raises RafloraError if the local node is down, because Ray calls would hang."""

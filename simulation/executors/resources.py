@@ -72,7 +72,9 @@ class ResourceCache:
         silence_libraries()
         files = Files(self._place.experiment_folder, self._place.cache, self._place.base_of(experiment))
         self._prepared = prepare(found or experiment, files, self._encoded)
-        self._material, self._work, self._work_rank = material, None, 0
+        self._material = material
+        self._work = None
+        self._work_rank = 0
         return self._prepared
 
     def work(self, experiment: ExperimentConfig, found: ExperimentConfig | None = None) -> LocalWork:
@@ -80,9 +82,11 @@ class ResourceCache:
         prepared = self.prepared(experiment, found)
         from raflora.simulation.engine.play import work_of  # noqa: PLC0415 - imports torch; see above
 
-        rank, is_private = max(experiment.clients.ranks), bool(experiment.privacy.epsilon)
+        rank = max(experiment.clients.ranks)
+        is_private = bool(experiment.privacy.epsilon)
         if rank > self._work_rank or is_private != self._is_private:
-            self._work, self._work_rank = work_of(found or experiment, prepared, lora_rank=rank), rank
+            self._work = work_of(found or experiment, prepared, lora_rank=rank)
+            self._work_rank = rank
             self._is_private = is_private
         work: LocalWork = self._work
         return work

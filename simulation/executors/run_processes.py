@@ -101,7 +101,8 @@ class RunProcess:
     def give(self, order: Request) -> None:
         """Start the next request. The previous one must have finished."""
         assert self.order is None, "one request at a time"  # noqa: S101
-        self.order, self.heard = order, time.monotonic()
+        self.order = order
+        self.heard = time.monotonic()
         with suppress(OSError):  # the process has died; end-of-file on its pipe will report that
             self.connection.send(order)
 
@@ -258,7 +259,8 @@ class _RunHandler:
             return RequestFailed(describe_error(error))
 
     def _execute_run(self, plan: RunPlan) -> RunRow:
-        prepared, work = self._materials.prepared(plan.experiment), self._materials.work(plan.experiment)
+        prepared = self._materials.prepared(plan.experiment)
+        work = self._materials.work(plan.experiment)
         from raflora.simulation.engine.play import execute_on_model  # noqa: PLC0415 - imports torch, which is loaded by now
 
         return execute_on_model(plan, prepared, self._place.of_run(plan), self._connection.send, work)

@@ -80,7 +80,9 @@ class ThreadExecutor:
         self._threads: list[threading.Thread] = []
         self._loaded: dict[str, tuple[tuple[Input, ...], Loaded]] = {}  # by resource key
         self._pool = Pool(self.backend)
-        self._size, self._last_scan, self._last_report = 1, 0.0, 0.0
+        self._size = 1
+        self._last_scan = 0.0
+        self._last_report = 0.0
         self._poll_pool()
         return self
 

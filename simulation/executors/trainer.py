@@ -194,10 +194,12 @@ class Trainer:
                     return [order.function(given) for given in order.each]
 
     def _load(self, order: Load) -> Loaded | MissingInputs:
-        experiment, found = order.experiment, with_inputs(order.experiment, order.inputs, self._cache_dir)
+        experiment = order.experiment
+        found = with_inputs(order.experiment, order.inputs, self._cache_dir)
         if isinstance(found, MissingInputs):
             return found
-        prepared, self._work = self._materials.prepared(experiment, found), self._materials.work(experiment, found)
+        prepared = self._materials.prepared(experiment, found)
+        self._work = self._materials.work(experiment, found)
         from raflora.simulation.engine.play import base_model_of  # noqa: PLC0415 - imports torch, which is loaded by now
 
         return Loaded(

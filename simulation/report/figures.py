@@ -38,7 +38,8 @@ from raflora.simulation.results import (
 )
 from raflora.simulation.schedule import FINISHED
 
-_WIDE, _HIGH = 7.6, 3.7
+_WIDE = 7.6
+_HIGH = 3.7
 _PANELS_IN_A_ROW = 3
 _MOST_BANDS = 6  # with more arms, the bands would hide the lines
 _PANEL_HEIGHT = 2.15
@@ -272,7 +273,8 @@ def accuracy_against_download(material: PlotData) -> Plot:
         shared = sorted(set(spent) & set(reached))
         if shared:
             style = material.styles[arm]
-            xs, ys = [spent[number] for number in shared], [100 * reached[number] for number in shared]
+            xs = [spent[number] for number in shared]
+            ys = [100 * reached[number] for number in shared]
             axis.plot(xs, ys, color=style.colour, linestyle=style.dashes, linewidth=style.width, gid=id_of("line", arm))
             axis.plot(xs[-1:], ys[-1:], color=style.colour, marker="o", markersize=4)
             ends.append((xs[-1], ys[-1], arm, style))

@@ -12,7 +12,8 @@ from raflora.simulation.report.summary import Spread, spread_of
 from raflora.simulation.report.tables import points, signed_points, spread_text, table_of
 from raflora.simulation.results import ALONE, GainRow, Results
 
-TOGETHER, HOME = "together", "home"
+TOGETHER = "together"
+HOME = "home"
 
 
 @dataclass(frozen=True)

@@ -13,7 +13,10 @@ from typing import Any
 from raflora.common.errors import ConfigError
 
 # These colors are replaced by the page's CSS variables when a plot is embedded in the page.
-INK, FAINT, HAIRLINE, PAPER = "#24292f", "#6e7782", "#d8dee5", "#ffffff"
+INK = "#24292f"
+FAINT = "#6e7782"
+HAIRLINE = "#d8dee5"
+PAPER = "#ffffff"
 _PAGE_COLOURS = {INK: "var(--ink)", FAINT: "var(--faint)", HAIRLINE: "var(--line)", PAPER: "var(--paper)"}
 
 # The colorblind-safe Okabe-Ito palette, without yellow and black, which each vanish on one of the two backgrounds.

@@ -17,8 +17,13 @@ from raflora.simulation.report.summary import Spread
 from raflora.simulation.results import AccuracyRow, Results
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 
-POOLED, DEFAULT, EARLIER, FLEXLORA, LOCAL = "pooled", "default", "default of 0.3.0", "FlexLoRA", "local-only"
-LOWER_RATE, HIGHER_RATE = "default, lower rate", "default, higher rate"
+POOLED = "pooled"
+DEFAULT = "default"
+EARLIER = "default of 0.3.0"
+FLEXLORA = "FlexLoRA"
+LOCAL = "local-only"
+LOWER_RATE = "default, lower rate"
+HIGHER_RATE = "default, higher rate"
 ROLES = (POOLED, DEFAULT, EARLIER, FLEXLORA, LOCAL, LOWER_RATE, HIGHER_RATE)
 LOSS = "loss"
 _PLOTTED = (DEFAULT, FLEXLORA, EARLIER, POOLED, LOCAL)
@@ -54,7 +59,8 @@ class Gap:
         """The first evaluated round in which the default reaches the final score of 0.3.0's default, if it does."""
         if not {DEFAULT, EARLIER} <= self.scores.keys():
             return None
-        sign, goal = -1 if self.metric == LOSS else 1, self.scores[EARLIER].final.mean
+        sign = -1 if self.metric == LOSS else 1
+        goal = self.scores[EARLIER].final.mean
         return min((n for n, score in self.scores[DEFAULT].curve.items() if sign * (score - goal) >= 0), default=None)
 
 
@@ -65,7 +71,8 @@ def gaps_of(experiment: ExperimentConfig, results: Results) -> tuple[Gap, ...]:
     pooled: dict[str, ArmScore] = {}
     settings: dict[str, dict[str, ArmScore]] = {}
     for arm in experiment.arms:
-        role, clients = _role_of(experiment, arm), experiment.for_arm(arm).clients
+        role = _role_of(experiment, arm)
+        clients = experiment.for_arm(arm).clients
         if role and (score := _score_of(arm, clients, results, metric)):
             (pooled if role == POOLED else settings.setdefault(_name_of(clients), {})).setdefault(role, score)
     return tuple(Gap(experiment.name, name, metric, pooled | scores) for name, scores in settings.items())
@@ -75,11 +82,13 @@ def gap_plot(gap: Gap) -> Plot:
     """Plot the score against the rounds. The arms without a federation are horizontal lines at their final scores."""
     figure, (axis,) = new_figure(7.6, 3.4)
     roles = [role for role in _PLOTTED if role in gap.scores]
-    styles, unit = styles_for(_PLOTTED, (POOLED, LOCAL)), 1 if gap.metric == LOSS else 100
+    styles = styles_for(_PLOTTED, (POOLED, LOCAL))
+    unit = 1 if gap.metric == LOSS else 100
     last = max(max(score.curve) for score in gap.scores.values())
     ends: list[tuple[float, float, str, Style]] = []
     for role in roles:
-        score, style = gap.scores[role], styles[role]
+        score = gap.scores[role]
+        style = styles[role]
         curve = dict.fromkeys((1, last), score.final.mean) if role in (POOLED, LOCAL) else score.curve
         values = [unit * value for value in curve.values()]
         axis.plot(list(curve), values, color=style.colour, linestyle=style.dashes, linewidth=style.width)

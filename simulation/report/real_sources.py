@@ -18,7 +18,9 @@ from raflora.simulation.report.summary import spread_of
 from raflora.simulation.results import AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import BEST, FINISHED, SAME
 
-POOLED, DEFAULT, HEAD = "pooled", "default", "head alone"
+POOLED = "pooled"
+DEFAULT = "default"
+HEAD = "head alone"
 _PLOTTED = (DEFAULT, "secure", "flexlora", POOLED)
 
 
@@ -33,7 +35,8 @@ class _Evaluated:
 
 def benchmark_rows(experiment: ExperimentConfig, results: Results) -> list[dict[str, Any]]:
     """Return one row for the reference, for the default's head alone, and for each arm. NaN: not measured."""
-    found, has_head = _candidates(experiment, results), task_spec(experiment.model.task).has_head
+    found = _candidates(experiment, results)
+    has_head = task_spec(experiment.model.task).has_head
     figures = {name: {seed: _figures(each, has_head) for seed, each in seeds.items()} for name, seeds in found.items()}
     pooled = [figures[arm.name] for arm in experiment.arms if arm.pooled and arm.name in figures]
     figures = {POOLED: _reference(pooled), **figures} if pooled else figures
@@ -57,7 +60,8 @@ def curves_plot(comparisons: Sequence[tuple[ExperimentConfig, Results]]) -> Plot
     figure, axes = new_figure(8.4, 5.2, -(-len(comparisons) // 2), 2, shares_axes=False)
     styles = styles_for(_PLOTTED, (POOLED,))
     for axis, (experiment, results) in zip(axes, comparisons, strict=False):
-        is_score, last = task_spec(experiment.model.task).has_head, experiment.rounds.num_rounds
+        is_score = task_spec(experiment.model.task).has_head
+        last = experiment.rounds.num_rounds
         key, unit = ("score", 100) if is_score else ("loss", 1)
         finals = {row["arm"]: row[key] for row in benchmark_rows(experiment, results)}
         ends: list[tuple[float, float, str, Style]] = []
@@ -67,7 +71,8 @@ def curves_plot(comparisons: Sequence[tuple[ExperimentConfig, Results]]) -> Plot
             curve = {n: fmean(value(r) for r in tests if r.round == n) for n in sorted({row.round for row in tests})}
             if len(curve) < 2:  # pooled training has no rounds, so its best epoch is a line
                 curve = dict.fromkeys((0, last) if name == POOLED else (last,), finals[name])
-            values, style = [unit * each for each in curve.values()], styles[name]
+            values = [unit * each for each in curve.values()]
+            style = styles[name]
             line = {"linestyle": style.dashes, "linewidth": style.width} if len(curve) > 1 else {"marker": "o"}
             axis.plot(list(curve), values, color=style.colour, **line)
             ends.append((last, values[-1], name, style))
@@ -109,7 +114,8 @@ def _candidates(experiment: ExperimentConfig, results: Results) -> dict[str, dic
 def _figures(candidates: Sequence[_Evaluated], has_score: bool) -> Mapping[str, float]:
     by_loss = min(candidates, key=lambda each: each.validation.exported_loss)
     by_score = max(candidates, key=lambda each: (each.validation.accuracy, -each.validation.exported_loss))
-    run, has_cost = by_loss.run, by_loss.test.round > 0
+    run = by_loss.run
+    has_cost = by_loss.test.round > 0
     costs = {
         "learning_rate": run.key.learning_rate,
         "cpu_seconds": run.cpu_seconds,

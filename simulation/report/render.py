@@ -62,7 +62,8 @@ def render(report: ExperimentReport) -> str:
     arms = [arm.name for arm in report.experiment.arms]
     stages = stages_of(report.results, report.experiment, report.baseline)
     # Show the numbers before the findings, starting with the fairest stage: the tuned one, if there is one.
-    first, others = stages[-1:], stages[:-1]
+    first = stages[-1:]
+    others = stages[:-1]
     sections = [_stage_section(report, stage, arms) for stage in first]
     sections.append(_findings_section(report, stages))
     sections += [_stage_section(report, stage, arms) for stage in others]

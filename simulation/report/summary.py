@@ -194,7 +194,8 @@ def is_running_away(rounds: Sequence[RoundRow]) -> bool:
 
     Such a run may still finish. In a healthy run, the norm grows by a third to a half in ten rounds as the loss falls.
     """
-    norms, losses = [row.norm for row in rounds], [row.train_loss for row in rounds]
+    norms = [row.norm for row in rounds]
+    losses = [row.train_loss for row in rounds]
     return any(is_diverging(norms[:end], losses[:end]) for end in range(1, len(rounds) + 1))
 
 

@@ -55,7 +55,8 @@ class DriftStore:
 
     def prepare(self, request: Train) -> str:
         """Write this round's drift and return its path, or "" if the site has no result of the round before."""
-        before, layout = self._result_path(self.task.round - 1), self._result_layout
+        before = self._result_path(self.task.round - 1)
+        layout = self._result_layout
         path = self._folder / "drift.safetensors"
         try:
             check_file(before, layout, f"the result of round {self.task.round - 1}")
@@ -70,7 +71,8 @@ class DriftStore:
 
     def keep(self, request: Train) -> None:
         """Store this round's result. The one before it stays, so that another attempt gives the same update."""
-        update, layout = self.terms.update_layout(request.lora_rank), self._result_layout
+        update = self.terms.update_layout(request.lora_rank)
+        layout = self._result_layout
         kept = self._result_path(self.task.round), self._result_path(self.task.round - 1)
         try:
             self._folder.mkdir(mode=0o700, exist_ok=True)
@@ -102,11 +104,14 @@ class DriftStore:
 
     def _received(self, request: Train) -> LazyFactors:
         """Return the effective global adapter from the request's files."""
-        spec, own = self.terms.spec, Path(request.slice_path)
-        layout, remainder = Layout(spec, request.lora_rank, WireDtype(request.wire_dtype)), NO_REMAINDER
+        spec = self.terms.spec
+        own = Path(request.slice_path)
+        layout = Layout(spec, request.lora_rank, WireDtype(request.wire_dtype))
+        remainder = NO_REMAINDER
         check_file(own, layout, "the slice")
         if request.remainder is not None:
-            path, above = Path(request.remainder.path), RemainderLayout(spec, layout.rank, self.terms.global_rank)
+            path = Path(request.remainder.path)
+            above = RemainderLayout(spec, layout.rank, self.terms.global_rank)
             remainder = lazy_remainder(partial(_part_of, path), path.stat().st_size, above, "the remainder")
 
         def load(module: ModuleShape) -> Factors:

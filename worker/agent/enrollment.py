@@ -135,7 +135,8 @@ class Renewal:
     async def keep(self) -> None:
         """Renew the certificate whenever it is due."""
         certificate = certificates.certificate_in(self._folder)
-        failures, spread = 0, _JITTER * self._clock.chance()
+        failures = 0
+        spread = _JITTER * self._clock.chance()
         while True:
             due_seconds = _due_at(certificate, spread) - self._clock.wall_time()
             if due_seconds > 0:
@@ -147,7 +148,8 @@ class Renewal:
                 failures += 1
                 await self._clock.sleep(pause_seconds(failures, self._clock.chance()))
             else:
-                failures, spread = 0, _JITTER * self._clock.chance()
+                failures = 0
+                spread = _JITTER * self._clock.chance()
             certificate = renewed or certificate
 
     async def _try_renewal(self, certificate: Certificate) -> Certificate | None:
@@ -206,9 +208,11 @@ async def _enroll(config: WorkerConfig, folder: IdentityFolder, retrier: Retrier
     token = certificates.join_token_of(config.coordinator)
     if token is None:
         raise ConfigError("coordinator: a join token is needed to enroll")
-    client, address = _client_with(token, config, clock), _address_of(config.coordinator, token.address)
+    client = _client_with(token, config, clock)
+    address = _address_of(config.coordinator, token.address)
     try:
-        key, name = await asyncio.to_thread(certificates.key_in, folder), client.client_id
+        key = await asyncio.to_thread(certificates.key_in, folder)
+        name = client.client_id
         request = certificates.request_for(key, name)
         try:
             issued = await retrier.run(lambda: client.enrol(request, name))

@@ -38,7 +38,8 @@ async def fetch_result(context: WorkerContext, terms: JoinTerms, result: FinalAd
     for what, (blob, size_bytes) in expected.items():
         if blob.size_bytes != size_bytes or size_bytes > context.config.policy.max_update_bytes:
             raise AdapterMismatch(f"result: the {what} has {blob.size_bytes} bytes, expected exactly {size_bytes}")
-    path, remainder = await context.slices.fetch(result.adapter), None
+    path = await context.slices.fetch(result.adapter)
+    remainder = None
     if result.remainder is not None:
         found = await context.remainders.fetch(result.remainder)
         remainder = RemainderFile(str(found.absolute()), terms.global_rank)

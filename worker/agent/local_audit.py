@@ -33,7 +33,8 @@ async def measure_at_site(
     try:
         loaded = await trainer.load(replace(past.federation.load, config_json=config.model_dump_json()))
         with TemporaryDirectory(dir=state_dir) as scratch:
-            file, path = Path(scratch, "adapter.safetensors"), Path(scratch, "leakage.json")
+            file = Path(scratch, "adapter.safetensors")
+            path = Path(scratch, "leakage.json")
             if given is None:
                 located = PersonalizationContext(config, trainer, loaded, past).newest
             else:

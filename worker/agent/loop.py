@@ -220,7 +220,8 @@ class Agent:
         if loaded.opt_outs:
             log.info(loaded.opt_outs)
             await record_egress(self._context, egress.EgressEntry(egress.OPT_OUT, words=loaded.opt_outs))
-        digest, examples = loaded.base_model_digest, loaded.num_examples
+        digest = loaded.base_model_digest
+        examples = loaded.num_examples
         await self._refuse_unless(lambda: policy.check_base_model(config.policy, digest, "model.path"))
         what = "test" if config.evaluator else "training"
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
@@ -241,7 +242,8 @@ class Agent:
             raise
 
     async def _join(self, handshake: HandshakeResult, settled: ResolvedConfig, loaded: Loaded) -> JoinTerms:
-        config, certificates = settled.config, self._context.client.tls_credentials
+        config = settled.config
+        certificates = self._context.client.tls_credentials
         if handshake.protection.is_masked and certificates is not None and certificates.key is not None:
             private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
         spec = AdapterSpec(
@@ -257,7 +259,8 @@ class Agent:
         layer = offered_layer(config, handshake, spec, offer)
         max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
         profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None, of_sums=is_private)
-        data, summed = summary_to_send(offer, config.policy, loaded.summary), None
+        data = summary_to_send(offer, config.policy, loaded.summary)
+        summed = None
         if (sums := is_summing(config, handshake)) and (
             summed := summary_to_sum(offer, config.policy, loaded.summary, handshake)
         ):
@@ -314,7 +317,8 @@ class Agent:
 
     async def _serve(self, terms: JoinTerms) -> None:
         """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
-        retrier, clock = self._context.retrier, self._context.clock
+        retrier = self._context.retrier
+        clock = self._context.clock
         has_script = bool(self._context.config.trainer.script)
         poll = partial(self._context.client.poll_task, wants_result=has_script or self._personalization.is_wanted)
         failures = 0
@@ -402,9 +406,11 @@ class Agent:
 
     async def _report_exit(self, error: Exception) -> None:
         """Report why this worker is exiting, as far as that may be disclosed. The worker may never have joined."""
-        reason, message = _WORKER_ERROR, type(error).__name__
+        reason = _WORKER_ERROR
+        message = type(error).__name__
         if isinstance(error, RafloraError):
-            reason, message = error.word if isinstance(error, TaskFailed) else error.reason, str(error)
+            reason = error.word if isinstance(error, TaskFailed) else error.reason
+            message = str(error)
         may_share = error is self._shared_refusal or reason in _SHAREABLE_REASONS - {"policy_refused"}
         report = f"{reason}: {_message_or_placeholder(message if may_share else '')}"
         with suppress(RafloraError, OSError):  # a failure to report must not hide the original error
@@ -441,7 +447,8 @@ def _profile_of(
 
 
 def _join_entry(details: JoinDetails, offers: str) -> egress.EgressEntry:
-    profile, spec = details.profile, details.spec
+    profile = details.profile
+    spec = details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
     more += HEAD_STATISTICS.mark if profile.sends_statistics else ""

@@ -61,7 +61,8 @@ async def work(
     """Run a worker in a state folder that is already locked, optionally with another trainer or clock."""
     config, _ = apply_launch_options(with_policy_file(config))
     check_fit(config)
-    retrier, where = Retrier(config.state_dir, clock), config.coordinator
+    retrier = Retrier(config.state_dir, clock)
+    where = config.coordinator
     make = trainer_of or partial(_trainer_of, trainer_command)
     try:
         admission = await _unless_terminated(admit(config, retrier, clock))

@@ -96,7 +96,8 @@ class _Fsdp(ExternalSection):
 
     @model_validator(mode="after")
     def _check_supported(self) -> Self:
-        one, other = self.reshard_after_forward, self.sharding_strategy
+        one = self.reshard_after_forward
+        other = self.sharding_strategy
         if one and other and one != other:
             both = f"fsdp_reshard_after_forward ({one}) and fsdp_sharding_strategy ({other})"
             raise ValueError(f"{both} contradict each other; remove one")
@@ -149,7 +150,8 @@ def apply_launch_options(config: WorkerConfig) -> tuple[WorkerConfig, LaunchOpti
     Call this once, before profiling or loading. Raises ConfigError if the file contradicts worker.toml.
     """
     options = read_launch_options(config.launch)
-    model, batch_size = config.model, config.batch_size
+    model = config.model
+    batch_size = config.batch_size
     if options.dtype and model.dtype not in ("auto", options.dtype):
         raise ConfigError(
             f'model.dtype is "{model.dtype}", but {config.launch.accelerate_config} asks for {options.dtype}; unset '

@@ -117,7 +117,8 @@ def deepspeed_options(sections: Mapping[str, Any], file: str, refuse: Refuse) ->
         settings = _Sections.model_validate(sections)
     except ValidationError as error:
         refuse(format_errors(error, "", _Sections))
-    zero, others = settings.zero_optimization, settings.others
+    zero = settings.zero_optimization
+    others = settings.others
     # Tuning options for stages 1 and 2 have no effect. All options for stage 3 are passed on to DeepSpeed.
     ignored = set() if zero.stage == 3 else zero.others.keys() - _NON_SHARDING_KEYS - {*_OTHER_ENGINES}
     kept = zero.model_dump(exclude_defaults=True, exclude={*_NON_SHARDING_KEYS})

@@ -13,14 +13,17 @@ from raflora.common.text.text_files import open_text
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
 
-TOKENS, TAGS = "tokens", "tags"  # column names for the rows, since the file has none
+# Column names for the rows, since the file has none.
+TOKENS = "tokens"
+TAGS = "tags"
 _DOCUMENT = "-DOCSTART-"  # a pseudo-token that starts a new document
 _TAG = re.compile(r"O|[BIESLUM]-.+")
 _TAG_AMONG_OTHERS = re.compile(r"(?:^|\|)ner?=([^|]+)", re.IGNORECASE)  # start_char=0|ner=B-PER, as Stanza writes it
 _NO_TAG = frozenset({"", "_", "-"})
 # Syntactic chunk types. CoNLL-2003 has them in the column before the entity tags.
 _PHRASES = frozenset({"NP", "VP", "PP", "ADJP", "ADVP", "SBAR", "PRT", "CONJP", "INTJ", "LST", "UCP", "PC", "NC", "VC"})
-_NUMBER, _OTHER_NUMBER = re.compile(r"[0-9]+"), re.compile(r"[0-9]+[-.][0-9]+")  # 1-2: multiword; 1.1: empty node
+_NUMBER = re.compile(r"[0-9]+")
+_OTHER_NUMBER = re.compile(r"[0-9]+[-.][0-9]+")  # 1-2: multiword; 1.1: empty node
 _MOSTLY = 0.9  # fraction of cells that must match
 _PAIR = 2  # the number of columns in a file with only tokens and tags
 _SHOWN = 60  # characters of a value shown in a message
@@ -47,7 +50,8 @@ class _Layout:
 
     def word(self, path: Path, line: _Line) -> tuple[str, str]:
         """Return the token and the tag of a line. Raises DataError if the line is malformed."""
-        cells, found = line.cells, len(line.cells)
+        cells = line.cells
+        found = len(line.cells)
         # In a file with more than these two columns, a line may omit some of the others.
         is_clear = self.token == 0 and self.tag == self.width - 1 and (line.has_tabs or self.width > _PAIR)
         tag = self.tag - self.width if is_clear else self.tag

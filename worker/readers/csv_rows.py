@@ -47,14 +47,18 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
             skipinitialspace=dialect.has_spaces,
             strict=True,
         )
-        before, folder, names, width = f"{path}, line ", path.parent, dialect.columns, len(dialect.columns)
+        before = f"{path}, line "
+        folder = path.parent
+        names = dialect.columns
+        width = len(dialect.columns)
         titles = tuple(filter(None, dialect.header))
         line = dialect.lines_before
         try:
             for _ in islice(reader, dialect.records_before):
                 line = reader.line_num + dialect.lines_before
             for cells in reader:
-                where, line = f"{before}{line + 1}", reader.line_num + dialect.lines_before
+                where = f"{before}{line + 1}"
+                line = reader.line_num + dialect.lines_before
                 if cells and cells[0].startswith("(") and _is_count(cells):
                     continue
                 if any(map(str.strip, cells)) and not (
@@ -94,7 +98,8 @@ def repeats_header(cells: Sequence[str], written: Sequence[str], where: str) -> 
 
     Raises DataError if the repeated header has a different column order.
     """
-    found, header = tuple(map(normalize_name, cells)), tuple(map(normalize_name, written))
+    found = tuple(map(normalize_name, cells))
+    header = tuple(map(normalize_name, written))
     if found != header and sorted(found) == sorted(header):
         raise DataError(f"{where}: another table with a different column order starts here; move it to a separate file")
     return found == header

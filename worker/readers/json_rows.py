@@ -69,7 +69,8 @@ def _in_lines(path: Path, file: TextIO) -> Iterator[tuple[str, object]]:
 
 def _in_text(path: Path, text: str, line: int = 1) -> Iterator[tuple[str, object]]:
     """Yield consecutive JSON values, with or without commas between them. `text` starts at line `line` of the file."""
-    first, end = line, 0
+    first = line
+    end = 0
     while (begin := _NEXT_VALUE.search(text, end)) is not None:
         line += text.count("\n", end, begin.start())
         try:

@@ -55,7 +55,8 @@ class Columns:
             found.append(
                 original if matched in names else matched
             )  # an exact match takes precedence over similar names
-        total, seen = Counter(found), Counter[str]()
+        total = Counter(found)
+        seen = Counter[str]()
         for position, name in enumerate(found):
             if total[name] > 1:
                 seen[name] += 1

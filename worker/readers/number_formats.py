@@ -35,11 +35,13 @@ def shown_number(value: float, number_format: str) -> NumberText:
     unrounded = float(number)
     number /= 1000 ** len([*takewhile(",".__eq__, tokens[places[-1] + 1 :] if places else ())])  # as in 0.0,,"M"
     point = tokens.index(".") if "." in tokens else len(tokens)
-    before, after = [place for place in places if place < point], [place for place in places if place > point]
+    before = [place for place in places if place < point]
+    after = [place for place in places if place > point]
     whole, _, decimals = f"{abs(number).quantize(Decimal(10) ** -len(after), context=_ROUNDING):f}".partition(".")
     texts = [f"{abs(value):.15g}" if token.lower() == "general" else _literal(token) for token in tokens]
     texts = ["" if token == "," else text for token, text in zip(tokens, texts, strict=True)]  # noqa: S105
-    whole, decimals = whole.lstrip("0"), decimals.rstrip("0")
+    whole = whole.lstrip("0")
+    decimals = decimals.rstrip("0")
     for place in reversed(before):  # the first placeholder takes all remaining digits
         digits, whole = (whole, "") if place == before[0] else (whole[-1:], whole[:-1])
         texts[place] = digits or tokens[place].strip("#?")

@@ -19,7 +19,9 @@ def parquet_rows(path: Path, columns: Columns) -> Iterator[Row]:
     import pyarrow  # noqa: PLC0415 # takes half a second to import; JSON and CSV do not need it
     from pyarrow import parquet  # noqa: PLC0415
 
-    before, folder, number = f"{path}, row ", path.parent, 0
+    before = f"{path}, row "
+    folder = path.parent
+    number = 0
     try:
         with parquet.ParquetFile(path) as file:
             class_names = _class_names_in(file.schema_arrow.metadata or {})

@@ -12,7 +12,8 @@ import structlog
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 
-_YES, _NO = frozenset({"true", "yes", "1", "1.0", "t", "y"}), frozenset({"false", "no", "0", "0.0", "f", "n"})
+_YES = frozenset({"true", "yes", "1", "1.0", "t", "y"})
+_NO = frozenset({"false", "no", "0", "0.0", "f", "n"})
 # For each column: the values that a tool writes, and whether each value marks a valid record.
 _TOOLS: Mapping[str, Mapping[str, bool]] = {
     "answer": {"accept": True, "reject": False, "ignore": False},  # Prodigy
@@ -100,7 +101,8 @@ def _words(name: str) -> frozenset[str]:
 
 def _suggests_invalid(column: str, word: str) -> bool:
     """Return whether a cell may mark its record as not valid."""
-    named, cell_words = _words(column), _words(word)
+    named = _words(column)
+    cell_words = _words(word)
     if named & _STATES:
         return bool(cell_words & _AGAINST) and len(cell_words) <= _LONGEST_VERDICT
     if named & _AGAINST:

@@ -61,7 +61,8 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
         width = max(len(line.cells) for line in beginning[top:])
         header = _fitted(beginning[bottom].cells, width)
         titles = _titles(beginning[top : bottom + 1], width)
-        names, upper = columns.named(titles), [line.cells for line in beginning[top:bottom]]
+        names = columns.named(titles)
+        upper = [line.cells for line in beginning[top:bottom]]
         if _describes_columns(beginning[bottom + 1 :], width):
             bottom += 1
             log.warning("skipped a row of units or descriptions", file=str(source), row=beginning[bottom].number)
@@ -69,7 +70,8 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
             if not following.number and _is_total(line.cells):
                 log.warning("skipped a last row of totals", file=str(source), row=line.number)
                 return
-            where, cells = f"{source}, row {line.number}", _fitted(line.cells, width)
+            where = f"{source}, row {line.number}"
+            cells = _fitted(line.cells, width)
             is_header = line.cells in upper or (cells[0] in header and repeats_header(cells, header, where))
             if any(map(_is_filled, cells)) and not is_header:
                 cells = [

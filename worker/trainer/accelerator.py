@@ -63,7 +63,8 @@ def limit_memory(device: torch.device) -> None:
     """
     if device.type != "cuda":
         return
-    gpu, reserved = torch.cuda.get_device_properties(device), torch.cuda.memory_reserved(device)
+    gpu = torch.cuda.get_device_properties(device)
+    reserved = torch.cuda.memory_reserved(device)
     if getattr(gpu, "is_integrated", False) and (available := available_bytes_in(MEMINFO.read_text("ascii"))):
         limit = shared_memory_limit(available_bytes=available, reserved_bytes=reserved)
     elif WSL_GPU.exists():

@@ -67,7 +67,8 @@ def _cache_examples(
     model: AdaptedModel, collator: Collator, examples: Sequence[Example], kept: dict[int, NDArray[np.float32]]
 ) -> Sequence[Example]:
     """Add the examples' activations to the cache and return the examples with their cache indices."""
-    first, logged_at = len(kept), -math.inf
+    first = len(kept)
+    logged_at = -math.inf
     for batch in batches_by_length(examples):
         if time.monotonic() - logged_at >= _LOG_SECONDS:
             logged_at = time.monotonic()

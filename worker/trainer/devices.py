@@ -14,7 +14,8 @@ def main() -> None:
     """Print a list of [ID, name] pairs, which is empty if torch finds no GPU."""
     import torch  # noqa: PLC0415
 
-    wanted, number = sys.argv[1], int(sys.argv[2])
+    wanted = sys.argv[1]
+    number = int(sys.argv[2])
     first = int(wanted.partition(":")[2] or 0)
     available = torch.cuda.device_count() if torch.cuda.is_available() else 0
     chosen = range(first, min(available, first + number) if number else available)

@@ -32,7 +32,8 @@ from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy
 WARM_UP_STEPS = 2  # the first step allocates memory, and the second may still select kernels
 _SEED = 0
 _KIBI = 1024
-_STATUS, _CLEAR_REFS = Path("/proc/self/status"), Path("/proc/self/clear_refs")
+_STATUS = Path("/proc/self/status")
+_CLEAR_REFS = Path("/proc/self/clear_refs")
 _RESET_PEAK = "5"  # resets the peak resident memory to the current value; see proc(5)
 
 
@@ -119,7 +120,8 @@ def _ignore(step: int, total_steps: int, train_loss: float) -> None:
 
 def longest_example(model: AdaptedModel, max_length: int, preparation: Any = None) -> Example:
     """Return a random example of the largest shape that the model accepts with these settings."""
-    base, config = model.base, model.base.config
+    base = model.base
+    config = model.base.config
     generator = np.random.default_rng(_SEED)
     target = task_spec(model.task.name).target
     label = [0.0] * len(model.labels) if target in (Target.LABEL_SET, Target.NUMBER) else 0
@@ -129,7 +131,8 @@ def longest_example(model: AdaptedModel, max_length: int, preparation: Any = Non
         return example
     match base.main_input_name:
         case "input_ids":
-            words, length = config.get_text_config().vocab_size, _most_tokens(model, max_length)
+            words = config.get_text_config().vocab_size
+            length = _most_tokens(model, max_length)
             tokens = generator.integers(0, words, length).tolist()
             labels = {Target.TEXT: list(tokens), Target.TAGS: [0] * length}.get(target, label)
             return {"input_ids": tokens, "attention_mask": [1] * len(tokens), "labels": labels}

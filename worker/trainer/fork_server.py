@@ -18,7 +18,8 @@ from raflora.worker.trainer.hub_code import refuse_hub_code
 
 def main() -> None:
     """Import the trainer's dependencies, then run each requested module in a forked child."""
-    listener, environment = socket.socket(fileno=int(sys.argv[1])), read_at_import()
+    listener = socket.socket(fileno=int(sys.argv[1]))
+    environment = read_at_import()
     share_cores()
     disable_native_jit()
     refuse_hub_code()

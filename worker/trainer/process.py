@@ -380,7 +380,8 @@ class _Trainer:
         from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
         from raflora.worker.trainer.measuring.head_statistics import collect_statistics  # noqa: PLC0415
 
-        session, group = self._load_slice(request.given), self._group or SINGLE_PROCESS
+        session = self._load_slice(request.given)
+        group = self._group or SINGLE_PROCESS
         model = session.model
         layer = output_layer_for(model.spec, model.task.name, len(model.labels))
         if layer is None or session.config.evaluator:
@@ -413,8 +414,12 @@ class _Trainer:
     def _clipped_sum(self, request: Collect) -> Collected:
         from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum  # noqa: PLC0415
 
-        session, query, path = self._load_slice(request.given), Query(request.query), Path(request.statistics_path)
-        data, device, whitening = session.data, session.model.device, path.with_suffix(".whitening").read_bytes()
+        session = self._load_slice(request.given)
+        query = Query(request.query)
+        path = Path(request.statistics_path)
+        data = session.data
+        device = session.model.device
+        whitening = path.with_suffix(".whitening").read_bytes()
         examples, units = (data.test, data.test_units) if query is Query.TEST else (data.train, data.train_units)
         by_unit = units.of(len(examples), per_person=request.per_person)
         summed = Summed(examples, by_unit, session.preparation.collator, request.given.quantities)
@@ -433,7 +438,8 @@ class _Trainer:
         from raflora.worker.trainer.measuring.leakage import measure_leakage  # noqa: PLC0415
 
         session = self._load_slice(request.given)
-        model, collator = session.model, session.preparation.collator
+        model = session.model
+        collator = session.preparation.collator
         progress = Progress(self._say, "testing for leakage", self._stopping, model.device)
         found, _ = session.evaluating.fit(
             self._synchronized(lambda batch: measure_leakage(model, session.data, collator, batch, progress)),
@@ -454,11 +460,13 @@ class _Trainer:
         model = session.model
         limit_memory(model.device)
         if session.has_reference and (found := locate_reference(session.config.state_dir)) not in session.reference:
-            own, remainder = read_slice(found, model.spec), read_remainder(found, model.spec)
+            own = read_slice(found, model.spec)
+            remainder = read_remainder(found, model.spec)
             for hook in session.reference.popitem()[1] if session.reference else ():  # the site's rank has changed
                 hook.remove()
             session.reference[found] = add_reference(model, own, scaling=found.scaling, remainder=remainder)
-        own, remainder = read_slice(request, model.spec), read_remainder(request, model.spec)
+        own = read_slice(request, model.spec)
+        remainder = read_remainder(request, model.spec)
         trains_core = isinstance(request, Train) and bool(request.extra_core_rank) and request.privacy is None
         drift = read_drift(request, model.spec)
         write_adapter(model, own, scaling=request.scaling, remainder=remainder, has_extra_core=trains_core, drift=drift)

@@ -41,7 +41,8 @@ class Progress:
 
     def __call__(self, step: int, total_steps: int, train_loss: float) -> None:
         """Report a finished step. Raises Stopped."""
-        self.step, self.total_steps = step, total_steps
+        self.step = step
+        self.total_steps = total_steps
         if self._stopping.is_set():
             raise Stopped(f"{self._activity} was stopped at step {step} of {total_steps}")
         now = time.monotonic()

@@ -90,12 +90,14 @@ class TrainerCache:
 
         The caller puts it back only after success, so a Trainer whose training was interrupted is never reused.
         """
-        trainer, self._trainer = self._trainer, None
+        trainer = self._trainer
+        self._trainer = None
         return trainer if settings == self._settings else None
 
     def put(self, trainer: Any, settings: Mapping[str, Any]) -> None:
         """Cache the Trainer for the next call of `take`."""
-        self._trainer, self._settings = trainer, settings
+        self._trainer = trainer
+        self._settings = settings
 
 
 def train(
@@ -138,13 +140,13 @@ def train(
         **({"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}),
     }
     trainer = last.take(settings) if last else None
-    seed, rate = plan.seed % MAX_SEED, plan.learning_rate
+    seed = plan.seed % MAX_SEED
     if trainer is None:
-        arguments = _arguments(model, **settings, seed=seed, data_seed=seed, learning_rate=rate)
+        arguments = _arguments(model, **settings, seed=seed, data_seed=seed, learning_rate=plan.learning_rate)
         kind = type("RoundTrainer", (RecordsLosses, for_group(model.task.trainer_class, group)), {})
         trainer = _trainer(model, arguments, collator, [_ProgressCallback(report)], kind, train_dataset=examples)
     else:
-        trainer.begin_anew(model.live, examples, seed=seed, learning_rate=rate)
+        trainer.begin_anew(model.live, examples, seed=seed, learning_rate=plan.learning_rate)
         trainer.remove_callback(_ProgressCallback)
         trainer.add_callback(_ProgressCallback(report))
     prunes = pruning is not None and shrunk_rank(model.rank, pruning.share) > 0

@@ -30,7 +30,8 @@ from raflora.coordinator.aggregation.stacking import WeightRule
 def merge(rule: WeightRule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
     """Aggregate one module with raFLoRA on factors."""
     check_inputs(previous, updates, num_examples)
-    lora_B, lora_A = np.zeros(previous.lora_B.shape), np.zeros(previous.lora_A.shape)
+    lora_B = np.zeros(previous.lora_B.shape)
+    lora_A = np.zeros(previous.lora_A.shape)
     weights = rule([update.rank for update in updates], num_examples, previous.rank).updates
     for update, weight in zip(updates, weights, strict=True):
         rank = update.rank

@@ -87,7 +87,8 @@ def orthonormal(panel: Array, floor: float) -> tuple[Array, Matrix, Matrix]:
     if is_graded:
         # The Gram matrix squares the condition number, so repeat on the nearly orthonormal basis.
         again = _cholesky(basis.T @ basis)
-        basis, triangle = basis @ np.linalg.inv(again), again @ triangle
+        basis = basis @ np.linalg.inv(again)
+        triangle = again @ triangle
     return basis.astype(np.float32), triangle, gram
 
 

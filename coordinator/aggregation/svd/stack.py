@@ -123,7 +123,8 @@ class Stack:
         with np.errstate(over="ignore", invalid="ignore"):
             rows = np.einsum("ij,ij->i", block.lora_A, block.lora_A).astype(np.float64)
             columns = np.einsum("ij,ij->j", block.lora_B, block.lora_B).astype(np.float64)
-            norms, weighted = np.sqrt(rows * columns), np.empty_like(self.mean_rows)
+            norms = np.sqrt(rows * columns)
+            weighted = np.empty_like(self.mean_rows)
             start = 0
             for entry in group:
                 rank = len(entry)

@@ -121,7 +121,10 @@ class _Iteration:
     """The state of the iteration. Each half pass depends on all earlier ones."""
 
     def __init__(self, operator: Operator, start: Array, rank: int, *, noise: float, rng: np.random.Generator) -> None:
-        self._operator, self._rank, self._noise, self._rng = operator, rank, noise, rng
+        self._operator = operator
+        self._rank = rank
+        self._noise = noise
+        self._rng = rng
         out_features, in_features = operator.shape
         self._new = filled(start, rank, rng)  # the block that the next half pass multiplies
         self._P = Basis(self._new, in_features, 3 * (rank + PROBES))
@@ -200,7 +203,8 @@ class _Iteration:
         above = np.hstack([self._core.T[:, :old], found.coefficients])
         below = np.hstack([np.zeros((len(found.triangle), old)), found.triangle])
         self._core = _Core(np.vstack([above, below]), self._rank)
-        self._new, self._fresh = found.block, found.block.shape[1]
+        self._new = found.block
+        self._fresh = found.block.shape[1]
 
     def _backward(self) -> None:
         count = self._new.shape[1]
@@ -215,7 +219,8 @@ class _Iteration:
         across = np.zeros((self._Q.width, found.block.shape[1]))
         across[self._Q.width - count :] = found.triangle.T
         self._core = _Core(np.hstack([T, across]), self._rank)
-        self._new, self._fresh = found.block, found.block.shape[1]
+        self._new = found.block
+        self._fresh = found.block.shape[1]
         if self._steps == _PROBED:
             self._probe(everything[:, count:])
 
@@ -243,10 +248,12 @@ class _Iteration:
         # One basis is finished: all its images lie in the other basis, whose newest block has not been multiplied yet.
         # One basis is finished: all its images lie within the other one, whose newest block is not multiplied yet.
         finished, other = (self._P, self._Q) if self._steps % 2 else (self._Q, self._P)
-        there, back = self._operator.forward, self._operator.backward
+        there = self._operator.forward
+        back = self._operator.backward
         if finished is self._Q:
             there, back = back, there
-        last, unknown = self._last(), len(finished.columns) - finished.width
+        last = self._last()
+        unknown = len(finished.columns) - finished.width
         count = min(max(PROBES, self._rank), unknown)
         self._hidden = 0.0
         images = there(outside(finished.columns, count, self._rng))
@@ -266,7 +273,8 @@ class _Iteration:
 
     def _note_energy(self, images: Array, unknown: int) -> None:
         """Estimate the energy outside the current T from the images of random columns outside the basis."""
-        self._counted, self._captured_then = self._core.T.shape, self._captured()
+        self._counted = self._core.T.shape
+        self._captured_then = self._captured()
         self._beyond = float(np.sum(squared_lengths(images), dtype=np.float64)) * unknown / max(images.shape[1], 1)
 
     def _last(self) -> float:
@@ -300,9 +308,11 @@ class _Iteration:
 
         Returns None if the triplets are further from convergence than predicted. The bases are unchanged.
         """
-        ritz, is_right = self._core.ritz, self._steps % 2 == 0
+        ritz = self._core.ritz
+        is_right = self._steps % 2 == 0
         values = ritz.values[: self._rank]
-        left, right = combined(self._Q.columns, ritz.left), combined(self._P.columns, ritz.right)
+        left = combined(self._Q.columns, ritz.left)
+        right = combined(self._P.columns, ritz.right)
         images = self._operator.forward(right) if is_right else self._operator.backward(left)
         self._extra_passes += 1
         missed = images - (left if is_right else right) * values.astype(np.float32)
@@ -312,7 +322,8 @@ class _Iteration:
             return None
         wide = images.astype(np.float64)
         squares, turn = np.linalg.eigh(wide.T @ wide)
-        squares, turn = squares[::-1], turn[:, ::-1]
+        squares = squares[::-1]
+        turn = turn[:, ::-1]
         found = np.sqrt(squares)
         other = wide @ (turn / found)
         known = polished(combined(right, turn)) if is_right else combined(left, turn).astype(np.float64)
@@ -338,10 +349,12 @@ class _Iteration:
 
     def _overtaken(self) -> float:
         """Return the energy by which the next value, still growing, would pass the last triplet after a half pass."""
-        core, ritz = self._core, self._core.ritz
+        core = self._core
+        ritz = self._core.ritz
         if ritz.behind.shape[1] == 0 or ritz.values[self._rank] <= self._noise:
             return 0.0
-        value, last = ritz.values[self._rank], ritz.values[self._rank - 1]
+        value = ritz.values[self._rank]
+        last = ritz.values[self._rank - 1]
         vector = ritz.behind if self._steps % 2 else core.T.T @ ritz.behind / value
         growth = (self._reach * float(np.linalg.norm(vector[len(vector) - self._new.shape[1] :]))) ** 2
         return max(float(value**2 - last**2) + growth, 0.0)
@@ -378,7 +391,8 @@ class _Iteration:
         """Return the energy outside the triplets. Without an up-to-date search, only the known part is counted."""
         lost = float(np.sum(self._core.ritz.values[self._rank :] ** 2))
         if not self._is_stale:
-            T, (rows, columns) = self._core.T, self._counted
+            T = self._core.T
+            (rows, columns) = self._counted
             gained = float(np.sum(T[rows:] ** 2) + np.sum(T[:rows, columns:] ** 2))
             lost += max(self._beyond - gained, 0.0)
         return lost if lost > self._noise**2 else 0.0

@@ -36,6 +36,7 @@ def _is_idle(state: State) -> bool:
 
 
 def _opened(state: State, sites: Iterable[Client], now: float) -> RoundOpened:
-    rules, attempt = state.known_rules, FIRST_REQUESTED_ATTEMPT + len(state.audits)
+    rules = state.known_rules
+    attempt = FIRST_REQUESTED_ATTEMPT + len(state.audits)
     cohort = cohort_of(rules, [client for client in sites if client.rounds_contributed])
     return RoundOpened(Kind.EVALUATE, state.round, attempt, now, now + rules.round_deadline_seconds, cohort, LEAKAGE)

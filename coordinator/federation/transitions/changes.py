@@ -34,8 +34,10 @@ def next_round(state: State) -> int:
 
 def change_training(state: State, request: ChangeTraining, _now: float) -> Decision:
     """Change the training settings or the number of rounds. An open round keeps the settings that it opened with."""
-    current, before = state.training or request.initial, state.known_rules.num_rounds
-    num_rounds, number = request.num_rounds or before, next_round(state)
+    current = state.training or request.initial
+    before = state.known_rules.num_rounds
+    num_rounds = request.num_rounds or before
+    number = next_round(state)
     continued = current.continued(number, like=number, num_rounds=before)
     training = replace(continued, **request.settings)
     if "learning_rate" in request.settings:
@@ -51,7 +53,8 @@ def change_training(state: State, request: ChangeTraining, _now: float) -> Decis
 
 def change_rules(state: State, request: ChangeRules, _now: float) -> Decision:
     """Apply the rules that the coordinator was restarted with. An unedited number of rounds overrides no change."""
-    rules, before = request.rules, state.known_rules.num_rounds
+    rules = request.rules
+    before = state.known_rules.num_rounds
     is_edited = rules.num_rounds != state.configured_rounds
     if not is_edited:
         rules = replace(rules, num_rounds=before)
@@ -83,7 +86,9 @@ def roll_back(state: State, request: RollBack, now: float) -> Decision:
 
 def retrain(state: State, request: Retrain, now: float) -> Decision:
     """Go on from the latest adapter and head that never held these clients' data, or else from the start."""
-    names, head, opened = set(request.clients), state.head or Head(), state.open
+    names = set(request.clients)
+    head = state.head or Head()
+    opened = state.open
     if state.exchange is not None:
         raise InvalidRequest("head statistics are being exchanged; try again once the next round has opened")
 
@@ -115,7 +120,8 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
 
 def _training_after(state: State, target: RoundRecord, initial: Training) -> Training:
     """Return the current settings at the rate that followed `target`, or at a rate that has been chosen since."""
-    current, then = state.training or initial, target.training or initial
+    current = state.training or initial
+    then = target.training or initial
     fraction = then.fraction(target.number + 1, target.num_rounds or state.configured_rounds)
     if current.learning_rate != then.learning_rate:
         for change in reversed(state.changes):  # back to the change that chose the current rate
@@ -141,7 +147,8 @@ def rollback_to(state: State, number: int, training: Training) -> Change:
     A round is added for each discarded one and removed for each restored one, unless a site has a privacy budget, which
     has paid for those rounds.
     """
-    kept, had = state.lineage_of(number), state.lineage_of(state.adapter_round)
+    kept = state.lineage_of(number)
+    had = state.lineage_of(state.adapter_round)
     is_private = any(client.profile.privacy is not None for client in state.enrolled_to_train)
     added = 0 if is_private else len(had) - len(kept)
     discarded = f", discarding {_rounds(had - kept)}" if had - kept else ""

@@ -87,7 +87,8 @@ def has_divergent_site(state: State, opened: OpenRound) -> bool:
 
 def is_rate_high(state: State, trained: RoundRecord | OpenRound) -> bool:
     """Return whether a round's learning rate is so far above the usual one that the milder signs count."""
-    recovering, training = state.known_rules.recovery, trained.training
+    recovering = state.known_rules.recovery
+    training = trained.training
     if recovering is None or recovering.usual_learning_rate is None or training is None:
         return False
     return training.rate(trained.number, trained.num_rounds) > HIGH_RATE * recovering.usual_learning_rate
@@ -95,10 +96,12 @@ def is_rate_high(state: State, trained: RoundRecord | OpenRound) -> bool:
 
 def recovery(state: State, why: str, to_round: int | None, now: float) -> RolledBack:
     """Return an automatic rollback. Without `to_round`, it returns to the latest adapter that is known to work."""
-    rules, current = state.known_rules, state.training
+    rules = state.known_rules
+    current = state.training
     assert rules.recovery is not None and current is not None, "recovery is off"  # noqa: S101, PT018
     tries = state.changes[-1].tries % (rules.recovery.max_rollbacks + 1) + 1 if state.changes else 1
-    is_pausing, number = tries > rules.recovery.max_rollbacks, state.round + 1
+    is_pausing = tries > rules.recovery.max_rollbacks
+    number = state.round + 1
     is_training = state.open is not None and state.open.kind is Kind.TRAIN
     training = current.continued(number, like=number if is_training else state.round, num_rounds=rules.num_rounds)
     rate = training.learning_rate * training.start_fraction

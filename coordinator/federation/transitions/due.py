@@ -111,7 +111,9 @@ def _evaluation(state: State, now: float) -> RoundOpened:
 
 
 def _next_round(state: State, now: float) -> RoundOpened:
-    rules, number, attempt = state.known_rules, state.round + 1, state.attempt + 1
+    rules = state.known_rules
+    number = state.round + 1
+    attempt = state.attempt + 1
     return RoundOpened(Kind.TRAIN, number, attempt, now, now + rules.round_deadline_seconds, next_cohort(state))
 
 
@@ -149,8 +151,11 @@ def _due_in_round(state: State, opened: OpenRound, now: float, full_at: float) -
 
 def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room: bool) -> Event | None:
     rules = state.known_rules
-    fewest, have, what = needed(rules, opened), opened.tally.done, ANSWERS[opened.step]
-    is_late, is_opening = now >= opened.deadline_at, opened.step is MaskedStep.OPEN
+    fewest = needed(rules, opened)
+    have = opened.tally.done
+    what = ANSWERS[opened.step]
+    is_late = now >= opened.deadline_at
+    is_opening = opened.step is MaskedStep.OPEN
     if have >= fewest and (is_late or is_opening or not _is_awaiting(state, opened)):
         return after_step(rules, opened, now)
     if have + opened.tally.outstanding < fewest:

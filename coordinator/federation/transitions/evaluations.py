@@ -16,7 +16,8 @@ def due_in_evaluation(
     state: State, opened: OpenRound, now: float, *, is_awaiting: bool, had_no_room: bool
 ) -> Event | None:
     """Return the next event of the open evaluation, or None. `is_awaiting`: an active client has yet to answer."""
-    tally, fewest = opened.tally, threshold_of(opened.roster_size)
+    tally = opened.tally
+    fewest = threshold_of(opened.roster_size)
     if opened.quantity and opened.step is MaskedStep.WORK:
         is_awaiting = tally.outstanding > 0  # sites start their workers for it
     if opened.step is not MaskedStep.WORK and tally.done < fewest:
@@ -31,7 +32,9 @@ def due_in_evaluation(
 
 def after_answers(state: State, opened: OpenRound, now: float) -> Event:
     """Return the event that follows the evaluation's current step, with the answers so far."""
-    rules, members, have = state.known_rules, opened.roster_size, opened.tally.done
+    rules = state.known_rules
+    members = opened.roster_size
+    have = opened.tally.done
     if members < rules.min_organisations or not members:
         return without_sum(
             state, f"only {members} of the {rules.min_organisations} organizations that it needs took part", now

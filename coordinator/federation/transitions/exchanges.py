@@ -31,7 +31,8 @@ MAX_IN_A_ROW = 3  # exchanges between two rounds, so that a stream of new client
 
 def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFailed | None:
     """Return the event that must precede the training round that could open now, or None."""
-    rules, head = state.known_rules, state.head or Head()
+    rules = state.known_rules
+    head = state.head or Head()
     if head.is_outdated:
         return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, ())
     was_dropped = head.exchanges and not head.asked  # by a retraining, which may have ended an attempt
@@ -57,7 +58,8 @@ def due_in_exchange(
     """Return the next event of the open exchange, or None. `is_awaiting`: an active client has yet to answer."""
     if state.head is not None and state.head.is_outdated:
         return RoundClosed((), now)
-    rules, is_late = state.known_rules, now >= opened.deadline_at
+    rules = state.known_rules
+    is_late = now >= opened.deadline_at
     shortfall = _shortfall_of_step(state, opened)
     if not shortfall and (not is_awaiting or opened.step is MaskedStep.OPEN):
         return after_step(rules, opened, now)
@@ -71,7 +73,8 @@ def due_in_exchange(
 def exchange_failed(state: State, reason: str, now: float) -> ExchangeFailed:
     """Return the event that ends an exchange without a new head. If there is none yet, the head is trained instead."""
     if state.head_query:
-        head, rules = state.head or Head(), state.known_rules
+        head = state.head or Head()
+        rules = state.known_rules
         pauses = state.open is None or (head.exchanges - len(head.answered)) % rules.max_attempts == 0
         return ExchangeFailed(f"the private head cannot be computed: {reason}", now, pauses=pauses)
     return ExchangeFailed(reason, now, trains_head=not state.freezes_head)
@@ -95,7 +98,8 @@ def publish_head(state: State, request: PublishHead, now: float) -> Decision:
 
 def _to_ask(state: State, head: Head) -> list[Client]:
     """Return the clients whose statistics are missing. One that did not deliver is asked again after the next round."""
-    counted, found = set(head.counted), []
+    counted = set(head.counted)
+    found = []
     for client in state.training_clients:
         asked = head.asked.get(client.client_id, Asked())
         is_due = not state.freezes_head or (asked.times < MAX_TIMES_ASKED and asked.after_round < state.round)
@@ -117,7 +121,8 @@ def _shortfall(state: State, clients: Iterable[Client], verb: str = "offered") -
 def _shortfall_of_step(state: State, opened: OpenRound) -> str:
     """Return why the current step cannot complete with the answers so far, or an empty string."""
     if opened.step is not MaskedStep.WORK:
-        have, fewest = opened.tally.done, threshold_of(opened.roster_size)
+        have = opened.tally.done
+        fewest = threshold_of(opened.roster_size)
         return "" if have >= fewest else f"only {have} of {fewest} sites completed the secure sum"
     if opened.tally.done and not state.known_rules.masks_updates:
         return ""

@@ -52,7 +52,8 @@ def abandon_attempt(rules: Rules, opened: OpenRound, reason: str) -> RoundAbando
 
 def answer_step(state: State, request: AnswerStep, _now: float) -> Decision:
     """Accept a client's answer to a step. Raises UnknownTask, or UpdateConflict for a second, different answer."""
-    opened, whose = state.open, f"client {request.client_id!r}, round {request.number}"
+    opened = state.open
+    whose = f"client {request.client_id!r}, round {request.number}"
     if not state.known_rules.masks_updates:
         raise UnknownTask(f"{whose}: no such task, because this federation does not use secure aggregation")
     # Compare the kind too: a round's evaluation has the same number, and a retried answer can arrive that late.

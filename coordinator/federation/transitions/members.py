@@ -45,7 +45,8 @@ def enrolled(state: State, request: Join) -> Client:
     holds a task tries to switch between training and evaluating.
     """
     check_join(request)
-    rules, known = state.known_rules, state.clients.get(request.client_id)
+    rules = state.known_rules
+    known = state.clients.get(request.client_id)
     # A client ID is bound to its key until the client leaves. Being lost does not release the ID.
     if known is not None and known.membership is not Membership.LEFT:
         member(state, request.client_id, request.enrol_key)

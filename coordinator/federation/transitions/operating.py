@@ -99,7 +99,8 @@ def evict(state: State, request: Evict, now: float) -> Decision:
 
 def revoke(state: State, request: Revoke, now: float) -> Decision:
     """Remove a revoked client from the federation and from the open round."""
-    client, opened = known_client(state, request.client_id), state.open
+    client = known_client(state, request.client_id)
+    opened = state.open
     if client.membership in (Membership.EVICTED, Membership.WITHDRAWN):
         return NOTHING
     abandoned = _abandon_if_contributed(state, request.client_id, "was revoked", now)

@@ -27,7 +27,8 @@ def next_cohort(state: State) -> Cohort:
 
 def pause_for_other_members(state: State) -> RoundAbandoned | None:
     """Return the event that ends the open round if its sum would have other members than the discarded one."""
-    opened, earlier = state.open, _discarded_members(state)
+    opened = state.open
+    earlier = _discarded_members(state)
     if opened is None or opened.kind is not Kind.TRAIN or not earlier:
         return None
     if opened.step is MaskedStep.WORK and has_divergent_site(state, opened):

@@ -210,13 +210,15 @@ class Bucket:
             del self._requested_at[threading.get_ident()]
         if self.last_error and self._logs:
             log.info("the object store is back", store=self.url)
-        self.last_error, self._fail_fast_until = "", 0.0  # a pending request may succeed during the fail-fast period
+        self.last_error = ""
+        self._fail_fast_until = 0.0  # a pending request may succeed during the fail-fast period
         return answer
 
 
 def new_copy(digest: str, size_bytes: int) -> list[str]:
     """Return unique chunk names for a new copy of a blob of this size."""
-    copy, count = uuid4().hex, max(1, -(-size_bytes // CHUNK_BYTES))
+    copy = uuid4().hex
+    count = max(1, -(-size_bytes // CHUNK_BYTES))
     return [f"{digest}/{copy}/{index:05d}-{count:05d}" for index in range(count)]
 
 

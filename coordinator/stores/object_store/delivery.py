@@ -14,7 +14,8 @@ class Delivery:
     """One direct upload, with object names that no other upload shares. Methods block and may raise TooBusy."""
 
     def __init__(self, bucket: Bucket, digest: str, size_bytes: int) -> None:
-        self.digest, self.size_bytes = digest, size_bytes
+        self.digest = digest
+        self.size_bytes = size_bytes
         self.piece_bytes = CHUNK_BYTES  # size of every piece except the last
         self.names = new_copy(digest, size_bytes)
         self.ends_at = 0.0  # time on the monotonic clock after which no more pieces can arrive
@@ -28,7 +29,8 @@ class Delivery:
 
     def read(self, offset: int) -> bytes:
         """Return the piece that contains `offset`, from that offset on. Empty if the piece has not arrived."""
-        name, start = self.names[offset // self.piece_bytes], offset % self.piece_bytes
+        name = self.names[offset // self.piece_bytes]
+        start = offset % self.piece_bytes
         # Ceph answers a request for a missing key with 403 if the policy restricts listing to a prefix.
         if not self._bucket.exists(name):
             return b""

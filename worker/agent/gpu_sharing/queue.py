@@ -43,7 +43,8 @@ def next_claim(waiting: Sequence[Claim], now: float) -> Claim:
     feasible deadline goes first.
     """
     in_order = sorted(waiting, key=lambda claim: (claim.since, claim.worker))
-    ends_at, misses_deadline = now, False
+    ends_at = now
+    misses_deadline = False
     for claim in in_order:
         ends_at += claim.needs_seconds or UNKNOWN_SECONDS
         misses_deadline = misses_deadline or (_can_meet_deadline(claim, now) and ends_at > claim.deadline_at)
@@ -118,7 +119,8 @@ class Ticket:
     def give_back(self) -> None:
         """Leave the queue or release the device, even if other processes still have the descriptor."""
         self._leave_queue()
-        device, self._device = self._device, None
+        device = self._device
+        self._device = None
         if device is not None:
             fcntl.flock(device, fcntl.LOCK_UN)
             os.close(device)

@@ -77,7 +77,8 @@ class DeviceScheduler:
         """
         async with self._working:
             await self._lock_devices(wish, on_wait)
-            began, self.has_turn = monotonic(), True
+            began = monotonic()
+            self.has_turn = True
             try:
                 yield
                 self._last_seconds[wish.kind] = monotonic() - began
@@ -101,7 +102,8 @@ class DeviceScheduler:
         for ticket in self._tickets:
             ticket.give_back()
         self._tickets = []
-        release_task, self._release_task = self._release_task, None
+        release_task = self._release_task
+        self._release_task = None
         if release_task is not None and release_task is not asyncio.current_task():
             release_task.cancel()
 
@@ -155,10 +157,12 @@ def _name_of(config: WorkerConfig) -> str:
 
 
 async def _wait_for_device(device: Device, ticket: Ticket, on_wait: OnWait) -> None:
-    began, is_logged = monotonic(), False
+    began = monotonic()
+    is_logged = False
     while not ticket.is_called(monotonic()):
         if not is_logged:
-            is_logged, holder = True, device.queue.holder()
+            is_logged = True
+            holder = device.queue.holder()
             holder_fields = (
                 {} if holder is None else {"federation_there": holder.federation, "worker_there": holder.worker}
             )
@@ -171,11 +175,13 @@ async def _wait_for_device(device: Device, ticket: Ticket, on_wait: OnWait) -> N
 
 def readings_of(devices: Sequence[Device], worker: str) -> list[Reading]:
     """Return the current queue metrics. `worker` is the state folder of the reporting worker."""
-    now, waiting_seconds = monotonic(), 0.0
+    now = monotonic()
+    waiting_seconds = 0.0
     held: dict[tuple[str, ...], float] = {}
     queues: dict[tuple[str, ...], float] = {}
     for device in devices:
-        holder, waiting = device.queue.holder(), device.queue.waiting()
+        holder = device.queue.holder()
+        waiting = device.queue.waiting()
         queues[device.name,] = len(waiting)
         if holder is not None:
             held[device.name, holder.federation] = now - holder.since

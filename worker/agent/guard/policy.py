@@ -193,11 +193,13 @@ def check_rank(policy: SitePolicy, task: Task, *, max_rank: int, core_rank: int)
 def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) -> None:
     if not policy.may_send_metrics:
         raise PolicyRefused(f"site policy: round {task.round} asks for an evaluation; no metrics leave this site")
-    asked, allowed = task.evaluation.max_new_tokens, policy.max_new_tokens
+    asked = task.evaluation.max_new_tokens
+    allowed = policy.max_new_tokens
     if task.evaluation.method == GENERATION and asked > allowed:
         raise _refusal(task, "new tokens", asked, f"at most {allowed}")
     # Metrics over only a few records reveal those records.
-    most, fewest = task.evaluation.max_examples, policy.min_examples
+    most = task.evaluation.max_examples
+    fewest = policy.min_examples
     if 0 < most < fewest:
         raise _refusal(task, "an evaluation with max_examples", most, f"at least {fewest} (min_examples)")
     if num_test_examples < fewest:

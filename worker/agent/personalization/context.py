@@ -49,7 +49,8 @@ class PersonalizationContext:
     @property
     def newest(self) -> Evaluate:
         """The most recent global adapter that this site received. Raises ConfigError if there is none."""
-        received, folder = self.past.newest, self.config.state_dir.absolute()
+        received = self.past.newest
+        folder = self.config.state_dir.absolute()
         if received is None or not self.past.plans:
             raise ConfigError(f"state_dir: {folder}: its worker has trained no round yet; retry after the first one")
         if not file_of(folder / SLICES, received.adapter.digest).exists():

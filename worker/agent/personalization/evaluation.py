@@ -63,7 +63,8 @@ class CandidateEvaluator:
     @property
     def outcomes(self) -> Outcomes:
         """The per-record outcomes of all candidates evaluated so far."""
-        count, is_custom_script = self._context.loaded.num_test_examples, self._context.past.is_of_own_code
+        count = self._context.loaded.num_test_examples
+        is_custom_script = self._context.past.is_of_own_code
         if is_custom_script and not count:
             return Outcomes((), (), (), untold=_NO_RECORDS)
         if count <= FEW_RECORDS:  # too few records to distinguish the candidates
@@ -78,7 +79,8 @@ class CandidateEvaluator:
         return with_better_personalization(outcomes, self._class_prior.outcomes if self._class_prior else ())
 
     async def _evaluate(self, kept: Kept, path: Path) -> Evaluated:
-        received, context = self._received, self._context
+        received = self._received
+        context = self._context
         plan = EvaluationPlan() if context.past.is_of_own_code else context.past.evaluation
         # The federation's limit bounds the cost of generating or ranking answers.
         limit = MAX_RECORDS if plan.method == LOSS else min(plan.max_examples or MAX_RECORDS, MAX_RECORDS)

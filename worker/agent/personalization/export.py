@@ -96,7 +96,8 @@ def write_personalized(folder: Path, made: ExportContents, past: TrainingHistory
 
 def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
     """Return the metadata from which `raflora export --from` builds its Origin."""
-    federation, last_round = past.federation, max(past.plans, default=0)
+    federation = past.federation
+    last_round = max(past.plans, default=0)
     return {
         "federation": federation.load.federation,
         "base_model": public_name(made.base_model),

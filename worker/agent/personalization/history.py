@@ -107,7 +107,8 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
     newest = ReceivedAdapter(task.adapter, task.remainder, task.lora_rank, task.scaling, trains_core)
     # A discarded round's learning rate may be the reason for the rollback, so local training must not repeat it.
     kept = {number: plan for number, plan in past.plans.items() if number not in task.discarded_rounds}
-    plans, spared = kept if kept or steps else dict(past.plans), past.spared
+    plans = kept if kept or steps else dict(past.plans)
+    spared = past.spared
     if steps:
         now = held_out(past.settings.data)
         spared = now if spared in (None, now) else ""

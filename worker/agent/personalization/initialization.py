@@ -27,7 +27,8 @@ def _nearest(one: Factors, other: Factors) -> Factors:
     u, singular_values, vh = np.linalg.svd(_SHARE * left_part @ right_part.T)
     rank = one.lora_A.shape[0]
     roots = np.sqrt(singular_values[:rank])
-    lora_A, lora_B = roots[:, None] * (vh[:rank] @ right.T), left @ u[:, :rank] * roots
+    lora_A = roots[:, None] * (vh[:rank] @ right.T)
+    lora_B = left @ u[:, :rank] * roots
     return Factors(_single(lora_A), _single(lora_B))
 
 

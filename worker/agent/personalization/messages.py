@@ -68,9 +68,11 @@ def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Seq
 
 def rare_classes_note(kept: Evaluated, class_names: Sequence[str]) -> str:
     """Return sentences to append if the kept adapter's score hides that it fails on some classes, otherwise ""."""
-    figures, note = kept.metrics, ""
+    figures = kept.metrics
+    note = ""
     if "majority_accuracy" in figures:
-        accuracy, balanced = figures["accuracy"], figures["balanced_accuracy"]
+        accuracy = figures["accuracy"]
+        balanced = figures["balanced_accuracy"]
         if kept.metric == "accuracy" and balanced < accuracy - _NOTABLE:
             note += f" The kept adapter's balanced accuracy is {_percent(balanced)} %."
         # An adapter that finds a rare class may rightly have a lower accuracy than the majority class.

@@ -45,7 +45,8 @@ async def request_personalization(
     known = history.read_history(state_dir)
     if known is None or not known.plans:
         raise ConfigError(f"state_dir: {state_dir}: no round has been trained here; try again after the first round")
-    gain, settings = last_gain(state_dir, known), known.settings
+    gain = last_gain(state_dir, known)
+    settings = known.settings
     digests = await asyncio.to_thread(digests_of, with_test_of(settings.data, data))
     cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
     if cached is not None:
@@ -114,7 +115,8 @@ async def _in_this_process(
     settings = settings.model_copy(update={"data": with_test_of(settings.data, asked)})
     load = replace(known.federation.load, config_json=settings.model_dump_json())
     config = settings.model_copy(update={"state_dir": state_dir})
-    limit_seconds, turns = config.policy.max_task_seconds, DeviceScheduler(config)
+    limit_seconds = config.policy.max_task_seconds
+    turns = DeviceScheduler(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
         context = PersonalizationContext(config, trainer, await trainer.load(load), known, digests)

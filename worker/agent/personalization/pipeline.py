@@ -83,7 +83,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
 
     Candidates trained for the same global adapter are reused, and evaluated again if the test records have changed.
     """
-    folder, run_dir = bench.config.state_dir / HOME, bench.work / Path(handed.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
+    folder = bench.config.state_dir / HOME
+    run_dir = bench.work / Path(handed.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
     known = await asyncio.to_thread(_read_gain, folder, run_dir.name)
     cached = known and gain_for_data(known, bench.config.data, bench.past.spared, bench.digests)
     if cached is not None:
@@ -92,10 +93,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     together = run_dir / "together.safetensors"
     received, _ = await asyncio.to_thread(_read, bench, handed)
     await asyncio.to_thread(write_durably, together, encode(received))
-    evaluator, progress = (
-        CandidateEvaluator(bench, handed),
-        ProgressReporter(bench.config.state_dir, bench.seconds_per_step),
-    )
+    evaluator = CandidateEvaluator(bench, handed)
+    progress = ProgressReporter(bench.config.state_dir, bench.seconds_per_step)
     class_prior = await asyncio.to_thread(_write_class_prior, bench, received, run_dir / _CLASS_PRIOR)
     personalization = CandidateTraining(bench, handed, run_dir, evaluator, progress, class_prior)
     try:
@@ -114,7 +113,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
 
 def _write_class_prior(context: PersonalizationContext, received: Adapter, path: Path) -> Path | None:
     """Write the global adapter with the site's class prior. Return None if the model or the task allows none."""
-    counts, is_closed_form = context.loaded.class_counts, context.past.freezes_head
+    counts = context.loaded.class_counts
+    is_closed_form = context.past.freezes_head
     shifted = with_class_prior(received, context.spec, counts, has_closed_form_head=is_closed_form)
     if shifted is None:
         return None
@@ -124,7 +124,9 @@ def _write_class_prior(context: PersonalizationContext, received: Adapter, path:
 
 async def _make(personalization: CandidateTraining, together: Path, received: Adapter) -> Mapping[Kept, Path]:
     """Train all candidates, keeping the best one so far in the output folder."""
-    context, global_adapter, evaluator = personalization.bench, personalization.handed, personalization.judge
+    context = personalization.bench
+    global_adapter = personalization.handed
+    evaluator = personalization.judge
     paths = {Kept.TOGETHER: together}
     (context.config.state_dir / HOME / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
     # Export the global adapter first, because the rest takes at least as long as the site's federated training.
@@ -146,7 +148,9 @@ def _export(personalization: CandidateTraining, paths: Mapping[Kept, Path], gain
     context = personalization.bench
     if personalization.class_prior is not None and gain.personalization is Personalization.CLASS_PRIOR:
         paths = {**paths, Kept.HOME: personalization.class_prior}
-    names, counts, result = context.class_names, context.class_counts, personalization.judge.result_of(gain.kept)
+    names = context.class_names
+    counts = context.class_counts
+    result = personalization.judge.result_of(gain.kept)
     note = rare_classes_note(result, names) if result is not None and gain.num_records else ""
     note += lacking_classes_note(gain.kept, names, counts)
     lacking = tuple(name for name, count in zip(names, counts, strict=False) if not count)
@@ -178,7 +182,8 @@ def _tidy(run_dir: Path) -> None:
 
 
 def _gain(outcomes: Outcomes) -> Gain:
-    kept, sentence = choose(outcomes), gain_sentence(outcomes)
+    kept = choose(outcomes)
+    sentence = gain_sentence(outcomes)
     if not outcomes.tell_something:
         return Gain(sentence, kept)
     federated: Sequence[float] = outcomes.of(Kept.HOME if kept is Kept.ALONE else kept)
@@ -213,12 +218,15 @@ def _read(context: PersonalizationContext, global_adapter: Evaluate) -> tuple[Ad
 
 def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Mapping[Kept, Path], gain: Gain) -> None:
     """Export the selected adapter to the output folder."""
-    adapter, scaling = context.adapter_in(paths[gain.kept], global_adapter.lora_rank), global_adapter.scaling
+    adapter = context.adapter_in(paths[gain.kept], global_adapter.lora_rank)
+    scaling = global_adapter.scaling
     if context.trains_core:
-        adapter, scaling = as_lora(adapter, context.spec, scaling=scaling), 1.0
+        adapter = as_lora(adapter, context.spec, scaling=scaling)
+        scaling = 1.0
     elif gain.kept is not Kept.ALONE:
         adapter = with_remainder(adapter, _read(context, global_adapter)[1], scaling=scaling)
-    where, digest = context.loaded.base_model or context.config.model.path, context.loaded.base_model_digest
+    where = context.loaded.base_model or context.config.model.path
+    digest = context.loaded.base_model_digest
     made = ExportContents(
         adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization, context.loaded.preprocessing
     )
@@ -249,7 +257,8 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
     """Read the stored gain. Return None if it is missing, or if `of` is set and names another global adapter."""
     try:
         content = json.loads((folder / _GAIN).read_bytes())
-        made_of, kept = content.pop("of"), Kept(content.pop("kept"))
+        made_of = content.pop("of")
+        kept = Kept(content.pop("kept"))
         personalization = Personalization(content.pop("personalization", Personalization.FINE_TUNING))
         content = {name: value for name, value in content.items() if value is not None}
         content["lacking_classes"] = tuple(content.get("lacking_classes", ()))

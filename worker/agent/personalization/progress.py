@@ -52,7 +52,8 @@ class ProgressReporter:
     def begin(self, doing: str, legs: Sequence[int], leg: int = 0) -> None:
         """Start a phase. `legs` holds the steps of each stage, and `leg` is the number of stages already finished."""
         self._stage_steps = legs
-        steps, step = sum(legs), sum(legs[:leg])
+        steps = sum(legs)
+        step = sum(legs[:leg])
         self._began = step, time.monotonic()
         self._write(
             replace(self._now, doing=doing, step=step, steps=steps, seconds_left=(steps - step) * self._initial_pace)
@@ -71,7 +72,8 @@ class ProgressReporter:
         self._write(replace(self._now, step=step, seconds_left=pace * (self._now.steps - step)))
         if now - self._logged > _LOG_SECONDS:
             self._logged = now
-            phase, left = phase_name(self._now.doing), round(self._now.seconds_left)
+            phase = phase_name(self._now.doing)
+            left = round(self._now.seconds_left)
             log.info(self._now.doing, phase=phase, step=step, of=self._now.steps, seconds_left=left)
 
     def answer(self, sentence: str) -> None:
@@ -84,7 +86,8 @@ class ProgressReporter:
         self._file.unlink(missing_ok=True)
 
     def _write(self, progress: PersonalizationProgress) -> None:
-        self._now, self._written = progress, time.monotonic()
+        self._now = progress
+        self._written = time.monotonic()
         with suppress(OSError):  # a failure to report progress must not fail the training
             part = self._file.with_suffix(".part")
             part.write_text(json.dumps(asdict(progress)), encoding="utf-8")

@@ -51,7 +51,8 @@ def rest_of(leg: Stage, steps_done: int) -> Stage:
     """Return the remainder of an interrupted stage. A decaying learning rate resumes from its last value."""
     if not steps_done:
         return leg
-    plan, left = leg.plan, leg.plan.local_steps - steps_done
+    plan = leg.plan
+    left = leg.plan.local_steps - steps_done
     warm_up = max(0, plan.warmup_steps - steps_done)
     share = left / (plan.local_steps - plan.warmup_steps) if leg.decays and not warm_up else 1.0
     plan = replace(plan, local_steps=left, warmup_steps=warm_up, learning_rate=plan.learning_rate * share)

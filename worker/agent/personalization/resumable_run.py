@@ -95,7 +95,8 @@ class ResumableRun:
         is_done = False
         try:
             async with self._trainer.turn("home"):
-                stage_number, before = checkpoint.leg, checkpoint.steps
+                stage_number = checkpoint.leg
+                before = checkpoint.steps
                 await self._trainer.train(order, lambda made: on_step(stage_number, before + made.step))
             is_done = True
         finally:

@@ -73,7 +73,8 @@ class PersonalizationScheduler:
         if not self.is_wanted:
             return
         self._digests = await asyncio.to_thread(digests_of, self._worker.config.data)
-        self._loaded, self._terms = loaded, terms
+        self._loaded = loaded
+        self._terms = terms
         mode = self._worker.config.home
         # A process group loses its unfinished steps when it is stopped.
         is_fit = loaded.device != "cpu" and not self._worker.config.launch.is_group
@@ -172,7 +173,8 @@ class PersonalizationScheduler:
         self, training: Coroutine[Any, Any, object], until: Callable[[], bool] = lambda: False
     ) -> None:
         """Run `training` until it finishes, another federation requests the device, or `until` returns True."""
-        turns, work = self._worker.trainer.turns, asyncio.create_task(training)
+        turns = self._worker.trainer.turns
+        work = asyncio.create_task(training)
         try:
             while not work.done() and turns.is_free and not until():
                 await asyncio.wait({work}, timeout=POLL_SECONDS)

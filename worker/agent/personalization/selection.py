@@ -94,7 +94,8 @@ def difference(outcomes: Sequence[float], than: Sequence[float], record_weight: 
     pairs = [one - other for one, other in zip(outcomes, than, strict=True)]
     largest = max(max(map(abs, pairs), default=0.0) or 1.0, record_weight)
     count = len(pairs) + 2
-    total, squares = math.fsum(pairs), math.fsum(pair * pair for pair in pairs) + 2 * largest**2
+    total = math.fsum(pairs)
+    squares = math.fsum(pair * pair for pair in pairs) + 2 * largest**2
     variance = squares / count - (total / count) ** 2
     return Difference(total / max(1, len(pairs)), _QUANTILE * math.sqrt(variance / count))
 

@@ -40,7 +40,8 @@ class CandidateTraining:
 
     async def made_before(self, together: Path) -> Mapping[Kept, Path]:
         """Evaluate the three candidates of an earlier run and return their paths, or {} if one is missing."""
-        runs, stages = {Kept.ALONE: self._baseline_run, Kept.HOME: self._fine_tuning_run(HOME)}, self.bench.last_legs
+        runs = {Kept.ALONE: self._baseline_run, Kept.HOME: self._fine_tuning_run(HOME)}
+        stages = self.bench.last_legs
         if any(run.legs_done < len(stages) for run in runs.values()):
             return {}
         paths = {Kept.TOGETHER: together, **{kept: await run.go(stages) for kept, run in runs.items()}}
@@ -77,8 +78,11 @@ class CandidateTraining:
 
     async def alone(self) -> Path:
         """Train and evaluate the local-only baseline."""
-        rank, scaling, stages = self.handed.lora_rank, self.handed.scaling, self.bench.legs_alone
-        baseline, done = self._baseline_run, self.bench.alone_on_its_way(rank, scaling).legs_done
+        rank = self.handed.lora_rank
+        scaling = self.handed.scaling
+        stages = self.bench.legs_alone
+        baseline = self._baseline_run
+        done = self.bench.alone_on_its_way(rank, scaling).legs_done
         steps = [*self.bench.steps_in(stages), *self._last_steps]
         self.reporter.begin("training alone, to compare", steps, len(stages) if baseline.has_begun else done)
         if not baseline.has_begun:

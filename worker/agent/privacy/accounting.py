@@ -67,7 +67,8 @@ def noise_for(epsilon: float, delta: float, *, spent: Sequence[Steps], planned: 
 
     if cost_of(_NOISE_LEVELS) > epsilon:
         return math.inf
-    too_little, enough = -1, _NOISE_LEVELS
+    too_little = -1
+    enough = _NOISE_LEVELS
     while enough - too_little > 1:
         rung = (too_little + enough) // 2
         too_little, enough = (too_little, rung) if cost_of(rung) <= epsilon else (rung, enough)
@@ -148,7 +149,8 @@ def _power(base: Spectrum, count: int) -> Spectrum:
 def _epsilon_at(delta: float, losses: Array, probabilities: Array) -> float:
     """Return the epsilon at which the mean of max(0, 1 - exp(epsilon - loss)) falls to delta."""
     positive = losses > 0
-    losses, probabilities = losses[positive], probabilities[positive]
+    losses = losses[positive]
+    probabilities = probabilities[positive]
     above = np.cumsum(probabilities[::-1])[::-1]
     if not len(above) or above[0] <= delta:
         return 0.0
@@ -171,7 +173,8 @@ def _bounds(steps: Steps, *, with_record: bool) -> tuple[float, float]:
 
 def _loss(steps: Steps, seen: float) -> float:
     """Return the privacy loss at output `seen`, for the dataset with the record against the one without it."""
-    rate, exponent = steps.sampling_rate, (2 * seen - 1) / (2 * steps.noise**2)
+    rate = steps.sampling_rate
+    exponent = (2 * seen - 1) / (2 * steps.noise**2)
     return exponent if rate == 1 else float(np.logaddexp(math.log1p(-rate), math.log(rate) + exponent))
 
 
@@ -213,7 +216,8 @@ def _moments(losses: Array, probabilities: Array) -> Array:
 
 def _inverse_loss(steps: Steps, losses: Array) -> Array:
     """Invert `_loss`. The result is minus infinity where no output has so small a loss."""
-    rate, noise = steps.sampling_rate, steps.noise
+    rate = steps.sampling_rate
+    noise = steps.noise
     if rate == 1:
         return noise**2 * losses + 0.5
     with np.errstate(divide="ignore"):
@@ -223,7 +227,8 @@ def _inverse_loss(steps: Steps, losses: Array) -> Array:
 def _between(edges: Array) -> Array:
     """Return the standard normal probability between adjacent edges, with high precision in both tails."""
     tails = np.array([math.erfc(edge) / 2 for edge in (np.abs(edges) / math.sqrt(2)).tolist()])
-    below, above = np.where(edges <= 0, tails, 1 - tails), np.where(edges <= 0, 1 - tails, tails)
+    below = np.where(edges <= 0, tails, 1 - tails)
+    above = np.where(edges <= 0, 1 - tails, tails)
     return np.where(edges[1:] <= 0, np.diff(below), -np.diff(above))
 
 

@@ -88,7 +88,8 @@ def _rounds_left(policy: PrivacyPolicy, task: Task, num_trained: int) -> int:
 
 def _noise(epsilon: float, delta: float, costs: Sequence[Steps], planned: Steps) -> float:
     """Return the noise multiplier, reusing the last one if it fits: equal rounds are faster to compose and to read."""
-    rate, count = planned.sampling_rate, planned.count
+    rate = planned.sampling_rate
+    count = planned.count
     if costs and costs[-1].sampling_rate == rate:
         last = costs[-1].noise
         if _WELL_USED * epsilon <= compute_epsilon([*costs, Steps(last, rate, count)], delta) <= epsilon:

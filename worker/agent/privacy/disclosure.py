@@ -53,7 +53,8 @@ def reported_metrics(policy: SitePolicy, metrics: Mapping[str, float]) -> Mappin
 
 def reported_evaluation(policy: SitePolicy, metrics: Mapping[str, float], num_examples: int) -> Mapping[str, float]:
     """Return an evaluation's metrics to report. The targets' moments are sent exactly or not at all."""
-    moments, withheld = {TARGET_MEAN, TARGET_SD}, set[str]()
+    moments = {TARGET_MEAN, TARGET_SD}
+    withheld = set[str]()
     if moments <= metrics.keys() and num_examples < max(policy.min_class_records, policy.min_cell_size):
         withheld = {*moments, "r2"}  # R² and the RMSE together give the standard deviation
     elif policy.privacy is not None and policy.privacy.metrics == "rounded":

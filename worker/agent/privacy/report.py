@@ -52,14 +52,17 @@ def report_on(state_dir: Path, policy: PrivacyPolicy | None, *, has_groups: bool
 
     `has_groups` says whether an empty ledger will be per person. Raises LedgerDamaged.
     """
-    trainings, left = trainings_in(state_dir), _summarize_egress(state_dir)
+    trainings = trainings_in(state_dir)
+    left = _summarize_egress(state_dir)
     last = trainings[-1] if trainings else None
     budget = policy.epsilon if policy else last.epsilon if last else 0.0
     delta = (policy.delta if policy else None) or (last.delta if last else 0.0)
     alone = [replace(each, noise=each.own_noise or each.noise) for each in trainings]
     spent_alone = None if any(0 < each.own_noise < MIN_NOISE for each in trainings) else _spent(alone, delta)
-    per_person, shares = trainings[0].per_person if trainings else has_groups, any(each.own_noise for each in trainings)
-    not_covered, unit = _not_covered(left, policy, per_person=per_person), "person" if per_person else "record"
+    per_person = trainings[0].per_person if trainings else has_groups
+    shares = any(each.own_noise for each in trainings)
+    not_covered = _not_covered(left, policy, per_person=per_person)
+    unit = "person" if per_person else "record"
     return PrivacyReport(
         budget, delta, _spent(trainings, delta), trainings, left, not_covered, unit, shares, spent_alone
     )

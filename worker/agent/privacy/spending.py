@@ -52,10 +52,14 @@ class NoisedSumBudget:
 
         No round or evaluation has less noise than the federation's first, whatever the coordinator announces later.
         """
-        config, task, query, share = self.config, self.task, self.request.query, self.request.share
+        config = self.config
+        task = self.task
+        query = self.request.query
+        share = self.request.share
         if (policy := config.policy.privacy) is None:
             return None
-        known, split = trainings_in(config.state_dir), _split_of(config.data)
+        known = trainings_in(config.state_dir)
+        split = _split_of(config.data)
         relevant = entries_for_split(known, split, is_test=query is Query.TEST)
         own = [
             each for each in relevant if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
@@ -74,7 +78,8 @@ class NoisedSumBudget:
 
     def charge(self, entry: LedgerEntry) -> LedgerEntry:
         """Durably record the entry, unless its secure sum is paid for. Raises PolicyRefused if it does not fit."""
-        known, policy = trainings_in(self.config.state_dir), self.config.policy.privacy
+        known = trainings_in(self.config.state_dir)
+        policy = self.config.policy.privacy
         if paid := next((each for each in known if entry.sum_key and each.sum_key == entry.sum_key), None):
             return paid
         relevant = entries_for_split(known, entry.split, is_test=entry.query == Query.TEST)
@@ -89,7 +94,8 @@ class NoisedSumBudget:
         return entry
 
     def _used_up(self, epsilon: float) -> PolicyRefused:
-        number, is_test = self.task.round, self.request.query is Query.TEST
+        number = self.task.round
+        is_test = self.request.query is Query.TEST
         whose = "the test records' privacy budget" if is_test else "the privacy budget"
         advice = f"; `raflora set rounds.num_rounds={number - 1}` ends the federation" * (number > 1 and not is_test)
         return PolicyRefused(f"site policy: {whose} is used up (epsilon {epsilon:g}){advice}")

@@ -198,7 +198,8 @@ def fit_memory(measurements: Sequence[Measurement]) -> MemoryFit:
     Memory never decreases with the rank. If noise suggests otherwise, the line is flat at the larger of the two values.
     """
     found = sorted(measurements, key=lambda m: m.lora_rank)
-    low, high = found[0], found[-1]
+    low = found[0]
+    high = found[-1]
     if low.lora_rank == high.lora_rank:
         raise ValueError("a line needs two ranks")
     slope = max(0, round((high.peak_bytes - low.peak_bytes) / (high.lora_rank - low.lora_rank)))
@@ -267,7 +268,8 @@ def apply_probe(config: WorkerConfig, handshake: HandshakeResult) -> ResolvedCon
         probe = read_probe(config.state_dir / FILE_NAME)
         why = "" if probe is None else _settings_mismatch(probe, config) or _federation_mismatch(probe, handshake)
     except ConfigError as error:
-        probe, why = None, str(error)
+        probe = None
+        why = str(error)
     if why and not config.rank:
         raise ConfigError(f"rank = 0 uses the rank proposed by `raflora probe`, but {why}; {ADVICE}")
     if why:

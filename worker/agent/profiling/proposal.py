@@ -72,13 +72,15 @@ async def propose(space: SearchSpace, measure: Measure) -> SearchResult:
     layers are too narrow for every rank level.
     """
     search = _Search(space, measure)
-    best, rank = None, 0
+    best = None
+    rank = 0
     for quantization in space.quantizations:
         for is_checkpointed in space.checkpointings:
             setting = _Setting(quantization, is_checkpointed)
             found = await search.largest_rank(setting)
             if found > rank:
-                best, rank = setting, found
+                best = setting
+                rank = found
             if rank == search.levels[-1]:
                 break
         if rank:

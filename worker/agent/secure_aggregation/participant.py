@@ -62,7 +62,8 @@ class Participant:
     @cached_property
     def plan(self) -> str:
         """The digest of the training or evaluation plan, which must be the same for all members."""
-        task, left_out = self.task, ("seed", "metric", *(() if self.has_cores else _COMPARED_WITH_CORES))
+        task = self.task
+        left_out = ("seed", "metric", *(() if self.has_cores else _COMPARED_WITH_CORES))
         plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
         received = {name: value for name, value in asdict(plan).items() if name not in left_out}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
@@ -76,7 +77,8 @@ class Participant:
         """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
-        plan, scaling = self.plan + self.holdings, float(self.task.scaling)
+        plan = self.plan + self.holdings
+        scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:
             offer = replace(
@@ -142,7 +144,9 @@ class Participant:
     @cached_property
     def roster(self) -> Roster:
         """The validated members of the sum. Raises PolicyRefused for a disallowed member, or InvalidRequest."""
-        members, plans, received = [], [], self.asked.members
+        members = []
+        plans = []
+        received = self.asked.members
         names = [member.client_id for member in received]
         is_list = names == sorted(set(names)) and 0 < len(names) <= MAX_MEMBERS
         if not is_list or any(member.lora_rank < 1 for member in received):

@@ -76,7 +76,8 @@ def begin(state_dir: Path, attempt: Attempt, client_id: str, update: str) -> Sec
     Raises PolicyRefused if this site has already taken part in the attempt, or RecordDamaged.
     """
     known = read(state_dir)
-    present, past = known.present, known.past
+    present = known.present
+    past = known.past
     if present is not None and present.shares:
         past = (*past, PastSum(present.attempt, present.update if present.vector else ""))
     elif present is not None and (present.attempt, present.update) == (attempt, update):

@@ -51,14 +51,18 @@ class ReportParticipant(Participant):
 
     def report_vector(self) -> bytes:
         """Return the masked values. The groups that they are summed in are stored before they can be sent."""
-        roster, stored, groups = self.roster, _read(self.state_dir / _VALUES), _read(self.state_dir / GROUPS)
+        roster = self.roster
+        stored = _read(self.state_dir / _VALUES)
+        groups = _read(self.state_dir / GROUPS)
         assert isinstance(roster, ReportRoster), "not the sum of an evaluation"  # noqa: S101
         kept = agree_on_sharers(self._kept, roster, self._sealed)
         if stored.get("plan") != self._relayed_plan:
             raise PolicyRefused(
                 f"secure aggregation in round {self.task.round}: the roster has another offer of this site"
             )
-        tags, most, pieces = groups.setdefault(self.task.manifest_digest, {}), MAX_SUM / len(roster.members), []
+        tags = groups.setdefault(self.task.manifest_digest, {})
+        most = MAX_SUM / len(roster.members)
+        pieces = []
         for segment, part in enumerate(roster.parts):
             own = np.array(stored["values"][part.name]) if self.client_id in part.members else np.zeros(part.size)
             if part.is_fixed and self.client_id in part.members:

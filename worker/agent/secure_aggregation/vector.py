@@ -56,7 +56,8 @@ class _Changes:
     """
 
     def __init__(self, trained: KeptTraining, segments: Sequence[tuple[int, int]]) -> None:
-        self._trained, self._began = trained, _readable(trained.slice, trained.layout)
+        self._trained = trained
+        self._began = _readable(trained.slice, trained.layout)
         self._ended = _readable(trained.update, trained.update_layout or trained.layout)
         self._clip_factors = np.ones(trained.layout.rank)  # one per rank index
         self._tensor_clip_factor = self._core_clip_factor = 1.0
@@ -73,13 +74,15 @@ class _Changes:
 
     def of_module(self, name: str) -> tuple[Numbers, Numbers]:
         """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
-        ended, began = module_in(self._ended, name), module_in(self._began, name)
+        ended = module_in(self._ended, name)
+        began = module_in(self._began, name)
         lora_A = ended.lora_A.astype(np.float64) - began.lora_A
         lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
         return self._clip_factors[:, None] * lora_A, self._clip_factors * lora_B
 
     def _clip(self, segments: Sequence[tuple[int, int]]) -> None:
-        trained, squares = self._trained, np.zeros(self._trained.layout.rank)
+        trained = self._trained
+        squares = np.zeros(self._trained.layout.rank)
         for module in trained.spec.modules:
             lora_A, lora_B = self.of_module(module.name)
             squares += np.sum(lora_A**2, axis=1) + np.sum((lora_B / trained.scaling) ** 2, axis=0)
@@ -105,7 +108,9 @@ class QuantizedUpdate:
 
     def __init__(self, trained: KeptTraining, roster: Roster, client_id: str) -> None:
         self.segments = roster.segments[: roster.segments_of(roster.member(client_id))]
-        self._trained, self._roster, self._client_id = trained, roster, client_id
+        self._trained = trained
+        self._roster = roster
+        self._client_id = client_id
         self._changes = _Changes(trained, self.segments)
         self._weights = [roster.weights(segment)[client_id] for segment in range(len(self.segments))]
         self._count = self._num_clipped = 0
@@ -113,11 +118,14 @@ class QuantizedUpdate:
 
     def pieces(self) -> Iterator[tuple[int, str, Words]]:
         """Yield each piece's segment, the name of its tensor unless it is a factor, and its words. Call this once."""
-        trained, roster, changes = self._trained, self._roster, self._changes
+        trained = self._trained
+        roster = self._roster
+        changes = self._changes
         for name in (tensor.name for tensor in trained.spec.tensors):
             if name in trained.cores:  # their range is far above their typical value
                 dither = f"{self._client_id}/{roster.attempt.round}/{name}"
-                limit, weight = roster.core_limit * layer_factor(name), roster.core_weights[self._client_id]
+                limit = roster.core_limit * layer_factor(name)
+                weight = roster.core_weights[self._client_id]
                 yield 0, name, self._words(changes.of_tensor(name), weight, limit, dither)
             else:
                 yield 0, name, self._words(changes.of_tensor(name), self._weights[0], roster.limit)

@@ -99,7 +99,8 @@ class TrainerProcess:
         """Load the model and data, unless a running trainer has already handled the same request."""
         if self._order != order:
             await self.stop()
-            self._order, self._loaded = order, None
+            self._order = order
+            self._loaded = None
         if self._running is None or self._loaded is None:
             async with self.turn(LOAD):
                 return await self._start(order)
@@ -168,7 +169,8 @@ class TrainerProcess:
 
     async def stop(self) -> None:
         """Kill the trainer. The next task starts a new one."""
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         if running is not None:
             running.kill()
             await running.reap()
@@ -194,7 +196,8 @@ class TrainerProcess:
         except TaskFailed:
             await self.stop()  # the trainer is alive, but useless to the next task without a model
             raise
-        before, self._loaded = self._loaded, loaded
+        before = self._loaded
+        self._loaded = loaded
         if before is not None and _identity_of(before) != _identity_of(loaded):
             await self.stop()
             raise TaskFailed("model_error", "the base model or its modules changed since this worker joined")

@@ -24,11 +24,14 @@ class WorkerMetrics:
 
     def at(self, task: Task, made: ProgressMade) -> None:
         """Record a progress report."""
-        before, now = self._made, self._clock()
+        before = self._made
+        now = self._clock()
         steps = made.step - before.step
         if steps > 0 and (made.activity, task.round) == (before.activity, self._now[0]):
             self._step_seconds = (now - self._made_at) / steps
-        self._now, self._made, self._made_at = (task.round, task.lora_rank), made, now
+        self._now = (task.round, task.lora_rank)
+        self._made = made
+        self._made_at = now
 
     def done(self, task: Task, training_seconds: float = 0.0) -> None:
         """Record a finished task."""
@@ -38,7 +41,8 @@ class WorkerMetrics:
 
     def read(self) -> list[Reading]:
         """Return the current metrics."""
-        made, (number, rank) = self._made, self._now
+        made = self._made
+        (number, rank) = self._now
         kinds = ("train", "evaluate")
         return [
             gauge("raflora_worker_round", "Round of the latest task; 0 before the first task.", number),

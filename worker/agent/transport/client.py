@@ -137,7 +137,8 @@ class CoordinatorClient:
 
         Raises ConfigError, and keeps the old channel, if the files cannot be read.
         """
-        before, self._connection = self._connection, _Connection(self.address, self._tls, self._addresses.keepalive)
+        before = self._connection
+        self._connection = _Connection(self.address, self._tls, self._addresses.keepalive)
         before.is_replaced = True
         if not before.calls:
             await before.channel.close()
@@ -294,7 +295,8 @@ class CoordinatorClient:
     async def answer_step(self, task: Task, asked: MaskedTask, content: bytes) -> Outcome:
         """Answer a secure aggregation step. The call is idempotent."""
         request = wire.answer_to(task, asked, content)
-        request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
+        request.client_id = self._me["client_id"]
+        request.enrol_key = self._me["enrol_key"]
         answer = await self._answer(self._connection.federation.AnswerStep(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)
 
@@ -330,7 +332,8 @@ class CoordinatorClient:
     async def report_gain(self, shares: Mapping[str, float], kept: str, metric_name: str = "") -> None:
         """Report this site's gain over local-only training. Raises ProtocolTooOld if the coordinator is too old."""
         request = wire.gain_request(shares, kept, metric_name)
-        request.client_id, request.enrol_key = self._me["client_id"], self._me["enrol_key"]
+        request.client_id = self._me["client_id"]
+        request.enrol_key = self._me["enrol_key"]
         await self._answer(self._connection.federation.ReportGain(request, timeout=self._rpc_seconds))
 
     async def leave(self, timeout_seconds: float, reason: str = "") -> None:
@@ -401,7 +404,8 @@ class UploadStatus:
         call.add_done_callback(self._note)
 
     def _note(self, call: UploadCall) -> None:
-        code, details = _run_synchronously(call.code()), _run_synchronously(call.details())
+        code = _run_synchronously(call.code())
+        details = _run_synchronously(call.details())
         if (code, details) != (grpc.StatusCode.INTERNAL, OWN_ERROR):
             metadata = _run_synchronously(call.initial_metadata()), _run_synchronously(call.trailing_metadata())
             self.told = grpc.aio.AioRpcError(code, *metadata, details)

@@ -22,7 +22,9 @@ from raflora.worker.agent.transport.client import CoordinatorClient
 from raflora.worker.agent.transport.object_store import Transfers
 from raflora.worker.agent.transport.retry import Retrier
 
-SLICES, REMAINDERS = "slices", "remainders"  # subfolders of the state folder
+# Subfolders of the state folder.
+SLICES = "slices"
+REMAINDERS = "remainders"
 KEPT_SLICES = 2
 MAX_CORRUPT_DOWNLOADS = 3
 _WHOLE = ".safetensors"

@@ -32,7 +32,8 @@ class Transfers:
         """Create the router. `store` is the only origin that may be contacted; empty disables the object store."""
         self._client = client
         self._store = store.lower().rstrip("/")
-        self._retry_at, self._backoff_seconds = 0.0, BACKOFF_SECONDS
+        self._retry_at = 0.0
+        self._backoff_seconds = BACKOFF_SECONDS
         self._last_digest = (
             ""  # digest last read from the store; a second request from offset 0 means that it was corrupt
         )
@@ -112,7 +113,8 @@ class Transfers:
             addresses, piece_bytes = await self._client.locate(blob, offset)
             if not addresses or not piece_bytes:
                 return  # the blob was created by another process, or the federation has no object store
-            self._last_digest, began_at = blob.digest, offset
+            self._last_digest = blob.digest
+            began_at = offset
             try:
                 for address in addresses:
                     self._check(address)

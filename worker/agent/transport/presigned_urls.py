@@ -92,7 +92,8 @@ def _named_failures() -> Iterator[None]:
 
 def _chunks_of(piece: Piece) -> Generator[bytes]:
     """Yield a piece in small chunks, because the socket timeout applies to each chunk."""
-    ends_at, left = _deadline(piece.size_bytes), piece.size_bytes
+    ends_at = _deadline(piece.size_bytes)
+    left = piece.size_bytes
     for chunk in pieces_of(piece.path, piece.offset, FileIO.read, _SENT_AT_ONCE_BYTES):
         if piece.is_over.is_set() or time.monotonic() > ends_at:
             raise StoreFailed("the store is too slow")

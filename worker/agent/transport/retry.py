@@ -64,7 +64,8 @@ class Retrier:
 
     def lost(self, error: RafloraError) -> None:
         """Record a failed call. The failure is logged immediately and then periodically."""
-        self._why, self._has_answered = str(error), isinstance(error, TooBusy)
+        self._why = str(error)
+        self._has_answered = isinstance(error, TooBusy)
         if self._lost_since is None:
             self._lost_since = self._clock.now()
             self._remind(_DOCTOR_HINT if type(error) is Unavailable else "")

@@ -39,7 +39,8 @@ async def send(upload: Upload, client: CoordinatorClient, retrier: Retrier, tran
 
     async def send_next() -> int:
         nonlocal last_offset
-        committed, last_offset = last_offset, None
+        committed = last_offset
+        last_offset = None
         if committed is None:
             committed = await _begun(upload, client, transfers)
             if committed >= upload.blob.size_bytes:
@@ -61,7 +62,9 @@ async def send(upload: Upload, client: CoordinatorClient, retrier: Retrier, tran
             log.info("an upload is announced again", why=str(error))
         except CorruptTransfer as error:
             log.warning("an upload arrived damaged", error=str(error))
-            committed, furthest, damaged = 0, 0, damaged + 1
+            committed = 0
+            furthest = 0
+            damaged = damaged + 1
             if damaged >= MAX_DAMAGED_UPLOADS:
                 raise
             continue

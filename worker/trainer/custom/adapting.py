@@ -43,11 +43,13 @@ def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
     if given is None:
         if any(hasattr(module, "lora_A") for module in base.modules()):
             raise ModelError("the model has LoRA layers but is not a PeftModel; join with the result of get_peft_model")
-        targets, heads = resolve_targets(base, order), resolve_heads(base, order.modules_to_save)
+        targets = resolve_targets(base, order)
+        heads = resolve_heads(base, order.modules_to_save)
         with torch.random.fork_rng(devices=[]):  # PEFT's random initialization must not advance the script's RNG
             live = put_lora(base, targets, heads, order.first_rank, _DEFAULT)
     else:
-        live, heads = given, _checked_heads(given, order)
+        live = given
+        heads = _checked_heads(given, order)
     name = _adapter_of(live)
     if given is not None:
         _warn_unused_weights(given, name)
@@ -74,7 +76,9 @@ def _drop_layer_patterns(adapted: LiveAdapter) -> None:
     if not (config.rank_pattern or config.alpha_pattern):
         return
     log.warning("join: rank_pattern and alpha_pattern are not used; the federation sets one rank for all layers")
-    config.rank_pattern, config.alpha_pattern, config.r = {}, {}, adapted.rank
+    config.rank_pattern = {}
+    config.alpha_pattern = {}
+    config.r = adapted.rank
     if any(layer.r[name] != adapted.rank for layer in adapted.layers.values()):
         with torch.random.fork_rng(devices=[]):
             resize_adapter(adapted, adapted.rank, trains_core=False)
@@ -177,7 +181,8 @@ def _checked_heads(given: PeftModel, order: ModelOrder) -> tuple[str, ...]:
     layers = set(lora_layers(given))
     expected = set(resolve_targets(_UnadaptedView(base), order))
     if layers != expected:
-        missing, more = sorted(expected - layers), sorted(layers - expected)
+        missing = sorted(expected - layers)
+        more = sorted(layers - expected)
         raise ModelError(
             f"the PEFT model's LoRA layers differ from the federation's: missing {missing[:_SHOWN] or 'none'}, "
             f"unexpected {more[:_SHOWN] or 'none'}; set LoraConfig(target_modules={list(order.target_modules)}), or "

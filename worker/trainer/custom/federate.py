@@ -78,14 +78,18 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
         trainer.model = trainer.model_wrapped = site.model  # so that save_model() writes the adapter
         if (trainer.args.gradient_checkpointing_kwargs or {}).get("use_reentrant"):
             site.model.enable_input_require_grads()  # otherwise no gradient reaches the adapter
-        dataset, memory, is_first, seen = trainer.train_dataset, MicroBatch(), True, 0
+        dataset = trainer.train_dataset
+        memory = MicroBatch()
+        is_first = True
+        seen = 0
         for round in site:
             if is_first:
                 _warn_overridden(trainer, round.plan)
                 _warn_custom_sampling(trainer, round.plan)
             trainer.train_dataset = _part_of(dataset, round.examples or _order_from(trainer, seen))
             result = _train_round(trainer, round, memory, _RoundCallback(round, warns=is_first))
-            is_first, seen = False, seen + result.global_step * round.plan.batch_size
+            is_first = False
+            seen = seen + result.global_step * round.plan.batch_size
             if round.is_wanted:
                 loss = float(result.training_loss)
                 round.submit(metrics={"train_loss": loss} if isfinite(loss) else {})

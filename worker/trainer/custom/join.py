@@ -346,7 +346,8 @@ class Site:
         """Wait for the next round that this site trains. If the agent failed, raise its error."""
         if self._is_closed:
             raise StopIteration
-        unfinished, self._round = self._round, None
+        unfinished = self._round
+        self._round = None
         if unfinished is not None and not unfinished._is_done and unfinished.is_wanted:
             self._connection.answer(unfinished._order, Failed("not_submitted", "the loop continued without submitting"))
             self._leave(None)
@@ -385,7 +386,8 @@ class Site:
     def _load(self, order: PendingRequest, request: Load) -> None:
         if self._loaded is None or self._order != request.order:
             try:
-                self._loaded, self._order = self._add_lora(request), request.order
+                self._loaded = self._add_lora(request)
+                self._order = request.order
             except RafloraError as error:
                 self._connection.answer(order, Failed(error.reason, str(error)))
                 raise
@@ -418,7 +420,8 @@ class Site:
         """Load the adapter from the request's file into the model."""
         adapter = self._live
         adapter.device = device_of(adapter.live)
-        own, remainder = read_slice(request, adapter.spec), read_remainder(request, adapter.spec)
+        own = read_slice(request, adapter.spec)
+        remainder = read_remainder(request, adapter.spec)
         trains_core = isinstance(request, Train) and bool(request.extra_core_rank) and request.privacy is None
         drift = read_drift(request, adapter.spec)
         write_adapter(

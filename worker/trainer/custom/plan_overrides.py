@@ -145,7 +145,8 @@ def _is_of_whole_batch(trainer: Any) -> bool | None:
         return float(trainer.compute_loss(trainer.model, dict(inputs), num_items_in_batch=items))
 
     with torch.no_grad(), trainer.compute_loss_context_manager():
-        one, other = loss_of(1), loss_of(2)
+        one = loss_of(1)
+        other = loss_of(2)
     return None if one == 0 else not isclose(one, other, rel_tol=0.01)
 
 

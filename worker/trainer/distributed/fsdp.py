@@ -56,7 +56,8 @@ def shard_base(live: PeftModel, adapted: Sequence[str], device: torch.device, di
     `adapted` names the layers with LoRA. Trainable parameters move to the device unsharded. During the move, only one
     unit is unsharded at a time. Raises ModelError if the site's settings name modules that the base model lacks.
     """
-    base, kept = live.get_base_model(), _replicated_parameters(live)
+    base = live.get_base_model()
+    kept = _replicated_parameters(live)
     if isinstance(division.how, Zero3):
         divided = shard_with_deepspeed(base, kept, device, division.how, division.group)
     else:
@@ -110,7 +111,8 @@ def _weights_of(base: nn.Module) -> dict[str, int]:
 
 def _keep_in_step(units: list[Any], group: Group, *, reshards: bool) -> None:
     """Synchronize before every forward pass, so that a process without a batch still takes part in the all-gathers."""
-    root, below = units[0], units[1:]
+    root = units[0]
+    below = units[1:]
     order: list[Any] = []  # the units in the order in which the last pass gathered them
 
     def begin() -> None:

@@ -30,7 +30,9 @@ _STORE_POLL_SECONDS = 0.02  # polling interval for the next request or an answer
 _POLL_SECONDS = 0.2  # polling interval for a stop
 _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG of linux/prctl.h
 
-_MEMORY, _STOPPED, _FAILED = "out_of_memory", "stopped", "failed"
+_MEMORY = "out_of_memory"
+_STOPPED = "stopped"
+_FAILED = "failed"
 _FORWARD = "forward"  # the status of a process that is about to run a forward pass of a sharded base model
 _STATUSES = (_STOPPED, _MEMORY, _FAILED, _FORWARD)
 _END = "end"  # the store key under which a process reports why it stops the group
@@ -364,7 +366,8 @@ def _run_collective(work: Callable[[], Result]) -> Result:
 def _wait_for_key(store: Any, key: str, limit_seconds: float = float("inf")) -> bytes:
     """Wait for a key in the store and return its value. Exits the process if the store, and so the group, is gone."""
     # Not store.wait: with a timeout short enough to notice the group's end, it would log a warning on every timeout.
-    pause, began = threading.Event(), time.monotonic()
+    pause = threading.Event()
+    began = time.monotonic()
     try:
         while not store.check([key]):
             if time.monotonic() - began > limit_seconds:

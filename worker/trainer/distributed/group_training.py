@@ -61,13 +61,15 @@ class GroupSteps:
 
     def get_train_dataloader(self) -> Any:
         """Return a data loader with the single-process batch order that yields this process's part of each batch."""
-        examples, collator = self.train_dataset, self.data_collator
+        examples = self.train_dataset
+        collator = self.data_collator
         self.train_dataset = _IndexDataset(len(examples))
         self.data_collator = _PartCollator(examples, collator, self.group)
         try:
             return super().get_train_dataloader()  # type: ignore[misc] # defined by the Trainer
         finally:
-            self.train_dataset, self.data_collator = examples, collator
+            self.train_dataset = examples
+            self.data_collator = collator
 
     def compute_loss(self, model: Any, inputs: Any, *rest: Any, **more: Any) -> Any:
         """Return this part's contribution to the mean loss of the whole batch."""

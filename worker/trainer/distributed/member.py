@@ -50,7 +50,8 @@ def serve(socket_path: str, worker: Worker) -> int:
 
 
 def _serve_rank_zero(agent: socket.socket, launched: LaunchContext, worker: Worker, stopping: threading.Event) -> int:
-    lines, send_lock = agent.makefile("rb"), threading.Lock()
+    lines = agent.makefile("rb")
+    send_lock = threading.Lock()
 
     def say(answer: Answer) -> None:
         try:
@@ -101,7 +102,8 @@ class _Requests:
         return self._waiting.pop()
 
     def _read(self) -> None:
-        stop, number = to_line(Stop()), 0
+        stop = to_line(Stop())
+        number = 0
         while line := self._lines.readline(MAX_LINE_BYTES + 1):
             if line == stop:
                 self._stopping.set()

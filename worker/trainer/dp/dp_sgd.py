@@ -46,12 +46,14 @@ class NormalStream:
 
     def take(self, count: int) -> Samples:
         """Return the next `count` samples."""
-        taken, filled = np.empty(count), 0
+        taken = np.empty(count)
+        filled = 0
         while filled < count:
             if not len(self._rest):
                 self.draw_ahead(count - filled)
                 self._rest = self._blocks.popleft().result()
-            part, self._rest = self._rest[: count - filled], self._rest[count - filled :]
+            part = self._rest[: count - filled]
+            self._rest = self._rest[count - filled :]
             taken[filled : filled + len(part)] = part
             filled += len(part)
         return taken
@@ -77,7 +79,8 @@ class Mechanism:
                 drawn = normal(total.numel(), self.random_bytes)
             else:
                 self._stream.draw_ahead(remaining)
-                drawn, remaining = self._stream.take(total.numel()), remaining - total.numel()
+                drawn = self._stream.take(total.numel())
+                remaining = remaining - total.numel()
             where = total.device if total.device.type == "cuda" else "cpu"  # other GPUs may lack float64
             noise = torch.from_numpy(drawn).view(total.shape).to(where)
             noised = total.to(where).double() + self.privacy.noise * self.privacy.clip * noise

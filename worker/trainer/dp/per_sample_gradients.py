@@ -45,7 +45,8 @@ class ExampleGradient:
 
     def joined(self, other: "ExampleGradient") -> "ExampleGradient":
         """Combine the gradients of a layer that was called twice."""
-        back, into = torch.cat((self.back, other.back), dim=1), torch.cat((self.into, other.into), dim=1)
+        back = torch.cat((self.back, other.back), dim=1)
+        into = torch.cat((self.into, other.into), dim=1)
         return ExampleGradient(back, into, self.shape)
 
     def smallest(self) -> "ExampleGradient | DenseGradient":
@@ -97,7 +98,8 @@ class ExampleGradients:
 
     def expect(self, num_examples: int) -> None:
         """Reset the collector for a batch of this many examples."""
-        self._num_examples, self._found = num_examples, {}
+        self._num_examples = num_examples
+        self._found = {}
 
     def taken(self) -> Gradients:
         """Return and clear the gradients of the last backward pass, without unused parameters. Raises NotPrivate."""
@@ -108,7 +110,8 @@ class ExampleGradients:
                     f"policy.privacy: {name} is used outside its own layer (tied weights, or a kernel that reads them "
                     "directly), so per-example gradients are not available; exclude it from training"
                 )
-        found, self._found = self._found, {}
+        found = self._found
+        self._found = {}
         return found
 
     def note(self, layer: nn.Linear, inputs: torch.Tensor, gradient: torch.Tensor) -> None:

@@ -97,10 +97,13 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
             log.warning("gradients are computed one example at a time", why="in a batch, they affect each other")
             by_unit = partial(by_unit, batch_size=1)
         for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().numpy()):
-            own, count = np.zeros(len(total) - 1), 0
+            own = np.zeros(len(total) - 1)
+            count = 0
             for row in rows:
-                own, count = own + row, count + 1
-            length, error = float(np.linalg.norm(own[:-1])), -math.expm1(-max(0.0, own[-1]) / count)
+                own = own + row
+                count = count + 1
+            length = float(np.linalg.norm(own[:-1]))
+            error = -math.expm1(-max(0.0, own[-1]) / count)
             if 0 < length < math.inf and error > 0:
                 total[:-2] += own[:-1] * (math.sqrt(1 - 2 * SLOPE_WEIGHT**2) * min(1.0, 2 * error) / length)
                 log_slope = min(1.0, max(-1.0, math.log(length / count / error) / MAX_LOG_SLOPE))
@@ -109,7 +112,8 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
 
 
 def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, by_unit: _ByUnit) -> Numbers:
-    layer, target = output_layer_for(model.spec, model.task.name, len(model.labels)), task_spec(model.task.name).target
+    layer = output_layer_for(model.spec, model.task.name, len(model.labels))
+    target = task_spec(model.task.name).target
     if layer is None:
         raise InvalidRequest("trainer: a sum for the head, but the model has no output layer")
     total = HeadSum(request.query, layer, Whitening.from_bytes(request.whitening, layer.num_features))

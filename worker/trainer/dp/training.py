@@ -101,7 +101,9 @@ class _StepSettings:
 
 def _run_steps(work: "ClippedGradients", examples: Sequence[Example], order: _StepSettings) -> float:
     """Run all steps and return the mean loss of the sampled examples."""
-    plan, mechanism, report = order.plan, order.mechanism, order.report
+    plan = order.plan
+    mechanism = order.mechanism
+    report = order.report
     privacy = mechanism.privacy
     parameters = list(work.collected.trained)
     optimizer = torch.optim.AdamW(
@@ -112,7 +114,8 @@ def _run_steps(work: "ClippedGradients", examples: Sequence[Example], order: _St
         lr=plan.learning_rate,
     )
     schedule = get_constant_schedule_with_warmup(optimizer, plan.warmup_steps)
-    losses, count = 0.0, 0
+    losses = 0.0
+    count = 0
     for step in range(1, privacy.steps + 1):
         drawn = sorted((order.units[unit] for unit in mechanism.draw()), key=lambda unit: len(unit) > 1)
         chosen = np.array([number for unit in drawn for number in unit], np.int64)
@@ -132,7 +135,8 @@ def _run_steps(work: "ClippedGradients", examples: Sequence[Example], order: _St
         schedule.step()
         for parameter in parameters:
             parameter.grad = None
-        losses, count = losses + loss, count + len(chosen)
+        losses = losses + loss
+        count = count + len(chosen)
         report(step, privacy.steps, loss / max(1, len(chosen)))
     return losses / max(1, count)
 
@@ -173,7 +177,8 @@ class ClippedGradients:
     def dense(self, examples: list[Example], parameters: Sequence[torch.Tensor]) -> torch.Tensor:
         """Return each example's unclipped gradients of these parameters and its loss, [examples, values + 1]."""
         self._model.live.train()
-        (found, losses), count = self._gradients(examples), len(examples)
+        (found, losses) = self._gradients(examples)
+        count = len(examples)
         parts = (found[p].dense().flatten(1) if p in found else p.new_zeros(count, p.numel()) for p in parameters)
         return torch.cat([*parts, losses[:, None].float()], dim=1)
 
@@ -210,7 +215,8 @@ class ClippedGradients:
         return squares.sqrt()
 
     def _gradients(self, examples: list[Example]) -> tuple[Gradients, torch.Tensor]:
-        model, dtype = self._model, self._model.dtype
+        model = self._model
+        dtype = self._model.dtype
         inputs = {name: value.to(model.device) for name, value in self._collator(examples).items()}
         self.collected.expect(len(examples))
         with torch.autocast(model.device.type, dtype, enabled=dtype != torch.float32):

@@ -12,7 +12,8 @@ from raflora.worker.trainer_protocol import ModelOrder
 
 def preview_data(config: WorkerConfig, order: ModelOrder) -> DataSummary:
     """Read and prepare the data as for training, and summarize it. Raises ModelError or DataError."""
-    folder, model = resolve_folder(config.model), _on_meta(config.model, order)
+    folder = resolve_folder(config.model)
+    model = _on_meta(config.model, order)
     config = with_chat_default(config, order, folder)
     preparation = task_named(order.task).prepare(folder, model, order.labels, config.data)
     wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data

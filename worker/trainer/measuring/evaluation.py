@@ -205,7 +205,8 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
 def _record_scores(model: AdaptedModel, prediction: EvalPrediction, metric: str) -> RecordScores:
     if isinstance(model.task, ScoredTask):
         return model.task.record_scores(prediction, metric)
-    outputs, labels = prediction.predictions, np.asarray(prediction.label_ids)
+    outputs = prediction.predictions
+    labels = np.asarray(prediction.label_ids)
     found = np.asarray(outputs[0] if isinstance(outputs, tuple) else outputs)
     if not isinstance(model.task, SupportsCounts):
         return token_scores(found[:, 1].astype(np.float64), labels.astype(np.float64), metric)
@@ -274,7 +275,8 @@ def _writes_texts(work: _Evaluation) -> bool:
 def _by_texts(work: _Evaluation) -> RecordScores:
     """Return the scores of the generated texts, with their metrics and the losses as `others`."""
     task: Any = work.model.task
-    losses, (mine, share) = work.losses(), share_of(work.chosen(work.tests.data.test), work.pace.group)
+    losses = work.losses()
+    (mine, share) = share_of(work.chosen(work.tests.data.test), work.pace.group)
     terms = text_terms(work.model, mine, work.tests.preparation.collator, work.plan.max_new_tokens, work.pace)
     found: RecordScores = task.text_scores(share.of_all(terms.tolist()))
     return replace(found, others=losses | found.others)
@@ -282,7 +284,9 @@ def _by_texts(work: _Evaluation) -> RecordScores:
 
 def _answers(work: _Evaluation) -> _Answers:
     """Evaluate by generation or multiple choice."""
-    plan, model, tests = work.plan, work.model, work.tests
+    plan = work.plan
+    model = work.model
+    tests = work.tests
     if plan.method not in (GENERATION, CHOICE):
         raise InvalidRequest(f"evaluation method {plan.method!r}: {LOSS}, {GENERATION} or {CHOICE} is expected")
     answering = tests.preparation
@@ -298,7 +302,8 @@ def _answers(work: _Evaluation) -> _Answers:
 
 def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> _Answers:
     """Return `exact_match` and the losses, which are cheap and reveal a diverged model before it generates text."""
-    plan, longest = work.plan, longest_input(work.model.base)
+    plan = work.plan
+    longest = longest_input(work.model.base)
     if plan.max_new_tokens >= longest:
         raise WrongMethod(
             f"evaluation of {plan.max_new_tokens} new tokens: this model handles at most {longest} tokens in total; "

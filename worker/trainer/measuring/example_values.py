@@ -43,7 +43,8 @@ def _answers(model: AdaptedModel, batch: Mapping[str, Any], rows: int) -> list[t
     target = task_spec(model.task.name).target
     if target in (Target.TEXT, Target.PREFERENCE):
         inputs = {name: value.to(model.device) for name, value in batch.items()}
-        losses, reference = model.task.example_losses(model.live, inputs), torch.tensor(math.log(2))
+        losses = model.task.example_losses(model.live, inputs)
+        reference = torch.tensor(math.log(2))
         if target is Target.TEXT:
             with adapters_off(model.live):
                 reference = model.task.example_losses(model.live, inputs)

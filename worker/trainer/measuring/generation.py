@@ -78,8 +78,11 @@ class CutTexts:
 
     def warn(self) -> None:
         """Log the counts if anything was cut, and start again."""
-        cut, lengths, limit = self.were_cut, self.references, self.limit
-        self.were_cut, self.references = [], []
+        cut = self.were_cut
+        lengths = self.references
+        limit = self.limit
+        self.were_cut = []
+        self.references = []
         if (num_longer := sum(length > limit for length in lengths)) or any(cut):
             longer = {"references_longer": num_longer, "longest_reference": max(lengths)} if lengths else {}
             why = "they count as errors; raise evaluation.max_new_tokens, or --max-new-tokens of raflora predict"
@@ -103,7 +106,8 @@ def generate(
     A prompt that leaves no room for the answer is truncated on the left. `report` is called after every token and can
     abort generation by raising. Whatever is cut is counted in the log, as are the `references` that are too long.
     """
-    tokenizer, max_new_tokens = writer.tokenizer, writer.max_new_tokens
+    tokenizer = writer.tokenizer
+    max_new_tokens = writer.max_new_tokens
     ends = _end_tokens(model, writer)
     pad_id = tokenizer.pad_token_id if tokenizer.pad_token_id is not None else (ends or [0])[0]
     settings = GenerationConfig(  # type: ignore[no-untyped-call]
@@ -116,7 +120,8 @@ def generate(
     )
     room = longest_input(model.base) - max_new_tokens
     _warn_cut_prompts([len(prompt) for prompt in prompts], room)
-    outputs, were_cut = [""] * len(prompts), list[bool]()
+    outputs = [""] * len(prompts)
+    were_cut = list[bool]()
     batches = _batches([len(prompt) for prompt in prompts], batch)
     with evaluation_mode(model.live), _default_generation_config(model.base):
         for done, numbers in enumerate(batches):
@@ -150,15 +155,20 @@ def write_texts(
 ) -> list[str]:
     """Generate an encoder-decoder model's text for each example by greedy decoding. `collator` is a Seq2SeqCollator."""
     longest = getattr(model.base.config, "max_target_positions", None) or longest_input(model.base)
-    limit, tokenizer = min(max_new_tokens, longest - _START_TOKENS), collator.tokenizer
+    limit = min(max_new_tokens, longest - _START_TOKENS)
+    tokenizer = collator.tokenizer
     # A forced language token counts as new, but is no part of the text. A forced end would hide that a text was cut.
     num_forced = int(collator.generating.get("forced_bos_token_id") is not None)
     options = {"max_new_tokens": limit + num_forced, "forced_eos_token_id": None, "use_cache": True}
-    texts, starts, were_cut, lengths = list[str](), range(0, len(examples), batch), list[bool](), list[int]()
+    texts = list[str]()
+    starts = range(0, len(examples), batch)
+    were_cut = list[bool]()
+    lengths = list[int]()
     with evaluation_mode(model.live):
         for done, start in enumerate(starts):
             some = [examples[number] for number in range(start, min(start + batch, len(examples)))]
-            inputs, callback = collator(some), _TokenCallback(partial(report, done, len(starts), 0.0))
+            inputs = collator(some)
+            callback = _TokenCallback(partial(report, done, len(starts), 0.0))
             tokens = model.base.generate(
                 **{name: value.to(model.device) for name, value in inputs.items() if name != "labels"},
                 **options,
@@ -246,7 +256,8 @@ def _padded(
 ) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the token IDs and the attention mask, both [texts, longest]."""
     longest = max(len(text) for text in texts)
-    ids, mask = [], []
+    ids = []
+    mask = []
     for text in texts:
         missing = longest - len(text)
         before, after = (missing, 0) if on_left else (0, missing)

@@ -43,7 +43,9 @@ def collect_statistics(
     """
     records: Any = (len(examples),) if layer.num_targets else class_counts
     records = records or Counter(label for example in examples for label in set(np.ravel(example["labels"]).tolist()))
-    classes, width, mine = layer.num_classes, layer.width, part_of(len(examples), group)
+    classes = layer.num_classes
+    width = layer.width
+    mine = part_of(len(examples), group)
     sent = torch.tensor([label for label in range(classes) if records[label] >= max(1, min_records)], dtype=torch.long)
     counts, sums, moment = (torch.zeros(shape).double() for shape in ((classes,), (classes, width), (width, width)))
     has_label_sets = task_spec(model.task.name).target is Target.LABEL_SET
@@ -58,10 +60,12 @@ def collect_statistics(
                 unknown += (labels == UNKNOWN).double().T @ functional.pad(found.cpu().double(), (0, 1), value=1.0)
                 labels = labels.clamp(min=0)
             if layer.num_targets:
-                found, labels = torch.cat((found.cpu().float(), labels), dim=1), torch.zeros(len(labels)).long()
+                found = torch.cat((found.cpu().float(), labels), dim=1)
+                labels = torch.zeros(len(labels)).long()
             labels = labels.flatten()
             is_sent = torch.isin(labels, sent)  # also excludes the tokens that have no label
-            features, labels = found.flatten(0, -2).cpu()[is_sent].double(), labels[is_sent]
+            features = found.flatten(0, -2).cpu()[is_sent].double()
+            labels = labels[is_sent]
             counts += torch.bincount(labels, minlength=classes)
             sums.index_add_(0, labels, features)
             moment.addmm_(features.T, features)

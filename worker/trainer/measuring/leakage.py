@@ -29,7 +29,9 @@ from raflora.worker.trainer.training import Report
 
 _RARE = -log(1e-9)  # the base model's loss for a passage that it would never guess
 _GRAM = 3  # a token counts toward that only if few persons have the sequence of this length that it ends
-_FEW, _FEW_SHARE = 5, 0.01  # of both splits together, which keeps the two comparable
+# Of both splits together, which keeps the two comparable.
+_FEW = 5
+_FEW_SHARE = 0.01
 _TEXT_BATCH = 4  # the logits over a whole vocabulary are large
 
 
@@ -59,10 +61,8 @@ def measure_leakage(
     if not data.train or not data.test:
         raise DataError("a leakage test compares training records with test records, but this site lacks one of them")
     target = task_spec(model.task.name).target
-    size, total = (
-        min(batch_size, _TEXT_BATCH) if target is Target.TEXT else batch_size,
-        len(data.train) + len(data.test),
-    )
+    size = min(batch_size, _TEXT_BATCH) if target is Target.TEXT else batch_size
+    total = len(data.train) + len(data.test)
     pairs: list[list[tuple[_Pass, _Pass]]] = [[], []]
     with evaluation_mode(model.live):
         for found, examples in zip(pairs, (data.train, data.test), strict=True):
@@ -88,13 +88,16 @@ def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) ->
         if spec.target is not Target.TEXT:
             return [_Pass(loss) for loss in model.task.example_losses(model.live, inputs).flatten().tolist()]
         given = {name: value for name, value in inputs.items() if spec.is_encoder_decoder or name != "labels"}
-        logits, labels = model.live(**given).logits, inputs["labels"]
+        logits = model.live(**given).logits
+        labels = inputs["labels"]
     found = []
     for own, wanted in zip(
         *((logits, labels) if spec.is_encoder_decoder else (logits[:, :-1], labels[:, 1:])), strict=True
     ):
-        scores, tokens = own[wanted >= 0].float(), wanted[wanted >= 0]
-        losses, hits = functional.cross_entropy(scores, tokens, reduction="none"), torch.eq(scores.argmax(-1), tokens)
+        scores = own[wanted >= 0].float()
+        tokens = wanted[wanted >= 0]
+        losses = functional.cross_entropy(scores, tokens, reduction="none")
+        hits = torch.eq(scores.argmax(-1), tokens)
         found.append(_Pass(float(losses.mean()), tokens.tolist(), losses.tolist(), hits.tolist()))
     return found
 

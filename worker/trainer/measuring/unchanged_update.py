@@ -17,7 +17,8 @@ def warn_if_unchanged(before: Adapter, after: Adapter, plan: TrainingPlan, *, ro
     The comparison is in float32, because a tiny change is still a change even if a 16-bit upload loses it. With a
     learning rate of 0, no change is expected.
     """
-    given, trained = to_state(before), to_state(after)
+    given = to_state(before)
+    trained = to_state(after)
     if plan.learning_rate > 0 and all(np.array_equal(array, trained[key]) for key, array in given.items()):
         log.warning(
             "round %d changed no parameter of the adapter; it is sent unchanged and counts like any other update: %s",

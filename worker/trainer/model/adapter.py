@@ -105,9 +105,13 @@ class AdaptedModel(LiveAdapter):
         remainder: list[Removable] | None = None,
     ) -> None:
         super().__init__(live=live, device=device, spec=spec, rank=rank, adapter_name=adapter_name)
-        self.lora_dropout, self.remainder = lora_dropout, [] if remainder is None else remainder
-        self.task, self.folder, self.labels = task, folder, labels
-        self.base_model_digest, self.modules_to_save = base_model_digest, modules_to_save
+        self.lora_dropout = lora_dropout
+        self.remainder = [] if remainder is None else remainder
+        self.task = task
+        self.folder = folder
+        self.labels = labels
+        self.base_model_digest = base_model_digest
+        self.modules_to_save = modules_to_save
 
     @property
     def base(self) -> Any:
@@ -158,7 +162,8 @@ def load_model(
 def _adapted(
     config: ModelConfig, order: ModelOrder, division: Sharding | None, folder: Path, digest: str
 ) -> AdaptedModel:
-    task, device = task_named(order.task, order.labels), device_of(config)
+    task = task_named(order.task, order.labels)
+    device = device_of(config)
     base = load_base(folder, config, order)
     if division is not None:
         check_shardable(base, division.group)
@@ -246,7 +251,8 @@ def write_adapter(
         raise AdapterMismatch("the adapter's modules or shapes are not those of the loaded model")
     if not _has_its_layers(model):
         raise AdapterMismatch("the model has lost its LoRA layers since it was adapted: merge a copy of it instead")
-    layers, name = model.layers, model.adapter_name
+    layers = model.layers
+    name = model.adapter_name
     if adapter.rank != model.rank or bool(live_cores(layers, name)) == bool(adapter.modules):
         resize_adapter(model, adapter.rank, trains_core=not adapter.modules)
     for layer in layers.values():
@@ -272,7 +278,8 @@ def write_adapter(
 def add_reference(model: LiveAdapter, adapter: Adapter, *, scaling: float, remainder: Remainder) -> list[Any]:
     """Make the model compute with this frozen adapter whenever its own is switched off, and return the hooks."""
     if not adapter.modules:
-        adapter, scaling = as_lora(adapter, model.spec, scaling=scaling), 1.0
+        adapter = as_lora(adapter, model.spec, scaling=scaling)
+        scaling = 1.0
     factors = {}
     for name, own in adapter.modules.items():
         whole = with_remainder(Factors(own.lora_A, own.lora_B * np.float32(scaling)), remainder.get(name))
@@ -311,7 +318,8 @@ def set_dropout(model: LiveAdapter, lora_dropout: float) -> None:
 
 def live_factors(model: LiveAdapter) -> list[tuple[nn.Parameter, nn.Parameter]]:
     """Return the parameters lora_A [rank, in] and lora_B [out, rank] of every adapted layer, without copying them."""
-    name, layers = model.adapter_name, model.layers.values()
+    name = model.adapter_name
+    layers = model.layers.values()
     return [(layer.lora_A[name].weight, layer.lora_B[name].weight) for layer in layers]
 
 
@@ -370,7 +378,8 @@ def _parameters_of(model: LiveAdapter) -> dict[str, torch.Tensor]:
     if cores := live_cores(model.layers, model.adapter_name):
         return found | {peft_format.key_of_tensor(name): core for name, core in cores.items()}
     for name, (lora_A, lora_B) in zip(model.layers, live_factors(model), strict=True):
-        found[peft_format.key_of_lora_A(name)], found[peft_format.key_of_lora_B(name)] = lora_A, lora_B
+        found[peft_format.key_of_lora_A(name)] = lora_A
+        found[peft_format.key_of_lora_B(name)] = lora_B
     return found
 
 

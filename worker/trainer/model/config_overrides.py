@@ -33,7 +33,8 @@ def settings_for(folder: Path, task: str, labels: Sequence[str]) -> dict[str, An
 
 def _direction(config: Any, task: str) -> dict[str, Any]:
     """Make BERT-style models causal for language modeling, which must not see later tokens, and else bidirectional."""
-    is_decoder, is_causal = getattr(config, "is_decoder", None), task_spec(task).is_language_model
+    is_decoder = getattr(config, "is_decoder", None)
+    is_causal = task_spec(task).is_language_model
     if is_decoder is None or is_decoder is is_causal or getattr(type(config), "is_decoder", is_decoder):
         return {}
     cross_attention = {"add_cross_attention": False} if hasattr(config, "add_cross_attention") else {}
@@ -53,5 +54,6 @@ def _dropout(config: Any) -> dict[str, Any]:
 
 def _padding(config: Any) -> dict[str, Any]:
     """Unset a padding token that was added for an earlier task and has no row in the embedding matrix."""
-    found, known = getattr(config, "pad_token_id", None), getattr(config, "vocab_size", None)
+    found = getattr(config, "pad_token_id", None)
+    known = getattr(config, "vocab_size", None)
     return {"pad_token_id": None} if found is not None and known is not None and found >= known else {}

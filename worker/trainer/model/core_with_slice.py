@@ -52,17 +52,16 @@ class CoreBeside:
             return torch.from_numpy(np.array(matrix, order="C")).to(*to)  # copied because torch needs a writable array
 
         full = with_remainder(own, rest)
-        units, strengths = directions_of(name, full), strengths_of(full)
+        units = directions_of(name, full)
+        strengths = strengths_of(full)
         strengths[: own.rank] = 0.0  # PEFT's factors already contribute these directions
         self.name = name
         self._layer = layer
         self._is_fused = False
         self._adapter_name = adapter_name
-        self._into, self._out, self._frozen = (
-            to_tensor(units.lora_A),
-            to_tensor(units.lora_B),
-            to_tensor(np.diag(strengths)),
-        )
+        self._into = to_tensor(units.lora_A)
+        self._out = to_tensor(units.lora_B)
+        self._frozen = to_tensor(np.diag(strengths))
         self._core = place_core(layer, units.rank, to[0])
         nn.init.zeros_(self._core)
         self._core.requires_grad_(True)
@@ -80,17 +79,20 @@ class CoreBeside:
     @contextmanager
     def fused(self) -> Iterator[None]:
         """Within the context, compute the layer with fewer operators, if it is of a kind that allows this."""
-        layer, name = self._layer, self._adapter_name
+        layer = self._layer
+        name = self._adapter_name
         if type(layer).__name__ not in _CALL_VARIANTS or not isinstance(layer.lora_dropout[name], nn.Identity):
             yield
             return
         layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self._core)
-        self._is_fused, layer.cast_input_dtype_enabled = True, False  # or PEFT would copy the input to float32
+        self._is_fused = True
+        layer.cast_input_dtype_enabled = False  # or PEFT would copy the input to float32
         try:
             yield
         finally:
             del layer.lora_variant[name]
-            self._is_fused, layer.cast_input_dtype_enabled = False, True
+            self._is_fused = False
+            layer.cast_input_dtype_enabled = True
 
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: torch.Tensor) -> torch.Tensor:
         """Add the remainder and the core term, at the cost of one more small product than the remainder needs."""

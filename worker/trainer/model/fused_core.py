@@ -24,7 +24,8 @@ class FusedCore:
 
     def forward(self, layer: Any, active_adapter: str, x: torch.Tensor, result: torch.Tensor, **_: Any) -> Any:
         """Return result + s B A x + U (frozen + K) V x."""
-        factors, dtype = (layer.lora_A[active_adapter].weight, layer.lora_B[active_adapter].weight), self.into.dtype
+        factors = (layer.lora_A[active_adapter].weight, layer.lora_B[active_adapter].weight)
+        dtype = self.into.dtype
         arguments = result.to(dtype), x.to(dtype), *factors, self.core, self, layer.scaling[active_adapter]
         return _Addition.apply(*arguments).to(result.dtype)  # type: ignore[no-untyped-call]
 
@@ -33,11 +34,15 @@ class _Addition(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, *arguments: Any) -> Any:
         result, inputs, lora_A, lora_B, core, bases, scaling = arguments
-        rows, lora_A, lora_B = inputs.flatten(0, -2), lora_A.to(inputs.dtype), lora_B.to(inputs.dtype)
+        rows = inputs.flatten(0, -2)
+        lora_A = lora_A.to(inputs.dtype)
+        lora_B = lora_B.to(inputs.dtype)
         between = torch.add(bases.frozen, core, alpha=Recipe.core_step, out=torch.empty_like(bases.frozen))
-        own, shared = rows @ lora_A.T, rows @ bases.into.T
+        own = rows @ lora_A.T
+        shared = rows @ bases.into.T
         ctx.save_for_backward(rows, own, shared, lora_A, lora_B, between)
-        ctx.bases, ctx.scaling = bases, scaling
+        ctx.bases = bases
+        ctx.scaling = scaling
         total = torch.empty_like(result, memory_format=torch.contiguous_format)  # a view could not be changed in place
         flat = torch.addmm(result.flatten(0, -2), own, lora_B.T, alpha=scaling, out=total.flatten(0, -2))
         flat.addmm_(shared @ between.T, bases.out.T)
@@ -45,14 +50,18 @@ class _Addition(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Any) -> Any:
-        (gradient,), (rows, own, shared, lora_A, lora_B, between) = gradients, ctx.saved_tensors
-        back, (_, needs_inputs, needs_lora_A, *_) = gradient.flatten(0, -2), ctx.needs_input_grad
-        of_own, of_mixed = _product(back, lora_B, ctx.scaling), back @ ctx.bases.out
+        (gradient,) = gradients
+        (rows, own, shared, lora_A, lora_B, between) = ctx.saved_tensors
+        back = gradient.flatten(0, -2)
+        (_, needs_inputs, needs_lora_A, *_) = ctx.needs_input_grad
+        of_own = _product(back, lora_B, ctx.scaling)
+        of_mixed = back @ ctx.bases.out
         below = None
         if needs_inputs:
             below = (of_own @ lora_A).addmm_(of_mixed @ between, ctx.bases.into)
             below = below.view(*gradient.shape[:-1], rows.shape[1])
-        of_lora_A, of_lora_B = of_own.T @ rows if needs_lora_A else None, _product(back.T, own, ctx.scaling)
+        of_lora_A = of_own.T @ rows if needs_lora_A else None
+        of_lora_B = _product(back.T, own, ctx.scaling)
         return gradient, below, of_lora_A, of_lora_B, _product(of_mixed.T, shared, Recipe.core_step), None, None
 
 

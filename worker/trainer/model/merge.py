@@ -28,7 +28,8 @@ from raflora.worker.trainer.tasks.language.translation import follow_languages
 from raflora.worker.trainer.tasks.task import ModelError, pad_with_eos, tokenizer_in
 
 MAX_SHARD_SIZE = "5GB"  # a size that model hubs and file systems accept
-_CONFIG, _TOKENIZER_CONFIG = "config.json", "tokenizer_config.json"
+_CONFIG = "config.json"
+_TOKENIZER_CONFIG = "tokenizer_config.json"
 # Files to copy that are neither weights nor code: tokenizer, processor, chat template and generation settings.
 _COPIED = (
     *(
@@ -196,7 +197,8 @@ def check_taken(live: PeftModel, adapter: Path) -> None:
     base = live.get_base_model()
     adapted = {name for name, module in base.named_modules() if hasattr(module, "lora_A")}
     if adapted != set(expected.modules):
-        missing, more = sorted(set(expected.modules) - adapted), sorted(adapted - set(expected.modules))
+        missing = sorted(set(expected.modules) - adapted)
+        more = sorted(adapted - set(expected.modules))
         raise AdapterMismatch(
             f"{adapter}: PEFT adapted {more[:_SHOWN] or 'no'} layers besides the federation's and left out "
             f"{missing[:_SHOWN] or 'none'}; check that this transformers version uses the workers' layer names"

@@ -78,7 +78,8 @@ def _stored_dtype(folder: Path) -> str:
 
 def _test_input(base: Any) -> dict[str, torch.Tensor]:
     """Return a batch of one example, or nothing for a model that takes no tokens, images or audio."""
-    config, noise = base.config, torch.Generator().manual_seed(0)
+    config = base.config
+    noise = torch.Generator().manual_seed(0)
     writes_text = getattr(config, "is_encoder_decoder", False) and base.can_generate()
     decoder = {"decoder_input_ids": torch.arange(1, _TRIED_TOKENS // 2)[None]} if writes_text else {}
     if base.main_input_name == "input_features":  # Whisper's encoder halves the number of frames

@@ -68,7 +68,8 @@ class _Addition:
         if self._layer.disable_adapters != self._is_reference or self._adapter_name not in self._layer.active_adapters:
             return output
         if self._lora_A.device != inputs[0].device:  # a custom training script has moved the model
-            self._lora_A, self._lora_B = self._lora_A.to(inputs[0].device), self._lora_B.to(inputs[0].device)
+            self._lora_A = self._lora_A.to(inputs[0].device)
+            self._lora_B = self._lora_B.to(inputs[0].device)
         hidden = functional.linear(inputs[0].to(self._lora_A.dtype), self._lora_A)
         if output.dtype != hidden.dtype:
             return output + functional.linear(hidden, self._lora_B).to(output.dtype)

@@ -35,7 +35,8 @@ class Shapes:
 def shapes_of(config: ModelConfig, order: ModelOrder) -> Shapes:
     """Return the shapes from the config.json of a local or Hub model. Raises ModelError or InvalidRequest."""
     base = _on_meta(config, order)
-    targets, heads = resolve_targets(base, order), resolve_heads(base, order.modules_to_save)
+    targets = resolve_targets(base, order)
+    heads = resolve_heads(base, order.modules_to_save)
     modules = tuple(ModuleShape(name, *_sides_of(base.get_submodule(name))) for name in targets)
     tensors = tuple(
         TensorShape(f"{head}.{name}", tuple(parameter.shape))
@@ -116,7 +117,8 @@ def _sides_of(layer: nn.Module) -> tuple[int, int]:
 
 def _patches_of(settings: Any) -> int:
     """Return the number of tokens per image, including the class token, or 0 if the model does not use patches."""
-    image, patch = getattr(settings, "image_size", None), getattr(settings, "patch_size", None)
+    image = getattr(settings, "image_size", None)
+    patch = getattr(settings, "patch_size", None)
     if not (isinstance(image, int) and isinstance(patch, int) and patch > 0):
         return 0
     return (image // patch) ** 2 + 1

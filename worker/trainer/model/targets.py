@@ -104,7 +104,8 @@ def _matching(pattern: str, names: Sequence[str]) -> set[str]:
     Each part of the pattern takes time linear in the length of the name, whatever pattern the coordinator sends:
     `translate` turns every "*" but the last into an atomic group, which does not backtrack.
     """
-    full, ending = re.compile(translate(pattern)), re.compile(translate(f"*.{pattern}"))
+    full = re.compile(translate(pattern))
+    ending = re.compile(translate(f"*.{pattern}"))
     return {name for name in names if full.match(name) or ending.match(name)}
 
 

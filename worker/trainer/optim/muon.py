@@ -46,7 +46,8 @@ class Muon(torch.optim.Optimizer):
         super().__init__(cores.values(), {"lr": lr})
         first = next(iter(cores.values()))
         self.kept = 1.0  # the share of the last step that `damping` left
-        self._recipe, self._damping = recipe, damping
+        self._recipe = recipe
+        self._damping = damping
         self._factors = first.new_tensor([layer_factor(name) for name in cores])[:, None, None]
         self._velocity = first.new_zeros(len(cores), *first.shape)
         self._slope = first.new_zeros(())
@@ -54,7 +55,9 @@ class Muon(torch.optim.Optimizer):
 
     def step(self, closure: Any = None) -> None:  # type: ignore[override] # there is no new loss to return
         """Take a step from the unclipped gradients. With damping, `closure` returns the loss that they belong to."""
-        (group,), recipe, damping = self.param_groups, self._recipe, self._damping
+        (group,) = self.param_groups
+        recipe = self._recipe
+        damping = self._damping
         found = [torch.zeros_like(core) if core.grad is None else core.grad for core in group["params"]]
         gradients = torch.stack([each.to(self._velocity.device) for each in found]) / recipe.core_step
         is_finite = gradients.isfinite().all()  # in float16, a step that overflowed is skipped

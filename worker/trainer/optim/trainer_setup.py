@@ -27,10 +27,8 @@ def muon_for_cores(
         yield
         return
     damping = Damping(full_loss, is_squared_error)
-    muon, correction = (
-        Muon(cores, plan.muon_step, plan.recipe, damping),
-        DriftCorrection(cores.values(), core_drifts(model)),
-    )
+    muon = Muon(cores, plan.muon_step, plan.recipe, damping)
+    correction = DriftCorrection(cores.values(), core_drifts(model))
     with ExitStack() as stack:
         for callback in (_MuonStep(muon, trainer, plan), correction):
             trainer.add_callback(callback)
@@ -64,11 +62,14 @@ class _MuonStep(TrainerCallback):
     """A callback that steps Muon, clips all gradients, and removes the cores', which the other optimizer then skips."""
 
     def __init__(self, muon: Muon, trainer: Any, plan: TrainingPlan) -> None:
-        self._muon, self._trainer, self._plan = muon, trainer, plan
+        self._muon = muon
+        self._trainer = trainer
+        self._plan = plan
 
     def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:
         """Take Muon's step. The Trainer has already divided the gradients by any float16 loss scale."""
-        plan, trainer = self._plan, self._trainer
+        plan = self._plan
+        trainer = self._trainer
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
         factor = length_factor(state.max_steps, plan.recipe, corrects_drift=plan.corrects_drift)
         self._muon.param_groups[0]["lr"] = plan.muon_step * warmed_up * factor
@@ -83,7 +84,8 @@ class _SliceAdamW(torch.optim.AdamW):
 
     def __init__(self, parameters: Any, *, muon: Muon, rate: float, **options: Any) -> None:
         super().__init__(parameters, **options)
-        self._muon, self._rate = muon, rate
+        self._muon = muon
+        self._rate = rate
 
     def step(self, closure: Any = None) -> Any:
         """See Optimizer."""

@@ -36,7 +36,8 @@ class AnswerRecords:
     def __init__(self, tokens: Tokens, config: DataConfig, *, continues_text: bool) -> None:
         """With `continues_text`, the model may have been trained on plain text, so a text column is a valid input."""
         check_language_settings(config)
-        self.tokens, self.config = tokens, config
+        self.tokens = tokens
+        self.config = config
         self._formats = (MESSAGES, PROMPT_RESPONSE, TEXT) if continues_text else (MESSAGES, PROMPT_RESPONSE)
 
     def inputs(self, row: Row) -> Sequence[str]:
@@ -64,7 +65,9 @@ class AnswerRecords:
 
     def _record(self, row: Row) -> tuple[Instruction | Conversation, bool]:
         """Return the record, and whether it has a reference answer."""
-        config, kind, values = self.config, self._format(row), row.values
+        config = self.config
+        kind = self._format(row)
+        values = row.values
         if kind == MESSAGES and isinstance(turns := parse_literal(row[config.messages_column]), list) and turns:
             added = {config.messages_column: [*turns, {"role": ASSISTANT, "content": _OPEN}]}
             asked = read_record(replace(row, values={**values, **added}), config, kind)
@@ -87,7 +90,8 @@ class AnswerWriter:
         most = max_new_tokens or min(DEFAULT_NEW_TOKENS, longest // 2)
         if most >= longest:
             raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
-        self._model, self._records = model, records
+        self._model = model
+        self._records = records
         self._options = DecodingOptions(records.tokens.tokenizer, most, records.tokens.ends)
         self.cuts = CutTexts(is_deferred=True)
 

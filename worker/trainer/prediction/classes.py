@@ -26,8 +26,11 @@ class ClassRecords:
     """The checks of a classifier's records, which need no model."""
 
     def __init__(self, task: str, labels: Sequence[str], config: DataConfig) -> None:
-        self.task, self.labels, self.config = task, labels, config
-        self._input, self.target = task_spec(task).input, target_reader(task, labels, config)
+        self.task = task
+        self.labels = labels
+        self.config = config
+        self._input = task_spec(task).input
+        self.target = target_reader(task, labels, config)
 
     def inputs(self, row: Row) -> Sequence[str]:  # noqa: ARG002
         """See TaskRecords."""
@@ -68,7 +71,8 @@ class Classifier:
     def __init__(self, model: InferenceModel, records: ClassRecords) -> None:
         task: Any = task_named(records.task)
         self._task: HeadTask = task
-        self._model, self._labels = model, records.labels
+        self._model = model
+        self._labels = records.labels
         self._preparation = task.prepare(model.folder, model.base, records.labels, records.config)
         self._has_texts = task_spec(records.task).input is Input.TEXT
         self._num_cut = self._num_records = 0

@@ -43,7 +43,9 @@ class EntityRecords:
     """The checks of NER records, which need the tokenizer but no weights."""
 
     def __init__(self, preparation: EntityPreparation, labels: Sequence[str], config: DataConfig) -> None:
-        self.preparation, self.labels, self.config = preparation, labels, config
+        self.preparation = preparation
+        self.labels = labels
+        self.config = config
 
     def inputs(self, row: Row) -> Sequence[str]:
         """See TaskRecords."""
@@ -83,8 +85,11 @@ class EntityFinder:
     """A loaded token classifier."""
 
     def __init__(self, model: InferenceModel, records: EntityRecords, preparation: EntityPreparation) -> None:
-        self._model, self._records, self._preparation = model, records, preparation
-        self._kinds, self._types = entity_types(records.labels), types_of_tags(records.labels)
+        self._model = model
+        self._records = records
+        self._preparation = preparation
+        self._kinds = entity_types(records.labels)
+        self._types = types_of_tags(records.labels)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: EntityTally | None = None) -> list[Prediction]:
         """See TaskModel."""
@@ -102,7 +107,8 @@ class EntityFinder:
     def _tag_probabilities(self, texts: Sequence[_Words], batch_size: int) -> list[Probabilities]:
         """Return [words, tags] for each text, from each word's first token. A word without tokens is outside."""
         found = [np.eye(len(self._records.labels))[list(words.tags)] for words in texts]
-        examples, places = list[dict[str, Any]](), list[tuple[int, list[int], list[int]]]()
+        examples = list[dict[str, Any]]()
+        places = list[tuple[int, list[int], list[int]]]()
         for number, words in enumerate(texts):
             unseen = {begin: word for word, begin in enumerate(words.begins)}
             for example, begins in self._preparation.chunks(words.text):
@@ -122,18 +128,21 @@ class EntityFinder:
         spans = entities_in(scores.argmax(axis=1).tolist(), self._records.labels)
         if not spans:
             return ()
-        offsets, borders = [place for place, each in enumerate(original) if not each.isspace()], words.borders
+        offsets = [place for place, each in enumerate(original) if not each.isspace()]
+        borders = words.borders
         found = []
         for first, after, kind in spans:
             if borders[first] < borders[after]:
-                start, end = offsets[borders[first]], offsets[borders[after] - 1] + 1
+                start = offsets[borders[first]]
+                end = offsets[borders[after] - 1] + 1
                 confidence = float(scores[first:after].max(axis=1).mean())
                 found.append(Entity(self._kinds[kind], start, end, original[start:end], confidence))
         return tuple(found)
 
     def _count(self, tally: EntityTally, true: _Words, found: _Words, scores: Probabilities) -> None:
         def entities(words: _Words) -> dict[Any, int]:
-            borders, spans = words.borders, entities_in(words.tags, self._records.labels)
+            borders = words.borders
+            spans = entities_in(words.tags, self._records.labels)
             return {(borders[first], borders[after]): kind for first, after, kind in spans}
 
         begins = true.borders[:-1]

@@ -56,7 +56,8 @@ def verified_folder(exported: ExportedModel) -> Path:
     """Return a folder with the weights and the export's chat template. Raises ModelError for other weights."""
     device_of(exported.base)  # reports a missing GPU before anything is downloaded
     try:
-        folder, wanted = resolve_folder(exported.base), exported.base_model_digest
+        folder = resolve_folder(exported.base)
+        wanted = exported.base_model_digest
     except ModelError as error:
         raise ModelError(f"base model {error}; name its folder or Hub ID with --model") from None
     if exported.adapter is not None and wanted and (found := digest_of_weights(folder)) != wanted:

@@ -58,9 +58,12 @@ class Inference:
         self, exported: ExportedModel, config: DataConfig, *, batch_size: int, max_new_tokens: int | None = None
     ) -> None:
         """Raises ModelError if the base model is not the export's."""
-        self.task, self.config = task_named(exported.task).name, config
+        self.task = task_named(exported.task).name
+        self.config = config
         self.spec = task_spec(self.task)
-        self._exported, self._batch_size, self._max_new_tokens = exported, batch_size, max_new_tokens
+        self._exported = exported
+        self._batch_size = batch_size
+        self._max_new_tokens = max_new_tokens
         self._folder = verified_folder(exported)
         self.labels = labels_of(exported, self._folder)
 
@@ -77,7 +80,8 @@ class Inference:
             from raflora.worker.trainer.prediction.entities import EntityRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.entities.recognition import EntityPreparation  # noqa: PLC0415
 
-            tokenizer, longest = tokenizer_in(self._folder), self.config.max_length
+            tokenizer = tokenizer_in(self._folder)
+            longest = self.config.max_length
             preparation = EntityPreparation(tokenizer, longest, Labels(self.labels), self.config)
             return EntityRecords(preparation, self.labels, self.config)
         if self.spec.is_encoder_decoder:
@@ -119,7 +123,8 @@ class Inference:
 
     def run(self, rows: Iterable[Row], tally: Tally | None = None) -> Iterator[tuple[Row, Prediction | None]]:
         """Yield each checked record with its prediction, or with None if it is skipped. Raises DataError."""
-        model, remaining = self.model, iter(rows)
+        model = self.model
+        remaining = iter(rows)
         while window := list(islice(remaining, self._batch_size * _WINDOWS.get(self.spec.input, _TEXT_WINDOW))):
             skips = [is_skipped(row, self.records) for row in window]
             kept = [row for row, skip in zip(window, skips, strict=True) if not skip]
@@ -243,7 +248,9 @@ class Predictor:
 
     def _values(self, item: Any) -> Mapping[str, Any]:
         """Return an input as the columns of a record."""
-        config, spec, is_list = self._inference.config, self._inference.spec, isinstance(item, list | tuple)
+        config = self._inference.config
+        spec = self._inference.spec
+        is_list = isinstance(item, list | tuple)
         if isinstance(item, Mapping):
             return self._columns.record({str(name): value for name, value in item.items()})
         if spec.input is Input.IMAGE:

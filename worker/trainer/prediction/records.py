@@ -103,7 +103,8 @@ def survey_of(rows: Iterable[Row], records: TaskRecords, *, reads_labels: bool) 
     count = labeled = skipped = 0
     first: Row | None = None
     for row in rows:
-        count, first = count + 1, first or row
+        count = count + 1
+        first = first or row
         if not row.values.keys() <= columns.keys():
             columns |= dict.fromkeys(row.values)
         if len(columns) > MAX_COLUMNS:

@@ -42,7 +42,8 @@ class ClassTally:
     def _count(self) -> None:
         if self._labels:
             self._parts.append(self.count(np.concatenate(self._scores), self._labels))
-        self._scores, self._labels = [], []
+        self._scores = []
+        self._labels = []
 
 
 @dataclass
@@ -72,7 +73,9 @@ class EntityTally:
         if self._texts:
             words = np.concatenate(self._scores).clip(0, 1), np.array(self._types, np.int64)
             self._parts.append(count_entities(self._texts, self.num_types, words=words))
-        self._texts, self._scores, self._types = [], [], []
+        self._texts = []
+        self._scores = []
+        self._types = []
 
 
 @dataclass

@@ -24,7 +24,8 @@ class TextRecords:
     def __init__(self, task: str, config: DataConfig, languages: Sequence[str] = ()) -> None:
         self._languages = languages
         self.task: Any = task_named(task)
-        self.config, self._spec = config, task_spec(task)
+        self.config = config
+        self._spec = task_spec(task)
 
     def inputs(self, row: Row) -> Sequence[str]:  # noqa: ARG002
         """See TaskRecords."""
@@ -52,14 +53,16 @@ class TextWriter:
 
     def __init__(self, model: InferenceModel, records: TextRecords, labels: Sequence[str], most: int | None) -> None:
         self._is_speech = task_spec(records.task.name).input is Input.AUDIO
-        self._model, self._records = model, records
+        self._model = model
+        self._records = records
         self._most = most or (WHISPER_TOKENS if self._is_speech else _DEFAULT_NEW_TOKENS)
         self._preparation = records.task.prepare(model.folder, model.base, labels, records.config)
         self.cuts = CutTexts(is_deferred=True)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: TermTally | None = None) -> list[Prediction]:
         """See TaskModel."""
-        examples, collator = [self._preparation.inputs(row) for row in rows], self._preparation.collator
+        examples = [self._preparation.inputs(row) for row in rows]
+        collator = self._preparation.collator
         if not self._is_speech:  # a recording that is too long is refused
             self._preparation.warn_truncated(rows)
         references = [None if tally is None else self._records.reference(row) for row in rows]

@@ -36,8 +36,11 @@ _NEVER_CLIPPED = 1e9  # not 0, because the Trainer undoes float16's loss scale w
 _FITTING_EXAMPLES = 2
 _IMPOSSIBLE_BYTES = 1 << 50
 _LOSS_TOLERANCE = 0.01
-_FLOAT32_TOLERANCE, _ROUNDED_TOLERANCE = 0.02, 0.1  # relative error of a gradient; float32 may use TF32
-_MUON_STEP, _STEP_TOLERANCE = 0.05, 0.1  # Newton-Schulz amplifies the rounding of TF32
+# Relative error of a gradient; float32 may use TF32.
+_FLOAT32_TOLERANCE = 0.02
+_ROUNDED_TOLERANCE = 0.1
+_MUON_STEP = 0.05
+_STEP_TOLERANCE = 0.1  # Newton-Schulz amplifies the rounding of TF32
 _NOISE_TOLERANCE = 0.1  # more than six standard errors of the measured deviation
 
 
@@ -117,7 +120,8 @@ def _loaded(case: Case, folder: Path, settings: Mapping[str, Any]) -> tuple[Adap
 
 def _private_step(case: Case, folder: Path, device: str) -> CaseResult:
     """Check the sum that a site of a private federation computes, before the agent adds noise to it."""
-    examples, (model, collator) = batch_for(case.order), _loaded(case, folder, {"device": "cpu"})
+    examples = batch_for(case.order)
+    (model, collator) = _loaded(case, folder, {"device": "cpu"})
     expected = gradient_sum(model, examples, collator)
     model, collator = _loaded(case, folder, {"device": device})
     summed = Summed(examples, [[number] for number in range(len(examples))], collator)
@@ -148,7 +152,8 @@ def _step_error(case: Case, found: _Measured, model: AdaptedModel) -> float:
 def _reference(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
     """Return the loss and gradients of the batch. For DP-SGD, they are means over clipped single examples."""
     trained = {name: parameter for name, parameter in model.live.named_parameters() if parameter.requires_grad}
-    examples, is_private = batch_for(case.order), case.noise is not None
+    examples = batch_for(case.order)
+    is_private = case.noise is not None
     batches = [[example] for example in examples] if is_private else [examples]
     found = _Measured({1: 0.0}, {name: torch.zeros_like(parameter) for name, parameter in trained.items()})
     for batch in batches:
@@ -163,7 +168,9 @@ def _reference(case: Case, model: AdaptedModel, collator: Collator) -> _Measured
 
 def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
     """Train on the batch for some steps, and record the gradients that the optimizer receives first."""
-    found, examples, plan = _Measured(), batch_for(case.order), _plan_for(case)
+    found = _Measured()
+    examples = batch_for(case.order)
+    plan = _plan_for(case)
 
     def record_gradients(*_: Any) -> None:
         gradients = {name: p.grad.cpu().clone() for name, p in model.live.named_parameters() if p.grad is not None}
@@ -198,7 +205,9 @@ def _compare(case: Case, found: _Measured, expected: _Measured, model: AdaptedMo
         counts = f"{len(found.gradients)} parameters got finite gradients, but {len(expected.gradients)} should"
         return CaseResult(case.name, False, counts)
     errors = {name: found.gradients[name] - gradient for name, gradient in expected.gradients.items()}
-    first, last, reference = found.losses[1], found.losses[_STEPS], expected.losses[1]
+    first = found.losses[1]
+    last = found.losses[_STEPS]
+    reference = expected.losses[1]
     is_ok = abs(first - reference) <= _LOSS_TOLERANCE * reference
     summary = f"{model.device}, {str(model.dtype).removeprefix('torch.')}: loss {first:.4f} (CPU {reference:.4f})"
     if case.noise:
@@ -213,7 +222,8 @@ def _compare(case: Case, found: _Measured, expected: _Measured, model: AdaptedMo
     summary += f" to {last:.4f}, gradient error {worst:.2%} (limit {allowed:.0%})"
     if case.uses_muon:
         error = _step_error(case, found, model)
-        is_ok, summary = is_ok and error <= _STEP_TOLERANCE, f"{summary}, step error {error:.2%}"
+        is_ok = is_ok and error <= _STEP_TOLERANCE
+        summary = f"{summary}, step error {error:.2%}"
     if case.runs_out_of_memory:
         is_ok = is_ok and found.micro_batch == _FITTING_EXAMPLES
         summary += f", micro-batch {BATCH_SIZE} to {found.micro_batch}"

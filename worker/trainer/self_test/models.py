@@ -23,7 +23,10 @@ from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer_protocol import ModelOrder
 
 BATCH_SIZE = 8
-_RANK, _WIDTH, _WORDS, _TOKENS = 4, 64, 64, 24
+_RANK = 4
+_WIDTH = 64
+_WORDS = 64
+_TOKENS = 24
 _SPECIAL = {f"{role}_token": f"w{number}" for number, role in enumerate(("pad", "unk", "eos"))}
 LANGUAGE = ModelOrder("causal-lm", (), ("q_proj", "v_proj", "down_proj"), (), _RANK, seed=0)
 CLASSIFIER = ModelOrder("sequence-classification", ("no", "yes"), ("query", "value"), ("classifier",), _RANK, seed=0)
@@ -59,8 +62,10 @@ def batch_for(order: ModelOrder) -> list[Example]:
 
 def write_start(model: AdaptedModel, *, has_core: bool, drift: Drift = NO_DRIFT) -> None:
     """Write an adapter whose lora_B is not zero, so that every factor has a gradient."""
-    generator, start = np.random.default_rng(0), initial_adapter(model.spec, 2 * _RANK, seed=0)
-    own, remainder = {}, {}
+    generator = np.random.default_rng(0)
+    start = initial_adapter(model.spec, 2 * _RANK, seed=0)
+    own = {}
+    remainder = {}
     for name, factors in start.modules.items():
         lora_B = 0.05 * generator.standard_normal(factors.lora_B.shape, dtype=np.float32)
         own[name] = Factors(factors.lora_A[:_RANK], lora_B[:, :_RANK])
@@ -71,5 +76,6 @@ def write_start(model: AdaptedModel, *, has_core: bool, drift: Drift = NO_DRIFT)
 
 def drift_for(model: AdaptedModel) -> Drift:
     """Return a drift that moves the core matrices about as far as the steps do."""
-    normal, shape = np.random.default_rng(1).standard_normal, (2 * _RANK, 2 * _RANK)
+    normal = np.random.default_rng(1).standard_normal
+    shape = (2 * _RANK, 2 * _RANK)
     return {name_of_core(module.name): 0.05 * normal(shape, np.float32) for module in model.spec.modules}

@@ -31,7 +31,8 @@ def first_muon_step(gradients: Mapping[str, torch.Tensor], plan: TrainingPlan) -
 
 def gradient_sum(model: AdaptedModel, examples: Sequence[Example], collator: Collator) -> torch.Tensor:
     """Return the sum of the examples' scaled core gradients, from one plain backward pass each."""
-    named, rows = live_cores(model.layers, model.adapter_name), []
+    named = live_cores(model.layers, model.adapter_name)
+    rows = []
     cores = [named[name_of_core(module.name)] for module in model.spec.modules]
     for example in examples:
         loss = model.live(**collator([example])).loss

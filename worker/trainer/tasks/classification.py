@@ -288,7 +288,8 @@ class _Images(_HeadPreparation):
         self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
         self._scans = SharedIntensityRange(config.image_range, keep_windows=config.keep_windows)
         self._warns_of_windows = config.image_range is not None and "keep_windows" not in config.model_fields_set
-        self._size, self._has_range = config.image_size or 0, config.image_range is not None
+        self._size = config.image_size or 0
+        self._has_range = config.image_range is not None
         self.collator: Collator = default_data_collator
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
@@ -316,7 +317,8 @@ class _Images(_HeadPreparation):
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""
-        black, white = self._scans.range.black, self._scans.range.white
+        black = self._scans.range.black
+        white = self._scans.range.white
         return Preprocessing(
             image_size=self._size,
             image_crop=bool(self._size and getattr(self._processor, "do_center_crop", None)),

@@ -141,7 +141,8 @@ class LazyExamples(Sequence[Example]):
         """Announce the order of the next accesses, so that threads prepare those examples ahead of their use."""
         for pending in self._prefetched.values():
             pending.cancel()
-        self._expected, self._prefetched = deque(order), {}
+        self._expected = deque(order)
+        self._prefetched = {}
         self._prefetch()
 
     def __len__(self) -> int:
@@ -375,7 +376,8 @@ def _hub_rows(source: str, subset: str | None, split: str, offline: bool, asked:
     # For a list column, use the feature of its elements.
     inner = {name: getattr(feature, "feature", feature) for name, feature in found.features.items()}
     class_names = {n: f.names for n, f in inner.items() if isinstance(f, datasets.ClassLabel) and f.names}
-    names, rows = Columns(asked).named(tuple(found.column_names)), list[Row]()
+    names = Columns(asked).named(tuple(found.column_names))
+    rows = list[Row]()
     for batch in found.iter(batch_size=_HUB_BATCH_ROWS):
         cells = (with_class_names(batch[name], class_names.get(name, ())) for name in found.column_names)
         for values in zip(*cells, strict=True):

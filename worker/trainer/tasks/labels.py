@@ -29,7 +29,8 @@ _TRUE_AND_FALSE = (
 _THOUSANDS = re.compile(r"[0-9]{1,3}(?:\.[0-9]{3})+")  # 1.000 means one or a thousand depending on the locale
 _LEADING_ZERO = re.compile(r"[-+]?0[0-9]")
 # From these magnitudes on, a number may have lost digits: in Excel's scientific notation, and in a float.
-_CUT_BY_EXCEL, _CUT_IN_FLOATS = 10**11, 2**53
+_CUT_BY_EXCEL = 10**11
+_CUT_IN_FLOATS = 2**53
 _FILLED_UP = 2  # digits; 05 is a zero-padded 5 next to 10 and 15, but 042 and 42 are different codes
 _SHOWN = 5  # labels in a message
 _MOST_KEPT = 4096  # cache size, in distinct cell values

@@ -39,7 +39,8 @@ from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
 BETA = 0.1
 _TARGETS = "token_labels"  # of both texts; `labels` has one entry per record, by which the Trainer counts them
-_SPEAKER, _ANSWER_MARK = re.compile(r"(?:^|\n\n)(Human|Assistant):"), "\n\nAssistant:"  # the turns of hh-rlhf
+_SPEAKER = re.compile(r"(?:^|\n\n)(Human|Assistant):")  # the turns of hh-rlhf
+_ANSWER_MARK = "\n\nAssistant:"
 _LAST_WORD = re.compile(r"\S*\s*")  # in a reversed text, with the space before it
 
 log = structlog.get_logger()
@@ -49,7 +50,8 @@ class _PreferenceTrainer(ExampleLossTrainer):
     @staticmethod
     def losses(live: Any, inputs: Any) -> tuple[torch.Tensor, torch.Tensor]:
         """Return each record's loss and reward margin."""
-        texts, whole = {**inputs, "labels": inputs[_TARGETS]}, getattr(live, "whole", live)
+        texts = {**inputs, "labels": inputs[_TARGETS]}
+        whole = getattr(live, "whole", live)
 
         def log_probs(rows: slice = slice(None)) -> torch.Tensor:
             given = {name: value[rows] for name, value in texts.items() if name != _TARGETS}
@@ -58,7 +60,8 @@ class _PreferenceTrainer(ExampleLossTrainer):
         with torch.no_grad(), adapters_off(whole):
             reference = log_probs()
         if whole is live:  # DP-SGD, which needs one row per record in each pass
-            chosen, rejected = log_probs(slice(0, None, 2)), log_probs(slice(1, None, 2))
+            chosen = log_probs(slice(0, None, 2))
+            rejected = log_probs(slice(1, None, 2))
         else:
             chosen, rejected = log_probs().view(-1, 2).unbind(dim=1)
         margins = BETA * (chosen - reference[0::2] - (rejected - reference[1::2]))
@@ -96,7 +99,9 @@ class _Pairs:
     """The preparation. An example holds the chosen and the rejected text in one list, which the collator divides."""
 
     def __init__(self, texts: LanguagePreparation, config: DataConfig) -> None:
-        self._texts, self._plain, self._config = texts, texts.without_chat(), config
+        self._texts = texts
+        self._plain = texts.without_chat()
+        self._config = config
         self._trained: LanguagePreparation | None = None  # the one that read the first records
         self._pad = LanguageCollator(texts.tokenizer)
 
@@ -114,7 +119,8 @@ class _Pairs:
         return _joined(*map(self._reader(row).example, sides))
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
-        reader, usable = self._reader(rows[0]), {n: sides for n, sides in enumerate(map(self._sides, rows)) if sides}
+        reader = self._reader(rows[0])
+        usable = {n: sides for n, sides in enumerate(map(self._sides, rows)) if sides}
         self._trained = self._trained or reader
         if not usable:
             raise DataError(f"{rows[0].where} and all after it: a turn or a response is empty in every record")
@@ -161,15 +167,19 @@ class _Pairs:
 
         Raises DataError.
         """
-        config, columns = self._config, (self._config.chosen_column, self._config.rejected_column)
+        config = self._config
+        columns = (self._config.chosen_column, self._config.rejected_column)
         if _is_whole_text(row, config):
             return [replace(row, values=values) for values in self._split(row)]
-        sides, asked = [], row.values.get(config.prompt_column)
+        sides = []
+        asked = row.values.get(config.prompt_column)
         system = None if config.context_column == SYSTEM or is_null(row.values.get(SYSTEM)) else row.text(SYSTEM)
         for column in columns:
-            before, after = turns_in(asked), turns_in(row[column])
+            before = turns_in(asked)
+            after = turns_in(row[column])
             if not (before or after or (system and config.chat)):
-                prompt, response = prompt_in(row, config), response_in(row, column)
+                prompt = prompt_in(row, config)
+                response = response_in(row, column)
                 prompt = f"{system}\n\n{prompt}" if system else prompt
                 values: dict[str, Any] = {config.prompt_column: prompt, config.response_column: response}
             else:

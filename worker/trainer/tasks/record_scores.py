@@ -38,7 +38,8 @@ def linearized(numerators: Numbers, denominators: Numbers) -> Numbers:
     is_counted = denominators.sum(axis=0) > 0
     if not is_counted.any():
         return np.zeros(len(numerators))
-    above, below = numerators[:, is_counted], denominators[:, is_counted]
+    above = numerators[:, is_counted]
+    below = denominators[:, is_counted]
     ratios = above.sum(axis=0) / below.sum(axis=0)
     return np.asarray((ratios + (above - ratios * below) / below.mean(axis=0)).mean(axis=1), np.float64)
 
@@ -69,7 +70,8 @@ def class_scores(predicted: NDArray[np.int64], labels: NDArray[np.int64], metric
 
 def entities_in(tags: Sequence[int], labels: Sequence[str]) -> list[Entity]:
     """Return the entities in the words' tags, which index IOB2 `labels`. An I- tag after another type begins one."""
-    kinds, found = entity_types(labels), list[Entity]()
+    kinds = entity_types(labels)
+    found = list[Entity]()
     for place, tag in enumerate(tags):
         letter, _, name = labels[tag].partition("-")
         if name:

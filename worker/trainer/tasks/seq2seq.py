@@ -40,7 +40,8 @@ _WORD = re.compile(
 
 def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, torch.Tensor]:
     """Return each target token's loss and whether it is the most likely token, both [examples, tokens]."""
-    labels, logits = inputs["labels"], live(**inputs).logits.float()
+    labels = inputs["labels"]
+    logits = live(**inputs).logits.float()
     losses = functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none").view_as(labels)
     return losses, logits.argmax(dim=-1).eq(labels)
 
@@ -61,7 +62,8 @@ class Seq2SeqCollator:
     """A collator that pads the model's input with `pad` and the labels with an ignored value."""
 
     def __init__(self, pad: Any, tokenizer: Any, generating: Mapping[str, Any]) -> None:
-        self._pad, self.tokenizer = pad, tokenizer
+        self._pad = pad
+        self.tokenizer = tokenizer
         self.generating = generating  # the arguments of `generate` that go with this input
 
     def __call__(self, examples: list[Any]) -> dict[str, Any]:
@@ -116,8 +118,11 @@ class Seq2Seq(TokenMetrics):
 
 class _SourceTexts:
     def __init__(self, tokenizer: Any, model: Any, config: DataConfig, languages: Sequence[str] = ()) -> None:
-        self._languages, self._selection = languages, follow_languages(tokenizer, languages)
-        self._tokenizer, self._config, self._num_known = tokenizer, config, num_embeddings(model)
+        self._languages = languages
+        self._selection = follow_languages(tokenizer, languages)
+        self._tokenizer = tokenizer
+        self._config = config
+        self._num_known = num_embeddings(model)
         self._max_length = min(config.max_length, longest_input(model))
         self.collator = Seq2SeqCollator(DataCollatorWithPadding(tokenizer), tokenizer, self._selection.generating)
 
@@ -133,7 +138,8 @@ class _SourceTexts:
         return {**self.inputs(row), "labels": labels, REFERENCE: target}
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:  # noqa: ARG002
-        found, most = [self.example(row) for row in rows], self._max_length
+        found = [self.example(row) for row in rows]
+        most = self._max_length
         texts = [self._source(row) for row in rows], [one[REFERENCE] for one in found]
         sources = list(map(len, self._tokenizer(texts[0], verbose=False)["input_ids"]))
         targets = list(map(len, self._tokenizer(text_target=texts[1], verbose=False)["input_ids"]))

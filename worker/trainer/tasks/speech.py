@@ -72,7 +72,10 @@ class _Recordings:
     def __init__(self, extractor: Any, collator: Seq2SeqCollator, max_tokens: int, config: DataConfig) -> None:
         from raflora.worker.trainer.tasks import audio  # noqa: PLC0415 # an extra, which a coordinator does not need
 
-        self._audio, self._extractor, self._max_tokens, self._config = audio, extractor, max_tokens, config
+        self._audio = audio
+        self._extractor = extractor
+        self._max_tokens = max_tokens
+        self._config = config
         self.collator = collator
 
     def inputs(self, row: Row) -> Example:

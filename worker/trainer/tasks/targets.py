@@ -66,7 +66,8 @@ class ClassReader(TargetReader):
     """One class per record, as its index."""
 
     def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
-        self._labels, self._config = Labels(labels), config
+        self._labels = Labels(labels)
+        self._config = config
         self._column = LabelColumn(config.label_column, labels, one_hot=config.one_hot)
 
     def value(self, row: Row) -> int:
@@ -94,11 +95,13 @@ class LabelSetReader(TargetReader):
     """Any number of labels per record, as 0, 1 or UNKNOWN for each label. An empty list means that none applies."""
 
     def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
-        self._labels, self._config = Labels(labels), config
+        self._labels = Labels(labels)
+        self._config = config
 
     def value(self, row: Row) -> list[float]:
         """See TargetReader."""
-        found, unknown = self.indices(row), self.unknown(row)
+        found = self.indices(row)
+        unknown = self.unknown(row)
         return [UNKNOWN if index in unknown else float(index in found) for index in range(len(self._labels.names))]
 
     def is_given(self, row: Row) -> bool:
@@ -133,7 +136,8 @@ class LabelSetReader(TargetReader):
 
     def indices(self, row: Row) -> set[int]:
         """Return the indices of the record's labels. Raises DataError."""
-        column, names = self._config.label_column, self._labels.names
+        column = self._config.label_column
+        names = self._labels.names
         if self._config.one_hot:
             marks = marks_of(row, names, may_mask=True)
             if missing := [name for index, name in enumerate(names) if index not in marks]:
@@ -186,13 +190,15 @@ class NumberReader(TargetReader):
     """A number per record, in standard units."""
 
     def __init__(self, labels: Sequence[str], config: DataConfig) -> None:
-        self._range, self._column = target_range(labels), config.label_column
+        self._range = target_range(labels)
+        self._column = config.label_column
         self._separator: str | None = config.decimal_separator
         self._seen = set[str]()  # the cells of earlier splits, as long as they do not settle the separator
 
     def value(self, row: Row) -> list[float]:
         """See TargetReader."""
-        scale, number = self._range, self.number(row)
+        scale = self._range
+        number = self.number(row)
         if abs(standard := (number - scale.center) / scale.unit) > _MAX_STANDARD_UNITS:
             raise DataError(
                 f"{row.where}: column {self._column!r} holds {number:g}, far outside the federation's range of "
@@ -219,7 +225,8 @@ class NumberReader(TargetReader):
                 f"column {self._column!r}: {read!r} was read with a decimal point, but later records have decimal "
                 f"commas; {_ASK_SEPARATOR}"
             )
-        self._separator, self._seen = separator, set() if separator else cells
+        self._separator = separator
+        self._seen = set() if separator else cells
 
     def count(self, rows: Sequence[Row], *, is_training: bool) -> tuple[int, ...]:
         """See TargetReader."""
@@ -236,7 +243,8 @@ class NumberReader(TargetReader):
     def number(self, row: Row) -> float:
         """Return the record's target in its own units. Raises DataError."""
         cell = unwrapped(row[self._column])
-        found, where = readings_of(cell), f"{row.where}: column {self._column!r} holds {cell!r:.60}"
+        found = readings_of(cell)
+        where = f"{row.where}: column {self._column!r} holds {cell!r:.60}"
         if _is_percent(cell) and self._range.high <= _MAX_FRACTION:
             found = {separator: number / 100 for separator, number in found.items()}
         if not found:

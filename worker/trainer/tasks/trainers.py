@@ -84,7 +84,8 @@ class _AnnouncingSampler:
     """A sampler that tells the examples its order, so that images are decoded while the GPU computes."""
 
     def __init__(self, sampler: Any, examples: LazyExamples) -> None:
-        self._sampler, self._examples = sampler, examples
+        self._sampler = sampler
+        self._examples = examples
 
     def __iter__(self) -> Iterator[int]:
         order = list(self._sampler)

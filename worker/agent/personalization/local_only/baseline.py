@@ -34,7 +34,8 @@ def extra_stage(rounds: Sequence[TrainingPlan], num_examples: int, *, has_own_he
 
     It starts from the site's own head if there is one, and otherwise continues the baseline, at a raised learning rate.
     """
-    last, rate = rounds[-1], max(plan.learning_rate for plan in rounds)
+    last = rounds[-1]
+    rate = max(plan.learning_rate for plan in rounds)
     steps = min(MAX_EXTRA_STEPS, EXTRA_EPOCHS * math.ceil(num_examples / last.batch_size))
     if not has_own_head:
         rate = max(rate, min(RATE_FACTOR * rate, MAX_RAISED_RATE))
@@ -62,7 +63,8 @@ def with_own_head(adapter: Adapter, layer: OutputLayer, statistics: HeadStatisti
     """
     if layer.num_targets:  # a regression has one, and label sets have several
         return with_ridge_head(adapter, layer, statistics, of_labels=layer.num_targets > 1)
-    counts, moment = statistics.counts, statistics.second_moment
+    counts = statistics.counts
+    moment = statistics.second_moment
     if np.count_nonzero(counts) < 2 or not np.trace(moment) > 0:
         return None
     with threadpool_limits(limits=1):  # the result can depend on the number of threads
@@ -76,8 +78,11 @@ def with_own_head(adapter: Adapter, layer: OutputLayer, statistics: HeadStatisti
 
 def _discriminant(statistics: HeadStatistics) -> tuple[Numbers, Numbers]:
     """Return the weight [classes, width] and the bias [classes]."""
-    counts, total, is_known = statistics.counts, statistics.counts.sum(), statistics.counts > 0
-    means, center = statistics.sums / np.maximum(counts, 1.0)[:, None], statistics.sums.sum(axis=0) / total
+    counts = statistics.counts
+    total = statistics.counts.sum()
+    is_known = statistics.counts > 0
+    means = statistics.sums / np.maximum(counts, 1.0)[:, None]
+    center = statistics.sums.sum(axis=0) / total
     within = (statistics.second_moment - means.T @ statistics.sums) / max(1.0, total - is_known.sum())
     shrinkage = (max(0.0, np.trace(within)) + _RIDGE * np.trace(statistics.second_moment) / total) / len(within)
     offsets = (means - center) * is_known[:, None]

@@ -34,8 +34,11 @@ async def best_baseline(training: CandidateTraining, repeated: Path) -> Path:
 
     `repeated` is the evaluated adapter that repeated the federation's rounds.
     """
-    context, evaluator, received = training.bench, training.judge, training.handed
-    outcomes, best = evaluator.outcomes, repeated
+    context = training.bench
+    evaluator = training.judge
+    received = training.handed
+    outcomes = evaluator.outcomes
+    best = repeated
     if context.past.is_of_own_code or not outcomes.tell_something or share(outcomes.alone) >= 1.0:
         return best
     try:
@@ -65,7 +68,8 @@ async def best_baseline(training: CandidateTraining, repeated: Path) -> Path:
 
 async def _own_head(training: CandidateTraining) -> Path | None:
     """Return the untrained adapter with a head computed from the training records, or None if there is none."""
-    context, rank = training.bench, training.handed.lora_rank
+    context = training.bench
+    rank = training.handed.lora_rank
     order = context.past.federation.load.order
     layer = own_head_layer(context.spec, len(order.labels), order.task)
     if layer is None or not (layer.num_targets or any(context.class_counts)):

@@ -41,8 +41,11 @@ from raflora.worker.trainer.tasks.language.conversations import (
 )
 from raflora.worker.trainer.tasks.targets import LabelSetReader
 
-TEXTS, IMAGES, CAUSAL_LM = "sequence-classification", "image-classification", "causal-lm"
-ENTITIES, FEATURES = "token-classification", "feature-classification"
+TEXTS = "sequence-classification"
+IMAGES = "image-classification"
+CAUSAL_LM = "causal-lm"
+ENTITIES = "token-classification"
+FEATURES = "feature-classification"
 _SAMPLE = 1000  # records from which the format is inferred
 
 
@@ -123,7 +126,8 @@ class Table:
 
 def unread_input(table: Table) -> str:
     """Return a message with advice about the unread columns that look like model input, or "" if there are none."""
-    config, rows = table.config, table.rows
+    config = table.config
+    rows = table.rows
     # Features stand for the other columns, a custom script reads its own, and records without a format are rejected.
     if not (table.spec.processor and (table.spec.has_head or table.spec.columns or table.format)):
         return ""
@@ -145,7 +149,8 @@ def unread_input(table: Table) -> str:
 
 def check_class_order(table: Table) -> None:
     """Raise DataError if the label column marks one class with 1, which as a class index means another class."""
-    column, classes = table.config.label_column, Labels(table.labels)
+    column = table.config.label_column
+    classes = Labels(table.labels)
     if not table.has_classes or table.config.one_hot or classes.named_by("1", may_be_place=False) is not None:
         return
     rows = table.rows[:_SAMPLE]
@@ -206,7 +211,8 @@ def filled_records(table: Table) -> list[Row]:
 
     A column that no record has is a wrong setting rather than an empty cell, and is reported when it is read.
     """
-    config, classes = table.config, Labels(table.labels)
+    config = table.config
+    classes = Labels(table.labels)
     required = [name for name in table.required if name in table.names]
     rows = table.rows
     if table.spec.target is Target.LABEL_SET:  # a record may have no label
@@ -271,7 +277,8 @@ def _repeats(table: Table, name: str) -> bool:
 
 
 def _advice_to_read(table: Table, texts: Sequence[str]) -> str:
-    config, first = table.config, texts[0]
+    config = table.config
+    first = texts[0]
     if not holds_strings(table.rows, first):
         return ""
     if table.spec.input is Input.TEXT and table.task != ENTITIES and config.text_pair_column is None:

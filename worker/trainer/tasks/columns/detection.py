@@ -34,7 +34,9 @@ from raflora.worker.trainer.tasks.site_data.groups import likely_grouping
 from raflora.worker.trainer.tasks.site_data.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.targets import LabelSetReader, number_texts, readings_of, separator_in, target_reader
 
-TEXTS, IMAGES = checks.TEXTS, checks.IMAGES  # earlier releases offered these names here
+# Earlier releases offered these names here.
+TEXTS = checks.TEXTS
+IMAGES = checks.IMAGES
 _SAMPLE = 1000  # records from which settings are suggested
 _NEEDED = {"text_column", "text_pair_column", "label_column", "prompt_column", "context_column", "response_column"}
 _NEEDED |= {"audio_column", "chosen_column", "rejected_column"}
@@ -112,7 +114,8 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
 
     Raises ConfigError if several columns could be meant, and DataError if the target's decimal separator is unclear.
     """
-    spec, config = table.spec, table.config
+    spec = table.spec
+    config = table.config
     chosen = {key: name for key, name in config if key in _NEEDED & config.model_fields_set and name}
     chosen = {**_standard_layout(table, chosen), **chosen}
     free = _free_columns(table, chosen)
@@ -144,7 +147,8 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
 
 def _usual_inputs(table: Table, free: Sequence[str]) -> Mapping[str, str]:
     """Return the input columns that joining would choose by their names, if those of the settings do not exist."""
-    config, names = table.config, table.names
+    config = table.config
+    names = table.names
     if table.spec.input is Input.IMAGE and config.image_column not in names:
         return {"image_column": next((name for name in free if contents.holds_media(table.rows, name)), "")}
     if table.spec.input is Input.TEXT and config.text_pair_column not in (None, *names):
@@ -236,7 +240,8 @@ def _standard_layout(table: Table, chosen: Mapping[str, str]) -> dict[str, str]:
 
 def _named_columns(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
     """Find the columns that the task's description lists, by their usual names or else as the only ones that fit."""
-    found, keys = dict[str, str](), list(table.spec.columns)
+    found = dict[str, str]()
+    keys = list(table.spec.columns)
     for key, usual in table.spec.columns.items():
         is_audio = key == Input.AUDIO.value
         left = [n for n in free if n not in found.values() and contents.holds_media(table.rows, n) == is_audio]
@@ -328,7 +333,8 @@ def _class_column(table: Table, names: Sequence[str]) -> str:
     """Return the column with the classes, or "" if each class has its own. Class names take precedence over indices."""
     classes = Labels(table.labels)
     by_name, by_index = (_class_candidates(table, names, by_index=by_index) for by_index in (False, True))
-    label, indicators = _first_named(("label",), by_index), indicator_columns(table.rows, names, table.labels)
+    label = _first_named(("label",), by_index)
+    indicators = indicator_columns(table.rows, names, table.labels)
     if label and (label in by_name or not by_name):
         return label
     if len(indicators) > 1 or (indicators and not by_name):

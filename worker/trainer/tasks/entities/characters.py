@@ -12,7 +12,9 @@ _IDEOGRAPHS = (
 # ... and Thai, Lao, Tibetan, Burmese, Khmer and related scripts.
 _LETTERS = "\u0e00-\u109f\u1780-\u17ff\u1950-\u19ff\u1a20-\u1aaf\u1b00-\u1b7f\ua980-\ua9ff\uaa60-\uaadf"
 _UNSPACED = _IDEOGRAPHS + _LETTERS
-_IDEOGRAPHS_A_WORD, _LETTERS_A_WORD = 2, 5  # approximate characters per word
+# Approximate characters per word.
+_IDEOGRAPHS_A_WORD = 2
+_LETTERS_A_WORD = 5
 # Hebrew, Arabic and Indic scripts have spaces between words, but their letters are joined or carry combining marks.
 _JOINED = "\u0590-\u0dff\ufb1d-\ufdff\ufe70-\ufefc"
 _OTHERS = "\u1100-\u139f\uac00-\ud7ff"  # Hangul, Ethiopic

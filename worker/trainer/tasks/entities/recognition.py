@@ -96,7 +96,8 @@ class TokenClassification:
 
     def metrics(self, prediction: EvalPrediction) -> dict[str, float]:
         """Return entity-level F1, precision and recall. A match needs the right type and exact boundaries."""
-        found, true = _predicted_tags(prediction), np.asarray(prediction.label_ids)
+        found = _predicted_tags(prediction)
+        true = np.asarray(prediction.label_ids)
         counts = true >= 0
         tags_of, tags_in = self._tags(prediction)
         kinds = sorted({tag[2:] for tag in self._labels if tag != OUTSIDE})
@@ -130,7 +131,8 @@ class TokenClassification:
 
     def _tags(self, prediction: EvalPrediction) -> tuple[list[list[str]], list[list[str]]]:
         """Return the true and the predicted tags of the words of each text."""
-        found, true = _predicted_tags(prediction), np.asarray(prediction.label_ids)
+        found = _predicted_tags(prediction)
+        true = np.asarray(prediction.label_ids)
         kept = [row >= 0 for row in true]
 
         def named(rows: Any) -> list[list[str]]:
@@ -221,7 +223,8 @@ class EntityPreparation:
         if is_a_text(row, config):
             text = row.text(config.text_column)
             return self._tagged_words(text, spans_in(row, text, config.spans_column))
-        tokens, tags = parse_literal(row[config.tokens_column]), parse_literal(row[config.tags_column])
+        tokens = parse_literal(row[config.tokens_column])
+        tags = parse_literal(row[config.tags_column])
         if isinstance(tokens, list):
             tokens = [token.get("text") if isinstance(token, Mapping) else str(token) for token in tokens]
         if not (isinstance(tokens, list) and isinstance(tags, list) and len(tokens) == len(tags)) or None in tokens:
@@ -320,7 +323,8 @@ def _joined(texts: Sequence[str], tags: Sequence[str]) -> tuple[str, list[Word]]
 
 def _words_of(text: str, spans: Sequence[Span]) -> list[Word]:
     """Return every word with its tag. An entity boundary inside a word splits that word in two."""
-    words, at = list[Word](), 0
+    words = list[Word]()
+    at = 0
     for span in [*spans, Span(len(text), len(text), "")]:
         words += [(begin, OUTSIDE) for begin in words_in(text, at, span.begin)]
         inside = words_in(text, span.begin, span.end)
@@ -354,7 +358,8 @@ def _tags_of(text: str, spans: Sequence[Span]) -> list[str]:
 
 def _spans_of(texts: Sequence[str], tags: Sequence[str]) -> list[Span]:
     """Return the entity spans in the concatenation of these tagged characters."""
-    spans, at = list[Span](), 0
+    spans = list[Span]()
+    at = 0
     for text, tag in zip(texts, tags, strict=True):
         if tag != OUTSIDE:
             begin = spans.pop().begin if tag[0] == "I" else at

@@ -14,7 +14,8 @@ from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unwrapped
 
 _KINDS = ("label", "labels", "entity", "entity_group", "type", "tag")  # annotation tools' keys for the entity type
-_BEGINS, _ENDS = ("start", "begin", "start_offset", "start_char"), ("end", "end_offset", "end_char")
+_BEGINS = ("start", "begin", "start_offset", "start_char")
+_ENDS = ("end", "end_offset", "end_char")
 _WORDS = "text"
 _OTHER_WORDS = ("word", "mention")  # these may hold a name for the entity that does not occur in the text
 # Units that tools count offsets in: characters, bytes, UTF-16 code units, line breaks as one or as two characters, and

@@ -19,7 +19,8 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.images.dicom_signature import HEADER_START
 from raflora.worker.trainer.tasks.images.levels import Levels, Range
 
-MAX_BYTES, MAX_PIXELS = 1 << 29, 1 << 26  # a mammogram has about 20 million pixels
+MAX_BYTES = 1 << 29
+MAX_PIXELS = 1 << 26  # a mammogram has about 20 million pixels
 _WHITE = 255
 _FILE_GROUP = 0x0002
 _DESCRIPTION = (
@@ -32,7 +33,9 @@ _DESCRIPTION = (
 # An enhanced CT or MR image keeps its rescale and window here.
 _GROUPS = ("SharedFunctionalGroupsSequence", "PerFrameFunctionalGroupsSequence")
 _PIXELS = ("PixelData", "FloatPixelData", "DoubleFloatPixelData")
-_INVERTED, _GRAY, _PALETTE = "MONOCHROME1", "MONOCHROME2", "PALETTE COLOR"
+_INVERTED = "MONOCHROME1"
+_GRAY = "MONOCHROME2"
+_PALETTE = "PALETTE COLOR"
 
 
 def needs_shared_range(file: BinaryIO, where: str) -> bool:
@@ -96,7 +99,8 @@ def _dataset(file: BinaryIO, where: str, *, with_pixels: bool = True) -> Any:
     file.seek(0)
     data = dcmread(file, stop_before_pixels=not with_pixels, specific_tags=[*_DESCRIPTION, *_GROUPS, *_PIXELS])
     if "BitsStored" not in data:  # floating-point pixels, as in parametric maps
-        data.BitsStored, data.PixelRepresentation = data.BitsAllocated, 0
+        data.BitsStored = data.BitsAllocated
+        data.PixelRepresentation = 0
     if syntax == JPEGExtended12Bit and data.BitsStored > 8 and "pylibjpeg" not in get_decoder(syntax).available_plugins:
         raise _no_decoder(where)  # Pillow and GDCM offer this compression, but only for 8 bits
     if int(data.get("NumberOfFrames") or 1) > 1:
@@ -163,7 +167,8 @@ def _windowed(data: Any) -> tuple[Levels, Range]:
     from pydicom.pixels.processing import apply_voi, apply_windowing  # noqa: PLC0415
 
     if _has_window(data):
-        center, width = _first(data.WindowCenter), _first(data.WindowWidth)
+        center = _first(data.WindowCenter)
+        width = _first(data.WindowWidth)
         data.VOILUTFunction = data.get("VOILUTFunction") or "LINEAR"
         # The standard's linear window assumes whole numbers, and turns a width of 1 into a threshold.
         has_fractions = abs(data.get("RescaleSlope") or 1) < 1 or "PixelData" not in data

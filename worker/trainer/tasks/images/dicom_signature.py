@@ -6,7 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-_PREAMBLE_BYTES, _SIGNATURE = 128, b"DICM"
+_PREAMBLE_BYTES = 128
+_SIGNATURE = b"DICM"
 HEADER_START = _PREAMBLE_BYTES + len(_SIGNATURE)
 
 

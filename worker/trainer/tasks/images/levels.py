@@ -19,7 +19,8 @@ _BITS = (8, 10, 12, 14, 16)  # bit depths of cameras, scanners and microscopes
 _ALPHA = ("LA", "RGBA")
 # Pillow keeps the high byte of a 16-bit color channel. Decoding with the opposite byte order yields the low byte.
 _SWAPPED = {"16B": "16L", "16L": "16B", "16N": "16B" if sys.byteorder == "little" else "16L"}
-_PHOTOMETRIC, _WHITE_IS_ZERO = 262, 0  # a TIFF tag and one of its values
+_PHOTOMETRIC = 262  # a TIFF tag
+_WHITE_IS_ZERO = 0  # one of its values
 
 
 @dataclass(frozen=True)
@@ -39,7 +40,8 @@ def has_high_bit_depth(image: Image.Image) -> bool:
 def range_of(extremes: Iterable[tuple[float, float]]) -> Range:
     """Return a range that covers these (darkest, brightest) levels, preferring the full range of a common bit depth."""
     found = list(extremes)
-    lowest, highest = min((low for low, _ in found), default=0.0), max((high for _, high in found), default=0.0)
+    lowest = min((low for low, _ in found), default=0.0)
+    highest = max((high for _, high in found), default=0.0)
     is_whole = all(float(level).is_integer() for pair in found for level in pair)
     if lowest >= 0 and highest <= 1 and not (is_whole and highest == 0):
         return Range(0.0, 1.0)

@@ -55,7 +55,8 @@ def warn_replaced_windows(first: str) -> None:
 
 def warn_low_contrast(pictures: Sequence[ImageCell], scale: Range) -> None:
     """Warn if the images have so little contrast that almost nothing is visible."""
-    darkest, brightest = [], []
+    darkest = []
+    brightest = []
     for image in _some(pictures, _MOST_SEEN):
         with suppress(DataError):
             grays = np.asarray(read_image(*image, mode="L", scale=scale))

@@ -71,7 +71,8 @@ def _decimal(found: str) -> Decimal:
 
 
 def _texts_and_labels(value: Any, where: str) -> tuple[Sequence[Any], Sequence[Any]]:
-    value, labels = parse_literal(value), ()
+    value = parse_literal(value)
+    labels = ()
     if isinstance(value, Mapping):
         value, labels = value.get("text"), value.get("label")
     if isinstance(value, str) or not isinstance(value, Sequence) or not isinstance(labels, Sequence):

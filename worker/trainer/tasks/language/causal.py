@@ -162,7 +162,8 @@ class LanguagePreparation:
             not_read=columns_not_read(rows[0], self._config, kind),
         )
         kept: list[Example] = []
-        num_cut, tokens = 0, list[int]()
+        num_cut = 0
+        tokens = list[int]()
         for row in rows:
             full = self._example(row, kind)
             tokens.append(len(full[0]))
@@ -170,7 +171,8 @@ class LanguagePreparation:
             if _has_target(labels):
                 num_cut += len(ids) < len(full[0])
             kept.append({"input_ids": ids, "labels": labels} if _has_target(labels) else {})
-        longest, left_out = self._limits.max_length, kept.count({})
+        longest = self._limits.max_length
+        left_out = kept.count({})
         warn_truncated(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
         if not any(kept):
             raise DataError(
@@ -181,7 +183,8 @@ class LanguagePreparation:
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""
-        config, has_prompts = self._config, self._kind == PROMPT_RESPONSE
+        config = self._config
+        has_prompts = self._kind == PROMPT_RESPONSE
         used = Preprocessing(self._limits.max_length, has_context=has_prompts and config.context_column is not None)
         if is_chat(self._kind, config):
             return replace(used, prompt_format=CHAT, chat_date=printed_date(self.tokenizer.get_chat_template()))
@@ -271,7 +274,8 @@ def _check_looks_back(model: Any) -> None:
     """Verify that the logits at a position do not depend on later tokens, which the model is to predict."""
     if getattr(model, "is_quantized", False):
         return  # 8-bit layers choose their outliers over the whole sequence
-    tokens, half = _tokens_to_try(model, 2 * _TRIED_TOKENS), _TRIED_TOKENS // 2
+    tokens = _tokens_to_try(model, 2 * _TRIED_TOKENS)
+    half = _TRIED_TOKENS // 2
     texts = (tokens[:, :_TRIED_TOKENS], torch.cat([tokens[:, :half], tokens[:, -half:]], dim=1))
     one, other = (model(input_ids=ids, use_cache=False).logits[:, :half].float() for ids in texts)
     if float((one - other).abs().max()) > max(32 * torch.finfo(model.dtype).eps, _ROUNDING) * float(one.abs().max()):

@@ -29,7 +29,9 @@ _COLUMNS = {  # the columns of each format, as named in the settings
 }
 _AUTO = "auto"
 _PLACE = "{prompt}"
-_TOOLS, _WEIGHT = ("tools", "functions"), "weight"  # extra columns in the formats of fine-tuning services
+# Extra columns in the formats of fine-tuning services.
+_TOOLS = ("tools", "functions")
+_WEIGHT = "weight"
 _SHOWN = 60  # characters of a value shown in a message
 
 
@@ -157,7 +159,8 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
         answer = turns_in(row[config.response_column]) or [{"role": ASSISTANT, "content": _response(row, config)}]
         turns = read_turns([*({**turn, "masked": True} for turn in asked), *answer], f"{row.where}: the conversation")
         return Conversation(turns)
-    prompt, response = prompt_in(row, config), _response(row, config)
+    prompt = prompt_in(row, config)
+    response = _response(row, config)
     if config.chat:
         return Conversation((Message("user", prompt), Message(ASSISTANT, response)))
     return Instruction(config.prompt_template.replace(_PLACE, prompt), response)
@@ -190,7 +193,8 @@ def render(conversation: Conversation, template: ChatTemplate, where: str) -> Re
 
 def prompt_in(row: Row, config: DataConfig) -> str:
     """Return the prompt, followed by the record's context if it has one."""
-    prompt, column = row.text(config.prompt_column), config.context_column
+    prompt = row.text(config.prompt_column)
+    column = config.context_column
     if column is None or is_null(row.values.get(column), may_lack=True):  # many records have no context
         return prompt
     return f"{prompt}\n\n{row.text(column)}"

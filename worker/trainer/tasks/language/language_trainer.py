@@ -130,7 +130,9 @@ class LanguageTrainer(SFTTrainer):
         with torch.no_grad(), self.compute_loss_context_manager():
             if self._needs_fused_head(inputs["labels"]):
                 found = model(**inputs, fused_lm_head=True)
-                log_probs, is_right, loss_mask = found.log_probs.float(), found.is_top1.float(), found.label_mask
+                log_probs = found.log_probs.float()
+                is_right = found.is_top1.float()
+                loss_mask = found.label_mask
             else:
                 log_probs, is_right, loss_mask = self._predict_unfused(model, inputs)
         sums = torch.stack((-log_probs.sum(dim=1), is_right.sum(dim=1)), dim=1)
@@ -145,7 +147,8 @@ class LanguageTrainer(SFTTrainer):
         """Return each next token's log-probability, top-1 flag and target flag. All are zero for non-target tokens."""
         with _head_on_targets(self._base, inputs["labels"]) as labels:
             logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
-        next_ones, loss_mask = labels[0, 1:], inputs["labels"][:, 1:].ne(IGNORE_INDEX)
+        next_ones = labels[0, 1:]
+        loss_mask = inputs["labels"][:, 1:].ne(IGNORE_INDEX)
         zeros = logits.new_zeros(loss_mask.shape)
         log_probs = -functional.cross_entropy(logits, next_ones, reduction="none")
         is_right = logits.argmax(dim=-1).eq(next_ones).float()
@@ -171,7 +174,8 @@ def choose_kernels() -> None:
 
 def disable_triton() -> bool:
     """Make trl compute the head with plain torch, and return whether it was set to use Triton."""
-    was_enabled, chunked_logprob._TRITON_AVAILABLE = chunked_logprob._TRITON_AVAILABLE, False
+    was_enabled = chunked_logprob._TRITON_AVAILABLE
+    chunked_logprob._TRITON_AVAILABLE = False
     return bool(was_enabled)
 
 
@@ -209,7 +213,8 @@ def losses_of_examples(live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
 
 def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
     """Return the log-probability of each text's target tokens, [texts]. `model` wraps the transformers model `base`."""
-    labels, weight = inputs["labels"], base.get_output_embeddings().weight
+    labels = inputs["labels"]
+    weight = base.get_output_embeddings().weight
     if (
         hasattr(weight, "ds_numel")
         or len(weight) * int(labels.ne(IGNORE_INDEX).sum()) * _LOGIT_BYTES > MAX_LOGITS_BYTES
@@ -219,10 +224,8 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
         return log_probs.float().sum(dim=1)
     with _head_on_targets(base, labels) as targets:
         logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
-    losses, loss_mask = (
-        functional.cross_entropy(logits, targets[0, 1:], reduction="none"),
-        labels[:, 1:].ne(IGNORE_INDEX),
-    )
+    losses = functional.cross_entropy(logits, targets[0, 1:], reduction="none")
+    loss_mask = labels[:, 1:].ne(IGNORE_INDEX)
     return -losses.new_zeros(loss_mask.shape).masked_scatter(loss_mask, losses).sum(dim=1)
 
 

@@ -14,8 +14,10 @@ class TokenMetrics:
 
         `whole_answers` is the fraction of examples in which every token is correct, so the model would generate them.
         """
-        found, lengths = np.asarray(prediction.predictions, dtype=np.float64), np.asarray(prediction.label_ids)
-        sums, tokens = found.sum(axis=0), int(lengths.sum())
+        found = np.asarray(prediction.predictions, dtype=np.float64)
+        lengths = np.asarray(prediction.label_ids)
+        sums = found.sum(axis=0)
+        tokens = int(lengths.sum())
         return {
             "loss": float(sums[0] / tokens),
             "token_accuracy": float(sums[1] / tokens),

@@ -39,8 +39,10 @@ class Tokens:
         self.tokenizer = tokenizer
         self._folder = folder
         # Cache the special tokens, because a lookup takes as long as tokenizing a line.
-        self._end, self._beginning = int(tokenizer.eos_token_id), tokenizer.bos_token_id
-        self._written_end, self._written_beginning = str(tokenizer.eos_token), tokenizer.bos_token
+        self._end = int(tokenizer.eos_token_id)
+        self._beginning = tokenizer.bos_token_id
+        self._written_end = str(tokenizer.eos_token)
+        self._written_beginning = tokenizer.bos_token
         self._variant: str | None = None  # None until looked up
         self.ends = answer_ends(tokenizer)  # the stop tokens; every training answer ends with one of them
         self._written_ends = tuple(map(str, tokenizer.convert_ids_to_tokens(list(self.ends))))
@@ -102,7 +104,8 @@ class Tokens:
         return replace(conversation, messages=messages)
 
     def _strip_markers(self, turn: Message) -> str:
-        beginning, text = self._written_beginning, turn.content
+        beginning = self._written_beginning
+        text = turn.content
         if beginning and text.lstrip().startswith(beginning):
             text = text.lstrip().removeprefix(beginning)
         if turn.role in (USER, ASSISTANT):
@@ -136,7 +139,8 @@ class Tokens:
         last = max(n for n, is_target in enumerate(loss_mask) if is_target and self.tokenizer.decode(ids[n]).strip())
         if conversation.last_answer == len(conversation.messages) - 1 and ids[last] not in self.ends:
             # This template ends the turn without a stop token. Append one, or generation would never stop.
-            ids, loss_mask = [*ids[: last + 1], self._end], [*loss_mask[: last + 1], True]
+            ids = [*ids[: last + 1], self._end]
+            loss_mask = [*loss_mask[: last + 1], True]
         labels = [token if is_target else IGNORE_INDEX for token, is_target in zip(ids, loss_mask, strict=True)]
         return ids, labels
 
@@ -165,7 +169,8 @@ class Tokens:
         """Return the character ranges of the assistant turns that are excluded from training."""
         messages = conversation.messages
         write = _Template(self.tokenizer, template, conversation.tools, where)
-        full, places = "", []
+        full = ""
+        places = []
         for number, message in enumerate(messages):
             if message.is_target:
                 continue

@@ -37,7 +37,8 @@ def follow_languages(tokenizer: Any, languages: Sequence[str]) -> Languages:
     known = list(getattr(tokenizer, "lang_code_to_id", None) or filter(LANGUAGE_CODE.fullmatch, added))
     for language in languages:
         _check_known(language, known)
-    tokenizer.src_lang, tokenizer.tgt_lang = languages[0], languages[-1]
+    tokenizer.src_lang = languages[0]
+    tokenizer.tgt_lang = languages[-1]
     first, *_, last = tokenizer(text_target="")["input_ids"]
     if last == tokenizer.eos_token_id:
         return Languages({"forced_bos_token_id": first})

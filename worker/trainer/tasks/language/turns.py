@@ -110,7 +110,8 @@ def _turn(turn: Any, where: str) -> Message:
         raise DataError(f'{where} is {turn!r:.{_SHOWN}}; {{"role": ..., "content": ...}} is expected')
     if turn.keys() >= {"from", "value"} and not turn.keys() & {"role", "content"}:  # ShareGPT's format
         turn = {{"from": "role", "value": "content"}.get(key, key): value for key, value in turn.items()}
-    role, content = turn.get("role"), turn.get("content")
+    role = turn.get("role")
+    content = turn.get("content")
     role = _OTHER_ROLES.get(normalize_name(role), normalize_name(role)) if isinstance(role, str) else role
     # Tabular formats give every turn every key, and most of the values are empty.
     more = {str(key): value for key, value in turn.items() if not is_null(value) and value not in ([], {}, ())}

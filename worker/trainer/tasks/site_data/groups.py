@@ -109,7 +109,8 @@ def _file_name(row: Row, config: DataConfig) -> str:
 
 def _in_path(row: Row, config: DataConfig) -> str | None:
     """Return the part of the path that names a patient, or else the first folder in a class folder or with an ID."""
-    label, inner = row.values.get("label"), tuple[str, ...]()
+    label = row.values.get("label")
+    inner = tuple[str, ...]()
     if isinstance(label, ClassName) and label in row.folder.parts:
         inner = row.folder.parts[len(row.folder.parts) - row.folder.parts[::-1].index(label) :]
     path = PureWindowsPath(*inner, _file_name(row, config))

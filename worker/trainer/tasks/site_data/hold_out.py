@@ -69,8 +69,10 @@ def split_rows(
             f"{config.train}: {len(rows)} record(s) are too few to hold out {config.holdout:.0%} for evaluation; "
             "provide more data or a test file"
         )
-    copies, groups = given(rows), _groups_in(rows, config)
-    by_group, components = _components(groups), _components(copies, groups)
+    copies = given(rows)
+    groups = _groups_in(rows, config)
+    by_group = _components(groups)
+    components = _components(copies, groups)
     if any(groups) and _largest(components) > max(2 * wanted, _largest(by_group)):
         components = by_group  # a text that many groups share would merge those groups
     held = _choose(components, order, wanted)
@@ -114,7 +116,9 @@ def _largest(components: Sequence[int]) -> int:
 
 def _choose(components: Sequence[int], order: Sequence[int], wanted: int) -> list[int]:
     """Hold out whole components, in `order`, as long as each brings the count closer to `wanted`. Take at least one."""
-    size, held, number = Counter(components), set[int](), 0
+    size = Counter(components)
+    held = set[int]()
+    number = 0
     for record in order:
         component = components[record]
         if (
@@ -150,7 +154,8 @@ def _components(*key_lists: Sequence[Fingerprint]) -> list[int]:
 
 def _groups_in(rows: Sequence[Row], config: DataConfig) -> Sequence[Fingerprint]:
     """Return each record's group, if groups are set. Raises DataError if no record has one in the group column."""
-    groups, column = groups_of(rows, config), config.group_column or config.group_by
+    groups = groups_of(rows, config)
+    column = config.group_column or config.group_by
     if rows and config.group_column is not None and not any(groups):
         _ = rows[0][config.group_column]
     if (missing := groups.count(None)) and (config.group_column or config.group_by in ("path", "dicom")):
@@ -168,7 +173,8 @@ def _on_both_sides(keys: Iterable[Fingerprint], is_test: SplitMask) -> int:
 
 
 def _log_split(copies: Sequence[Fingerprint], is_held: SplitMask, wanted: int) -> None:
-    held, total = int(is_held.sum()), len(copies)
+    held = int(is_held.sum())
+    total = len(copies)
     if shared := _on_both_sides(copies, is_held):
         log.warning(
             "held-out records are copies of records that are trained on",

@@ -38,7 +38,8 @@ def without_opt_outs(train: Sequence[Row], test: Sequence[Row], config: DataConf
     )
     if train and not kept:
         raise DataError(f"data.opt_out: {config.opt_out} lists everybody in the training split")
-    found, num_records = wanted.intersection([*keys[0], *keys[1]]), len(train) + len(test) - len(kept) - len(tested)
+    found = wanted.intersection([*keys[0], *keys[1]])
+    num_records = len(train) + len(test) - len(kept) - len(tested)
     unknown = sum(found.isdisjoint(forms) for forms in listed)
     if unknown:
         log.warning("opt-outs without a record", lines=unknown, of=len(listed), why="check how the IDs are written")

@@ -47,7 +47,8 @@ def split_independently(
         raise DataError(
             "data.max_examples: in a sample, one record displaces another, which no noise covers; remove it"
         )
-    groups, names = groups_of(rows, config), sorted(columns)
+    groups = groups_of(rows, config)
+    names = sorted(columns)
 
     def key_of(row: Row, group: str | None) -> bytes:
         return repr(group or [row.values.get(name) for name in names]).encode(errors="backslashreplace")
