@@ -5,13 +5,15 @@ from dataclasses import replace
 from pydantic import TypeAdapter
 from rounds import ADA, after, claims, one_round, started, uploads
 
+from raflora.coordinator.federation.events import evolve
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.stores.event_codec import snapshot_of, state_of
+from raflora.coordinator.stores.entry import Entry
+from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
 
 WHOLE = TypeAdapter(State)
 UNUSED = {  # the fields that a federation without the newer features does not write
     **dict.fromkeys(("head", "changes", "initial", "oldest_target", "accepted_members", "invited"), True),
-    "open": {"training"},
+    "open": {"training", "quantity"},
     "rules": {
         "exchanges_statistics": True,
         "min_organisations": True,
@@ -51,3 +53,18 @@ def test_cached_cohort_values_are_not_serialized() -> None:
     before = snapshot_of(state_of(snapshot_of(state)))
     assert (state.open.tally.done, len(state.open.contributions), len(state.active_clients)) == (1, 1, 3)
     assert snapshot_of(state) == before
+
+
+def test_a_leakage_test_is_stored_as_in_0_5_0_and_read_with_its_quantity() -> None:
+    body = '{"kind":"evaluate","number":1,"attempt":1000001,"opened_at":0.0,"deadline_at":9.0,"cohort":[["ada",4]]}'
+    entry = Entry(1, 0.0, "RoundOpened", body)
+    event = event_of(entry)
+    assert event.quantity == "leakage"
+    assert entry_of(event, 1, 0.0) == entry
+
+    state = evolve(after(*one_round(), start=started()), event)
+    assert "quantity" not in snapshot_of(state)
+    assert state_of(snapshot_of(state)) == state
+
+    other = replace(event, quantity="other")
+    assert event_of(entry_of(other, 1, 0.0)) == other

@@ -13,7 +13,7 @@ from numpy_site import SPEC, NumpyWork, journal_of, material_on, run_plan
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
-from raflora.common.lora.codec import Layout, digest_of, encode
+from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, digest_of, encode
 from raflora.coordinator.federation.events import AdapterPublished, RankSet, RoundOpened, TaskFailed, UpdateAccepted
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, LocalUpdate, WorkDiverged
 from raflora.simulation.data.population import make_population
@@ -173,6 +173,18 @@ def test_a_round_is_evaluated_on_the_base_that_it_leaves_behind(method: str, tmp
     assert [before[0] for before, _ in changes] == ["train", "evaluate"] * 3 + ["train"]
     for (before, old), (_, new) in changes:
         assert np.array_equal(old, new) == (before == "evaluate"), "the next round trains on what was evaluated"
+
+
+def test_an_adapter_that_the_service_would_not_publish_ends_the_run_as_diverged(tmp_path: Path) -> None:
+    class Inflated(NumpyWork):
+        def train(self, task: LocalTask) -> LocalUpdate:
+            update = super().train(task)
+            tensors = {name: np.full_like(one, MAX_MAGNITUDE / 2) for name, one in update.adapter.tensors.items()}
+            return replace(update, adapter=Adapter(update.adapter.modules, tensors))
+
+    row = execute_run(run_plan(), material_on(Inflated()), tmp_path)
+    assert row.status.startswith("diverged: ")
+    assert "the previous adapter is kept" in row.status
 
 
 class Blurred(NumpyWork):

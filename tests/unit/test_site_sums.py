@@ -67,6 +67,15 @@ def test_a_declaration_yields_the_switch_the_consent_and_the_egress_mark(tmp_pat
     assert name in offered_reports(site(tmp_path, **{key: True}), HANDSHAKE).sent
 
 
+@pytest.mark.parametrize("own_results", [None, True])
+def test_a_private_federation_gets_no_exact_quantity_whatever_it_asks_for(tmp_path: Path, own_results: bool) -> None:
+    private = replace(HANDSHAKE, min_organisations=3, sums_reports=True, trains_core=True, epsilon=8.0)
+    config = site(tmp_path, privacy={"epsilon": 8, "metrics": "exact"}, may_send_own_results=own_results)
+    noised = ("head_statistics",) if own_results else ("head_statistics", "noised_counts")
+    assert offered_reports(config, private).sent == noised
+    assert "may_send_leakage" not in " ".join(consent_settings(config, private))
+
+
 def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_summing(tmp_path: Path) -> None:
     secure, config = (
         replace(HANDSHAKE, min_organisations=3, sums_reports=True),
