@@ -1,6 +1,7 @@
 """The module paths and names of earlier releases, mapped to the current ones. `old_names.py` applies these tables.
 
-Modules are written without the `raflora.` prefix. `tests/stored/names.txt` lists every name that must resolve.
+Modules are written without the `raflora.` prefix. `tests/stored/names.txt` lists every name that must resolve. That
+list is frozen: an internal name that is not in it may move or go without an entry here.
 """
 
 # Old module or package: its current path. A package's entry covers everything in it. A module that was also renamed has

@@ -158,7 +158,7 @@ assert Walk is ResumableRun and Means and Assignment
 
 
 @pytest.mark.search
-def test_every_name_that_was_ever_installed_is_found(installed: Path, tmp_path: Path) -> None:
+def test_every_name_of_the_frozen_list_is_found(installed: Path, tmp_path: Path) -> None:
     program = f"""
 import importlib, warnings
 warnings.simplefilter("ignore")

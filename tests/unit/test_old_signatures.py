@@ -9,6 +9,7 @@ import ast
 import inspect
 import tomllib
 from dataclasses import asdict, replace
+from hashlib import sha256
 from importlib import import_module
 from operator import attrgetter
 from pathlib import Path
@@ -33,6 +34,12 @@ INTERNAL = (Path(__file__).parents[1] / "stored/internal_signatures.txt").read_t
 
 def test_every_public_name_is_recorded() -> None:
     assert set(raflora.__all__) <= {line.partition("(")[0] for line in RECORDED}
+
+
+def test_the_list_of_old_names_is_frozen() -> None:
+    """Removing a name breaks a promise. Adding one turns an internal name into a promise, which every move pays for."""
+    names = (Path(__file__).parents[1] / "stored/names.txt").read_text()
+    assert sha256(names.encode()).hexdigest() == "39dcf783bb5f1c5d14f3e295647076bea6aac3e0d12e8b44a30a0ac6bc91e532"
 
 
 @pytest.mark.torch
