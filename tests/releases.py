@@ -19,6 +19,7 @@ from raflora.common.settings import TRAINERS_VARIABLE
 ROOT = Path(__file__).resolve().parents[1]
 # A program or a state folder of these works with every later release.
 OLDER = ("11a0a0f", "019ea29")
+RELEASES = (*OLDER, "579c8173", "5e3dcfa3", "edd238b4")  # the last three are 0.3.0, 0.4.0 and 0.5.0
 _VERB_SECONDS = 120.0
 
 
@@ -55,16 +56,16 @@ class Release:
 TODAY = Release(ROOT, "raflora.cli.main")
 
 
-def release_of(revision: str, folder: Path) -> Release:
-    """The release of that commit, with the version that it told."""
+def release_of(revision: str, folder: Path, version: str = "0.1.0") -> Release:
+    """The release of that commit. It tells this version, which by default is older than any of today."""
     packed = subprocess.run(["git", "archive", revision], cwd=ROOT, capture_output=True, check=False)
     if packed.returncode:
         pytest.skip(f"{revision} is not in this clone")
     folder.mkdir()
     subprocess.run(["tar", "x"], cwd=folder, input=packed.stdout, check=True)
-    about = folder / "raflora-0.1.0.dist-info"  # or it would find today's
+    about = folder / f"raflora-{version}.dist-info"  # or it would find today's
     about.mkdir()
-    (about / "METADATA").write_text("Metadata-Version: 2.1\nName: raflora\nVersion: 0.1.0\n")
+    (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: raflora\nVersion: {version}\n")
     return Release(folder, "raflora.cli.main" if (folder / "raflora/cli").exists() else "cli.main")
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from coordinators import Observer, observing, settings_of
-from releases import OLDER, TODAY, Release, release_of, running
+from releases import OLDER, RELEASES, TODAY, Release, release_of, running
 from tiny_models import save_bert
 
 from raflora.v1 import admin_pb2, status_pb2
@@ -19,7 +19,7 @@ TEXTS = {"warm soup": "yes", "kind staff": "yes", "cold soup": "no", "rude staff
 MASKED = {"method": "raflora-factors", "masked": True}
 SITES = ("ada", "bob")
 # The largest download that each release supports.
-DOWNLOADS = {"11a0a0f": {}, "019ea29": {"download": "whole"}, "579c8173": {"download": "whole"}}
+DOWNLOADS = {revision: {"download": "whole"} for revision in RELEASES} | {"11a0a0f": {}}
 
 
 @pytest.fixture
@@ -73,7 +73,9 @@ def everybody_works(status: status_pb2.FederationStatus) -> bool:
     return status.phase == status_pb2.PHASE_TRAINING and states == [status_pb2.ASSIGNMENT_STATE_WORKING] * len(SITES)
 
 
-@pytest.mark.parametrize("revision", [*OLDER, "579c8173"])
+@pytest.mark.parametrize(
+    "revision", [*(pytest.param(revision, marks=pytest.mark.nightly) for revision in RELEASES[:-1]), RELEASES[-1]]
+)
 async def test_a_coordinator_and_then_its_sites_are_upgraded_in_the_middle_of_a_round(
     revision: str, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
@@ -104,6 +106,7 @@ async def test_a_coordinator_and_then_its_sites_are_upgraded_in_the_middle_of_a_
         assert await contributors(observer) == [[*SITES]] * 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("revision", OLDER)
 async def test_a_site_that_is_upgraded_before_its_coordinator_works_there_and_can_go_back(
     revision: str, tmp_path: Path, settings: dict[str, Any]
@@ -125,6 +128,7 @@ async def test_a_site_that_is_upgraded_before_its_coordinator_works_there_and_ca
         assert await contributors(observer) == [[*SITES]] * 2
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("revision", "adapter", "aggregation", "setting"),
     [
@@ -157,6 +161,7 @@ async def test_a_worker_that_is_too_old_for_a_federation_is_told_so_and_its_oper
             assert (status.clients_known, "ada" in str(status.warnings)) == (0, True)
 
 
+@pytest.mark.nightly
 async def test_the_oldest_workers_evaluate_round_zero_and_follow_new_settings_and_a_rollback(
     tmp_path: Path, settings: dict[str, Any]
 ) -> None:
