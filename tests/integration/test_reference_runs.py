@@ -1,0 +1,136 @@
+"""The federations that 0.5.0 left in mid-round (tests/reference_runs.py) go on to the same bytes as with 0.5.0.
+
+Another CPU rounds differently, so no result is stored: 0.5.0 and today's code each finish a copy, and what they wrote
+is compared. That is every journal event, with the digests of all adapters and updates, and every entry of the sites'
+egress logs, refusal logs and privacy ledgers. Only these are left out:
+
+- Times, lease tokens, signatures, and the order of two sites' events.
+- The bytes of secure aggregation messages, whose keys are fresh. Their digests are replaced by the egress entry that
+  lists them, so the journal must still name the same message. Their sum is compared through the adapter.
+- Which sites unmask a secure sum, since the fastest ones suffice. What such a site logs is compared.
+- What follows from fresh noise in the private federation. The sum that was open at the stop takes its noise from
+  stored secrets, so its result is compared. Of later sums and of noised counts, only the amount of noise is.
+"""
+
+import json
+import sqlite3
+import tarfile
+from collections import defaultdict
+from contextlib import closing
+from hashlib import sha256
+
+import pytest
+from masking_sites import RANKS
+from reference_runs import MODES, PROGRAM, REVISION, STOPS, archive_of, run
+from releases import TODAY, release_of
+
+from raflora.common.version import software_version
+
+pytestmark = pytest.mark.search
+
+# Only the presence of these keys is compared, and that of keys which end in "_at".
+BY_CHANCE = {"time", "aggregation_seconds", "lease_token", "previous", "signature", "sum_key"}
+BY_CHANCE |= {"rounds_contributed"}  # of a site that joins again, before or after the open round has closed
+RESULTS = ("HeadComputed", "AdapterPublished")
+UNMASKING = "open"  # the last step of a secure sum
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    """It tells today's version, because the journal records the workers' versions."""
+    return release_of(REVISION, tmp_path_factory.mktemp("release") / REVISION, software_version())
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release, tmp_path):
+    for copy in ("stored", "then", "today"):
+        with tarfile.open(archive_of(mode)) as archive:
+            archive.extractall(tmp_path / copy, filter="tar")
+    run(release, tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
+    run(TODAY, PROGRAM, "finish", mode, tmp_path / "today")
+
+    for stop in STOPS:
+        num_stored = len(events_in(tmp_path / "stored" / stop))
+        expected = written_in(tmp_path / "then" / stop, num_stored, is_private=mode == "private")
+        found = written_in(tmp_path / "today" / stop, num_stored, is_private=mode == "private")
+        assert [event["event"] for event in expected["journal"]].count("AdapterPublished") == 3
+        assert found.keys() == expected.keys()
+        for name, entries in expected.items():
+            for number, (entry, other) in enumerate(zip(found[name], entries, strict=False)):
+                assert entry == other, f"stopped in the {stop}: {name}, entry {number}"
+            assert len(found[name]) == len(entries), f"stopped in the {stop}: {name}"
+
+
+def written_in(folder, num_stored, *, is_private):
+    """Return the entries of the journal and of the sites' files by name, without what chance decides."""
+    events = events_in(folder)
+    aliases = drop_fresh_noise(events[num_stored:]) if is_private else {}
+    written = defaultdict(list)
+    for event in events:
+        site = event.get("client", event).get("client_id")
+        if not (site and event.get("step") == UNMASKING):
+            written[f"journal of {site}" if site else "journal"].append(event)
+    unmaskings = set()
+    for site, rank in RANKS.items():
+        state = folder / site / "state"
+        ledger = json.loads(file.read_text())["trainings"] if (file := state / "privacy.json").exists() else []
+        for number, entry in enumerate(ledger):
+            aliases[sha256(json.dumps(entry, sort_keys=True).encode()).hexdigest()] = f"{site}'s ledger entry {number}"
+        egress = []
+        for entry in lines_in(state / "egress.jsonl"):
+            if entry["words"] != UNMASKING:
+                aliases |= drop_fresh_bytes(entry, f"{site}'s egress entry {len(egress)}")
+                egress.append(entry)
+            elif rank == max(RANKS.values()):  # every sum needs one of these sites
+                unmaskings.add(json.dumps(without_chance(entry | {"digest": None, "signer": None}, {})))
+        written[f"ledger of {site}"] = ledger
+        written[f"egress log of {site}"] = egress
+        written[f"refusals of {site}"] = lines_in(state / "refusals.jsonl")
+    written["unmasking in the egress logs"] = sorted(unmaskings)
+    return without_chance(written, aliases)
+
+
+def events_in(folder):
+    with closing(sqlite3.connect(folder / "coordinator/state/journal.sqlite")) as journal:
+        rows = journal.execute("SELECT kind, body FROM journal ORDER BY sequence").fetchall()
+    return [{"event": kind, **json.loads(body)} for kind, body in rows]
+
+
+def lines_in(file):
+    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+
+
+def drop_fresh_noise(events):
+    """Drop the scores, and the values of all results but the first. Return aliases for those results' adapters."""
+    aliases = {}
+    _, *later = (event for event in events if event["event"] in RESULTS)
+    for number, event in enumerate(later):
+        aliases.setdefault(event["adapter_digest"], f"noised adapter {number}")
+        event.update(dict.fromkeys(event.keys() - {"event", "adapter_digest"}))
+    for event in events:
+        for pooled in event.get("pooled", ()):
+            pooled["metrics"] = sorted(pooled["metrics"])
+    return aliases
+
+
+def drop_fresh_bytes(entry, name):
+    """Drop an egress entry's random values. Return `name` as the alias of its digest, if that is random."""
+    counts = entry.get("report", {}).get("noised_counts")
+    if counts and counts[-1]:  # the last value is the variance of the others
+        counts[:-1] = [None] * (len(counts) - 1)
+    if entry["words"] == "work":
+        entry["size_bytes"] = None  # the keys are signed, and signatures differ in length
+    is_masked = entry["kind"] == "masking" or (entry["words"].startswith("masked") and entry["kind"] != "evaluation")
+    return {entry["digest"]: name} if is_masked else {}
+
+
+def without_chance(value, aliases, key=""):
+    if key in BY_CHANCE or key.endswith("_at"):
+        return None
+    if key == "report_json" and value:
+        return without_chance(json.loads(value), aliases)
+    if isinstance(value, dict):
+        return {name: without_chance(each, aliases, name) for name, each in value.items()}
+    if isinstance(value, list):
+        return [without_chance(each, aliases) for each in value]
+    return aliases.get(value, value)

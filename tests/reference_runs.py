@@ -1,0 +1,186 @@
+"""A plain, a secure and a private federation that release 0.5.0 began, and that any later release can finish.
+
+`python tests/reference_runs.py` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the state
+folders of the coordinator and five sites at two stops: in the first exchange of head statistics, and in round 2 of 3.
+At both, four sites have answered and the fifth is at work. It also holds this file and its trainer as they were then,
+so that 0.5.0 can still run them after today's names have changed.
+"""
+
+import asyncio
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from contextlib import chdir
+from datetime import UTC, datetime
+from pathlib import Path
+
+from coordinators import Observer, config_of, serving
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from identities import Identities, channel_as
+from masking_sites import RANKS, site_of
+from releases import release_of
+
+from raflora.common.auth.certificates import private_key
+from raflora.common.auth.identity import Role
+from raflora.common.auth.identity_folder import AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE, IdentityFolder
+from raflora.coordinator.identity.authority import load_authority
+from raflora.coordinator.identity.issuer import Issuer
+from raflora.v1 import admin_pb2, status_pb2
+from raflora.worker.config import SitePolicy
+from raflora.worker.run import work
+
+REVISION = "edd238b4"
+PROGRAM = Path(__file__).resolve()
+TRAINER = PROGRAM.with_name("reference_trainer.py")
+STOPS = ("head", "round")
+LATE_SITE = "dan"  # it has no privacy budget, so all the noise of a stopped sum follows from the stored secrets
+STOPPED_ROUND = 2
+
+_COMMON = {
+    "server__identity": {"folder": "authority"},
+    "adapter__global_rank": 4,
+    "adapter__head": "closed-form",
+    "rounds__num_rounds": 3,
+    "rounds__min_clients": 5,
+    "rounds__evaluate_every": 1,
+    "training__learning_rate": 0.01,
+    "training__batch_size": 8,
+}
+_PLAIN = {
+    "adapter__download": "whole",
+    "adapter__remainder": "fine",
+    "adapter__core": True,
+    "adapter__wire_dtype": "bfloat16",
+    "aggregation__shrinkage": "sqrt-share",
+    "aggregation__momentum": "auto",
+    "aggregation__max_change": 4.0,
+    "training__core_optimizer": "muon",
+    "training__drift_correction": True,
+    "recovery__max_rollbacks": 3,
+}
+_SUMS = {"aggregation__masked": True, "aggregation__secure_reports": True}
+MODES = {  # what `raflora init` chooses, alone, with --secure-aggregation and with --epsilon
+    "plain": _PLAIN,
+    "secure": _PLAIN | _SUMS | {"aggregation__method": "raflora-factors"},
+    "private": _SUMS | {"aggregation__method": "core", "aggregation__epsilon": 8, "aggregation__momentum": 0.7},
+}
+_DP_SGD = {"bob": {"privacy": {"epsilon": 8, "metrics": "rounded"}}}
+_BUDGETS = {
+    "ada": {"privacy": {"epsilon": 8, "metrics": "noised", "shared_noise": True}},
+    "bob": {"privacy": {"epsilon": 4, "metrics": "noised", "shared_noise": True}},
+    "cem": {"privacy": {"epsilon": 8, "metrics": "noised"}},
+    "eve": {"privacy": {"epsilon": 8}},  # it refuses evaluations
+}
+_VALID_FROM = datetime(2020, 1, 1, tzinfo=UTC)
+_VALID_UNTIL = datetime(2220, 1, 1, tzinfo=UTC)
+
+
+def archive_of(mode):
+    return PROGRAM.with_name("stored") / f"reference-{mode}.tar.gz"
+
+
+def run(release, program, verb, mode, folder):
+    """Run `begin` or `finish` of a copy of this file at both stops, with a release's code and its test helpers."""
+    environment = release.environment | {"PYTHONPATH": f"{release.source}:{release.source / 'tests'}"}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or every trainer compiles its imports again
+    command = [sys.executable, program, verb, mode]
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=240, check=False
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def record():
+    """Write the three archives."""
+    with tempfile.TemporaryDirectory() as temporary:
+        release = release_of(REVISION, Path(temporary, "release"), version="0.5.0")
+        for mode in MODES:
+            folder = Path(temporary, mode)
+            for stop in STOPS:
+                (folder / stop).mkdir(parents=True)
+            shutil.copy(TRAINER, folder)
+            run(release, shutil.copy(PROGRAM, folder), "begin", mode, folder)
+            with tarfile.open(archive_of(mode), "w:gz") as archive:
+                archive.add(folder, ".", filter=_without_machine)
+
+
+async def begin(mode, stop):
+    """Found the federation in the current folder, and end all its processes at the stop, as a power cut does."""
+    operator = _issue_identities()
+    num_head_sums = 3 if mode == "private" else 1
+    hang = Path(LATE_SITE, "hang")
+    await asyncio.to_thread(hang.write_text, str(1 if stop == "head" else num_head_sums + STOPPED_ROUND))
+    async with serving(_config(mode)) as address, channel_as(address, operator) as channel:
+        observer = Observer(channel)
+        workers = _start_workers(mode, address)
+        async for answer in observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=120):
+            if _awaits_late_site(answer.status) and (stop == "head" or answer.status.round == STOPPED_ROUND):
+                break
+        if mode != "private":  # which has no leakage test
+            await observer.admin.AuditSites(admin_pb2.AuditSitesRequest())
+    workers.cancel()
+    await asyncio.gather(workers, return_exceptions=True)
+    await asyncio.to_thread(hang.unlink)
+
+
+async def finish(mode):
+    """Let the federation in the current folder go on to its end."""
+    async with serving(_config(mode)) as address:
+        await _start_workers(mode, address)
+
+
+def _issue_identities():
+    """Create the CA and the sites' identities, all valid for two centuries. Return the operator's credentials."""
+    identities = Identities(Path("authority"))
+    operator = identities.person("operator", Role.OPERATOR)
+    usual = x509.load_pem_x509_certificate(identities.authority.certificate)
+    fields = (usual.issuer, usual.subject, usual.public_key(), usual.serial_number)
+    builder = x509.CertificateBuilder(*fields, _VALID_FROM, _VALID_UNTIL, list(usual.extensions))
+    lasting = builder.sign(private_key(identities.authority.key), hashes.SHA256())
+    (identities.folder / AUTHORITY_FILE).write_bytes(lasting.public_bytes(serialization.Encoding.PEM))
+    identities.authority = load_authority(identities.folder, _VALID_FROM.timestamp)
+    identities.issuer = Issuer(identities.authority, identities.registry, (_VALID_UNTIL - _VALID_FROM).total_seconds())
+    for name in RANKS:
+        pem = identities.worker(name)
+        folder = IdentityFolder(Path(name, "state/identity"))
+        folder.write(AUTHORITY_FILE, pem.authority)
+        folder.write(KEY_FILE, pem.key)
+        folder.write(CERTIFICATE_FILE, pem.certificate)
+    return operator
+
+
+def _config(mode):
+    return config_of(Path("coordinator"), **_COMMON, **MODES[mode])
+
+
+def _start_workers(mode, address):
+    policies = _BUDGETS if mode == "private" else _DP_SGD
+    sites = (site_of(Path(), address, name, SitePolicy.model_validate(policies.get(name, {}))) for name in RANKS)
+    trainer = (sys.executable, str(TRAINER))
+    return asyncio.gather(*(work(site.model_copy(update={"home": "off"}), trainer) for site in sites))
+
+
+def _awaits_late_site(status):
+    unfinished = [each for each in status.assignments if each.state != status_pb2.ASSIGNMENT_STATE_DONE]
+    found = [(each.client_id, each.state) for each in unfinished]
+    return status.phase == status_pb2.PHASE_TRAINING and found == [(LATE_SITE, status_pb2.ASSIGNMENT_STATE_WORKING)]
+
+
+def _without_machine(member):
+    """Leave out the owner, the process ID and compiled code."""
+    if Path(member.name).name in ("coordinator.lock", "__pycache__"):
+        return None
+    return member.replace(uid=0, gid=0, uname="", gname="", deep=False)
+
+
+if __name__ == "__main__":
+    if not sys.argv[1:]:
+        record()
+    else:
+        verb, mode = sys.argv[1:]
+        for stop in STOPS:
+            with chdir(stop):
+                asyncio.run(begin(mode, stop) if verb == "begin" else finish(mode))

@@ -1,0 +1,119 @@
+"""The torch-free trainer of tests/reference_runs.py. It does every kind of task, and adds no randomness of its own.
+
+Its results depend on the site and on what it is given, so a wrong slice, plan or drift changes the federation's bytes.
+The site's name is that of its model folder. If `hang` there holds N, the Nth task that is no evaluation hangs.
+"""
+
+import json
+import signal
+import sys
+from pathlib import Path
+
+import numpy as np
+from statistics_trainer import LAYER, NUM_EXAMPLES, SPEC, _evaluated, predictions_of, statistics_of
+from tiny_trainer import BASE_MODEL_DIGEST
+
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.codec import Layout, WireDtype, decode, encode
+from raflora.common.lora.core_matrix import with_zero_cores
+from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
+from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
+from raflora.common.privacy.queries import SLOPE_WEIGHT, Query, gradient_size
+from raflora.common.reports.data_summary import DataSummary
+from raflora.worker.trainer_protocol import (
+    Collect,
+    Collected,
+    Evaluate,
+    Load,
+    Loaded,
+    Train,
+    Trained,
+    request_from_line,
+    to_line,
+)
+
+
+def main():
+    folder = Path()
+    num_tasks = 0
+    for line in sys.stdin.buffer:
+        request = request_from_line(line)
+        if isinstance(request, Train) or (isinstance(request, Collect) and request.query != Query.TEST):
+            num_tasks += 1
+            if (folder / "hang").exists() and int((folder / "hang").read_text()) == num_tasks:
+                signal.pause()
+        match request:
+            case Load():
+                folder = Path(json.loads(request.config_json)["model"]["path"])
+                answer = _loaded(folder.name)
+            case Train():
+                answer = _train(folder.name, request)
+            case Collect():
+                Path(request.statistics_path).write_bytes(_collect(folder.name, request))
+                answer = Collected()
+            case Evaluate():
+                answer = _evaluated(folder.name, request)
+            case _:
+                continue
+        sys.stdout.buffer.write(to_line(answer))
+        sys.stdout.buffer.flush()
+
+
+def _loaded(site):
+    modules = tuple((module.name, module.out_features, module.in_features) for module in SPEC.modules)
+    tensors = tuple((tensor.name, tensor.shape) for tensor in SPEC.tensors)
+    summary = DataSummary(NUM_EXAMPLES, (19, 19, 2), num_duplicates=len(site))
+    return Loaded(BASE_MODEL_DIGEST, modules, tensors, NUM_EXAMPLES, "cpu", 1 << 30, NUM_EXAMPLES, summary=summary)
+
+
+def _train(site, request):
+    layout = Layout(SPEC, request.lora_rank, WireDtype(request.wire_dtype))
+    given = decode(Path(request.slice_path).read_bytes(), layout, "slice")
+    files = (request.remainder and request.remainder.path, request.drift_path)
+    random = _generator(site, request.plan.seed, *(Path(file).read_bytes() for file in files if file))
+
+    def moved(array):
+        return array + random.normal(0.0, request.plan.learning_rate, array.shape).astype(np.float32)
+
+    modules = {name: Factors(moved(f.lora_A), moved(f.lora_B)) for name, f in given.modules.items()}
+    cores = with_zero_cores(Adapter(given.modules, {}), request.extra_core_rank).tensors
+    if request.privacy is None:  # DP-SGD leaves the core matrices at zero
+        cores = {name: moved(core) for name, core in cores.items()}
+    Path(request.update_path).write_bytes(encode(Adapter(modules, {**given.tensors, **cores}), layout.dtype))
+    return Trained(NUM_EXAMPLES, 1.5, {"train_loss": random.uniform()}, request.privacy is not None)
+
+
+def _collect(site, request):
+    logits, labels = predictions_of(site, 0)
+    if not request.query:
+        return encode_statistics(statistics_of(site, min_records=request.min_records), StatisticsLayout(LAYER))
+    if request.query == "leakage":
+        return _measurements(_generator(site, Path(request.given.slice_path).read_bytes()))
+    if request.query == Query.TEST:
+        is_right = logits.argmax(axis=1) == labels
+        return (np.eye(3)[labels].T @ np.stack([is_right, ~is_right], axis=1)).tobytes()
+    if request.query == Query.GRADIENTS:
+        random = _generator(site, Path(request.given.slice_path).read_bytes())
+        gradients = random.normal(size=gradient_size(SPEC, request.given.lora_rank) - 2)
+        return np.append(gradients, [0.0, SLOPE_WEIGHT * NUM_EXAMPLES]).tobytes()
+    whitening = Whitening.from_bytes(Path(request.statistics_path).with_suffix(".whitening").read_bytes(), LAYER.width)
+    total = HeadSum(Query(request.query), LAYER, whitening)
+    for features, label in zip(np.pad(logits, ((0, 0), (0, 1))), labels, strict=True):
+        total.add(features[None], target_rows(label[None], LAYER, of_labels=False))
+    return total.values().tobytes()
+
+
+def _measurements(random):
+    def split(mean):
+        confidences = enumerate(random.normal(mean, 1.0, NUM_EXAMPLES))
+        return [{"where": f"row {n}", "person": n, "confidence": one, "base_confidence": 0.0} for n, one in confidences]
+
+    return json.dumps({"train": split(1.0), "test": split(0.0), "has_persons": False, "has_texts": False}).encode()
+
+
+def _generator(*inputs):
+    return np.random.default_rng(list(repr(inputs).encode()))
+
+
+if __name__ == "__main__":
+    main()
