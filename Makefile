@@ -9,7 +9,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup check test search demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
+.PHONY: help setup programs check test search nightly demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -41,13 +41,22 @@ check: setup  ## formatting, lint, types, generated code, import rules, docs and
 	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_wire.py tests/test_generated_code.py tests/test_docs.py
 	$(MAKE) --no-print-directory site
 
-# One process per core, at most four. Each takes whole files, the slow ones first. JOBS=0 uses a single process.
-JOBS ?= logical
-test: setup  ## the quick tests, without a GPU or Docker: make test JOBS=2
-	$(BIN)/python -m pytest -m "not search and not rivals" --numprocesses $(JOBS) --maxprocesses 4 --dist loadfile --no-loadscope-reorder
+programs:  ## install the programs that the tests need, such as Chromium and PostgreSQL, or say which are missing
+	@.ci/install
 
-search: setup  ## the long tests: whole federations and examples, hundreds of kills, planted bugs, every multi-GPU launcher
-	$(BIN)/python -m pytest -m search --numprocesses $(JOBS) --maxprocesses 4 --dist worksteal
+# One process per core, at most four. JOBS=0 uses a single process. Each tier records its durations in RECORDS.
+JOBS ?= logical
+RECORDS ?= runs/tests
+RUN_TIER = PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses $(JOBS) --maxprocesses 4 --record="$(RECORDS)/$@.jsonl"
+test: setup  ## the quick tests, without a GPU or Docker: make test JOBS=2
+	$(RUN_TIER) -m "not search and not nightly and not rivals" --dist loadfile --no-loadscope-reorder --slowest-files 10 $(PYTEST)
+
+search: setup  ## the long tests that CI runs: whole federations, a kill at every step, the fault matrix
+	$(RUN_TIER) -m "search and not nightly" --dist worksteal --slowest-files 20 $(PYTEST)
+
+nightly: setup  ## the tests that CI omits; resumes an interrupted run: make nightly FILES=tests/scenarios/test_kills.py
+	@.ci/install nightly
+	$(RUN_TIER) -m nightly --dist loadfile --resume --strict-skips $(PYTEST) $(FILES)
 
 test-versions: setup  ## the oldest and the newest libraries that pyproject.toml allows, each in its own environment, a few minutes
 	$(BIN)/python tests/versions.py
@@ -154,5 +163,5 @@ compose-test:  ## build the images and run a federation of containers (needs Doc
 	tests/compose/run.sh
 
 clean:  ## remove .venv, .venv-rivals, caches and what runs left behind
-	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-oldest .venv-newest .proto-tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs site
+	rm -rf $(VENV) .venv-rivals .venv-deepspeed .venv-oldest .venv-newest .proto-tools .tools .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist runs site
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -14,6 +14,8 @@ from trainer_fork_server import forking_trainers
 
 from raflora.common.settings import TRAINERS_VARIABLE
 
+pytest_plugins = ["tiers"]
+
 # One CPU core per test process, and results that do not depend on the thread count. Set before torch is imported.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 

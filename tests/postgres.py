@@ -14,7 +14,8 @@ import pytest
 import sqlalchemy as sql
 
 _NAMED = os.environ.get("RAFLORA_TEST_POSTGRES", "")
-_PROGRAMS = Path(os.path.realpath(shutil.which("pg_ctl") or "/")).parent
+_DEBIAN = max(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"), default="/")  # Debian does not put it on the PATH
+_PROGRAMS = Path(os.path.realpath(shutil.which("pg_ctl") or _DEBIAN)).parent
 _USER = "postgres" if os.geteuid() == 0 else None  # the server refuses to run as root
 _SECONDS = 60
 needs_postgres = pytest.mark.skipif(

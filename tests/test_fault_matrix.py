@@ -2,6 +2,8 @@
 
 import ast
 import re
+import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -60,6 +62,16 @@ def test_every_fault_of_the_page_is_in_the_matrix_once_and_no_other() -> None:
 @pytest.mark.parametrize(("fault", "tests"), HELD_BY.items(), ids=list(HELD_BY))
 def test_a_fault_names_its_tests(fault: str, tests: Sequence[str]) -> None:
     assert not complaint(tests), f"{fault}: {complaint(tests)}"
+
+
+@pytest.mark.search
+def test_every_fault_has_a_test_that_ci_runs() -> None:
+    files = {match[1] for tests in HELD_BY.values() for test in tests if (match := _TEST.fullmatch(test))}
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "not nightly", *sorted(files)]
+    collected = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    in_ci = {match[0] for match in _TEST.finditer(collected)}
+    tested = {fault: tests for fault, tests in HELD_BY.items() if not _NOT_TESTED.fullmatch(tests[0])}
+    assert [fault for fault, tests in tested.items() if in_ci.isdisjoint(tests)] == []
 
 
 @pytest.mark.parametrize(

@@ -93,7 +93,7 @@ HELD_BY: Mapping[str, tuple[str, ...]] = MappingProxyType(
             "tests/integration/test_worker_trainer_failures.py::test_a_trainer_that_fails_costs_one_task",
         ),
         "The coordinator is killed at any durable step": (
-            "tests/scenarios/test_kills.py::test_a_hundred_kills_change_nothing",
+            "tests/scenarios/test_kills.py::test_two_hundred_kills_change_nothing",
             "tests/scenarios/test_kills.py::test_a_kill_at_every_step_changes_nothing",
             "tests/scenarios/test_planted_bugs.py::test_a_planted_bug_is_caught_by_its_name",
         ),

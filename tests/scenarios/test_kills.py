@@ -26,12 +26,12 @@ async def place() -> AsyncIterator[Nursery]:
 
 @pytest.mark.search
 @pytest.mark.timeout(900)
-async def test_a_hundred_kills_change_nothing(tmp_path: Path, place: Nursery) -> None:
+async def test_two_hundred_kills_change_nothing(tmp_path: Path, place: Nursery) -> None:
     campaign = Campaign(place, tmp_path, SEED)
-    await campaign.run(100)
+    await campaign.run(200)
     breaches = [breach for outcome in campaign.outcomes for breach in outcome.breaches]
     assert breaches == [], f"again: make kills SEED={SEED} KILLS={campaign.kills + 1}"
-    assert campaign.kills >= 100
+    assert campaign.kills >= 200
     of_the_coordinator = [kill for o in campaign.outcomes for kill in o.kills if kill.key == COORDINATOR]
     assert len(of_the_coordinator) >= 0.6 * campaign.kills
     assert all(outcome.receipts >= 20 * 8 for outcome in campaign.outcomes)

@@ -46,9 +46,9 @@ async def test_a_kill_at_every_step_of_a_masked_round_changes_nothing(
 @pytest.mark.search
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("setting", [SMALL, WHOLE], ids=["slices", "whole"])
-async def test_fifty_kills_change_no_secure_aggregate(setting: Setting, tmp_path: Path, place: Nursery) -> None:
+async def test_a_hundred_kills_change_no_secure_aggregate(setting: Setting, tmp_path: Path, place: Nursery) -> None:
     campaign = Campaign(place, tmp_path, SEED, replace(setting, rounds=10))
-    await campaign.run(50)
+    await campaign.run(100)
     breaches = [breach for outcome in campaign.outcomes for breach in outcome.breaches]
     assert breaches == []
-    assert campaign.kills >= 50
+    assert campaign.kills >= 100
