@@ -55,7 +55,7 @@ async def test_the_dashboard_follows_a_federation_through_a_crash_of_its_coordin
                 for _ in range(2):
                     for client in clients:
                         await client.do(await client.fetch_task())
-                browser.wait_for("document.querySelector('.badge').innerText === 'Finished'")
+                browser.wait_for("document.querySelector('.badge').innerText === 'Finished, but never evaluated'")
                 go(
                     browser,
                     "adapter",

@@ -89,7 +89,8 @@ def test_the_error_for_a_mistyped_folder_says_where_it_was_looked_for(
     assert f"there is no {name.removeprefix('./')} in {cache}, and a hub id is ORG" in str(complaint.value)
 
 
-def test_without_a_network_the_cache_is_used(cache: Path, calls: list[Any]) -> None:
+def test_without_a_network_the_cache_is_used(cache: Path, calls: list[Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
     assert resolve_folder(ModelConfig(path="lab/tiny")) == cache
     assert calls, "the fixture intercepts network calls"
 

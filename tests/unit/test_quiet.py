@@ -43,7 +43,8 @@ def test_bitsandbytes_is_quiet_before_it_is_imported(module: str) -> None:
     assert "bitsandbytes" not in done.stderr
 
 
-def test_requests_to_the_hub_are_not_logged() -> None:
+def test_requests_to_the_hub_are_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "0")
     with http.server.HTTPServer(("127.0.0.1", 0), http.server.SimpleHTTPRequestHandler) as hub:
         threading.Thread(target=hub.serve_forever, daemon=True).start()
         command = [sys.executable, "-c", _ASK_THE_HUB, f"http://127.0.0.1:{hub.server_port}/"]
