@@ -11,7 +11,7 @@ from benchmarks.rounds.ours import RoundKind, our_rounds
 from benchmarks.rounds.timeline import timeline
 
 pytestmark = [
-    pytest.mark.search,
+    pytest.mark.nightly,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc"),
 ]
 

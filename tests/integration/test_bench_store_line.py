@@ -32,7 +32,7 @@ def test_a_measurement_of_traffic_empties_no_prefix_in_use(shelf: Shelf, capsys:
 
 
 @needs_postgres
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_a_measurement_counts_what_the_coordinator_sends_to_sites_store_and_database(
     shelf: Shelf, database: str

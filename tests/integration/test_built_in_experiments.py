@@ -16,7 +16,7 @@ from raflora.cli.main import main
 from raflora.common.settings import data_folder
 from raflora.simulation.results import Results, read_results
 
-pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nightly, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
 LABELS = ["card_lost", "cash_machine", "change_name", "exchange_rate", "refund", "top_up"]
 DOMAINS = {"cards": LABELS[:2], "account": LABELS[2:4], "money": LABELS[4:]}

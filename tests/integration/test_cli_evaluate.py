@@ -167,6 +167,7 @@ def likelihood_of(site: Site, adapter: Adapter, count: int) -> float:
     return sum(found) / count
 
 
+@pytest.mark.nightly
 def test_the_scores_are_those_of_the_base_model_with_the_adapter(
     site: Site, told: dict[str, tuple[int, str, str]]
 ) -> None:
@@ -234,6 +235,7 @@ def test_a_quantized_model_keeps_its_precision(tmp_path: Path, monkeypatch: pyte
     assert _model_of(Benchmark(folder, "", ("any",)), folder, "cpu").model.is_quantized
 
 
+@pytest.mark.nightly
 @pytest.mark.search  # lm-eval reads the descriptions of all its tasks
 def test_a_mistyped_task_lists_similar_names(site: Site) -> None:
     ((code, out, err),) = run(site, site.command(tasks="tiny_likelihod"))

@@ -122,7 +122,7 @@ def _players_of(pid: int) -> list[int]:
     return [player for server in children_of(pid) for player in children_of(server)]
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 def test_ctrl_c_exits_at_once_and_says_how_to_resume(settings: Path, tmp_path: Path) -> None:
     out = tmp_path / "out"
     arguments = ["simulate", str(settings), "--out", str(out), "--arms", "raflora", "--set", "rounds.num_rounds=100000"]

@@ -49,7 +49,7 @@ def site(folder: Path, address: str, name: str, **settings: Any) -> WorkerConfig
     )
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_an_adapter_trained_on_heterogeneous_gpus_loads_in_stock_peft(tmp_path: Path) -> None:
     base = save_vit(tmp_path / "vit")
     for name, seed in (("train", 0), ("test", 1)):

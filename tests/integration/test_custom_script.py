@@ -184,6 +184,7 @@ async def test_a_loop_that_does_not_train_the_adapter_gets_a_warning(
     assert "create the optimizer after joining" in caplog.text
 
 
+@pytest.mark.nightly
 async def test_a_site_that_cannot_join_is_told_why(tmp_path: Path) -> None:
     def join(file: Path, model: Any = None) -> None:
         take_part(file, 0, model or Tiny())
@@ -273,7 +274,7 @@ def test_raflora_local_starts_a_script_for_every_site(tmp_path: Path, capsys: py
         assert Path(f"{file}.adapter/adapter_config.json").is_file()
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 def test_two_processes_of_a_site_train_as_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     federation, file = tmp_path / "federation.toml", tmp_path / "ada.toml"
     federation.write_text(to_toml(custom_settings(tmp_path, rounds__min_clients=1)))

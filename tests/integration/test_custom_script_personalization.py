@@ -102,7 +102,7 @@ async def test_without_the_setting_a_loop_runs_only_the_federated_rounds_and_the
     assert "your script has no evaluation; pass `evaluate` and `num_test_examples` to raflora.join" in told
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_a_personalization_request_restarts_the_script_that_the_worker_ran(tmp_path: Path) -> None:
     config = custom_federation(tmp_path, rounds__min_clients=1, rounds__num_rounds=1, rounds__evaluate_every=0)
     async with serving(config) as address:

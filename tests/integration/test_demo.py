@@ -78,6 +78,7 @@ async def test_two_federations_end_with_a_folder_that_peft_loads(tmp_path: Path)
     assert "ranks 1-2" in (tmp_path / "energy.svg").read_text(encoding="utf-8")
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("kinds", "status"),
     [
@@ -109,6 +110,7 @@ def test_a_signal_stops_the_demo_and_its_processes(tmp_path: Path, kinds: list[s
     assert not processes_that_name(str(tmp_path))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("broken", "sentence"),
     [

@@ -299,6 +299,7 @@ async def test_a_worker_with_a_token_before_its_first_start(identities: Identiti
     assert not (tmp_path / "state").exists()  # nothing was changed
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("answer", "verdict", "found"),
     [

@@ -66,7 +66,9 @@ async def joined(run, name, settings=()):
     return settings_of(WorkerConfig, file)
 
 
-@pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["clear", "secure"])
+@pytest.mark.parametrize(
+    "flags", [pytest.param((), marks=pytest.mark.nightly), ("--secure-aggregation",)], ids=["clear", "secure"]
+)
 async def test_an_overfitted_model_is_flagged_and_a_site_withdraws(flags, run):
     with closing(socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as syslog:
         syslog.bind(("127.0.0.1", 0))
@@ -171,6 +173,7 @@ async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_ope
     assert all(attack["auc"]["low"] < 1 / (1 + math.exp(-1)) for attack in found["attacks"].values())
 
 
+@pytest.mark.nightly
 async def test_an_opt_out_counts_from_the_next_round_and_a_finished_federation_can_be_tested(run):
     config, listed = await founded(run, settings=["rounds.num_rounds=1"]), Path("opt-outs.txt").absolute()
     listed.write_text("")

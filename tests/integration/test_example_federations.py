@@ -39,7 +39,7 @@ def loss_of(logs: Path, event: str, key: str) -> list[float]:
     ]
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 def test_gsm8k_with_a_tiny_llama(tmp_path: Path) -> None:
     screen = federate(tmp_path, "gsm8k-llama")
     assert len(re.findall(r"^round \d/3  5/5 workers  exact match", screen, re.MULTILINE)) == 3
@@ -71,7 +71,7 @@ def answers_of(folder: Path) -> bool:
     return bool(after < before - 1.0)
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 def test_cifar100_with_a_tiny_vit(tmp_path: Path) -> None:
     screen = federate(tmp_path, "vit-cifar100")
     accuracies = [float(found) for found in re.findall(r"accuracy ([\d.]+) %", screen)]
@@ -100,7 +100,7 @@ def test_the_edge_services_are_units_that_systemd_understands(role: str, setting
     assert f"/etc/raflora/{settings}" in text
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.parametrize("task", ["entities", "texts"])
 def test_a_pretrained_model_at_five_sites(task: str, tmp_path: Path) -> None:
     """Run the whole script with a tiny model instead of the Hub model, and with very short texts."""

@@ -116,6 +116,7 @@ def elsewhere(around: Path, models: dict[str, Trained], told: dict[Case, str]) -
     return dict(zip(cases, said["answers"], strict=True))
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(("name", "form"), CASES)
 def test_the_printed_code_reproduces_the_federations_logits(name: str, form: str, made: Made) -> None:
     expected = made.models[name].logits(CUT if "cut" in form else RANK)

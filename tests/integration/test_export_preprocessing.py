@@ -132,6 +132,7 @@ def exported(capsys: pytest.CaptureFixture[str], *arguments: object) -> list[str
     return capsys.readouterr().out.splitlines()
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", CASES)
 async def test_an_export_reproduces_the_reported_loss(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -36,6 +36,7 @@ def push(folder: Path, *flags: str, **environment: str) -> subprocess.CompletedP
         )
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("private", [True, False])
 def test_the_folder_reaches_the_hub_and_nothing_else_does(private: bool, tmp_path: Path) -> None:
     folder, hub = tmp_path / "adapter", CannedHub()

@@ -29,6 +29,7 @@ def ruin(tmp_path_factory: pytest.TempPathFactory) -> Ruin:
     return asyncio.run(make_ruin(tmp_path_factory.mktemp("ruin")))
 
 
+@pytest.mark.nightly
 def test_no_flipped_byte_makes_a_wrong_adapter_in_silence(ruin: Ruin, tmp_path: Path) -> None:
     made = list(trials(ruin, SEED, TRIALS, tmp_path))
     assert [str(trial) for trial in made if not trial.is_good] == []

@@ -16,7 +16,7 @@ from raflora.common.lora.codec import Layout
 from raflora.worker.messages import Task
 
 pytestmark = [
-    pytest.mark.search,
+    pytest.mark.nightly,
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc"),
 ]
 

@@ -140,6 +140,7 @@ def test_a_group_ends_with_its_agent(tmp_path: Path) -> None:
     assert have_ended(tmp_path)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "model",
     [

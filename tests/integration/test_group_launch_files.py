@@ -74,7 +74,7 @@ async def check(bench: Bench) -> None:
     await bench.check_taught(PLANS[1], OTHER_RANK)
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_the_fsdp_options_of_a_launch_file_are_applied(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     texts = site(tmp_path / "texts", LLAMA_ORDER, batch_size=3)  # so one process makes more passes when it evaluates
     alone = Alone.found(texts, LLAMA_ORDER, [(RANK, PLANS[1]), (OTHER_RANK, PLANS[1])])

@@ -24,7 +24,7 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_two_processes_train_and_evaluate_like_one(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     # A micro-batch of 3 does not divide a per-process batch of 2 or 4, so 2 or 1 is used.
     images, texts = (site(tmp_path / order.task, order, batch_size=3) for order in (VIT_ORDER, LLAMA_ORDER))
@@ -56,10 +56,10 @@ async def test_two_processes_train_and_evaluate_like_one(tmp_path: Path, capfd: 
 @pytest.mark.parametrize(
     ("method", "shard_base", "handed_out"),
     [
-        ("raflora", False, {}),
-        ("raflora", False, {"download": "whole", "core": True}),
+        pytest.param("raflora", False, {}, marks=pytest.mark.nightly),
+        pytest.param("raflora", False, {"download": "whole", "core": True}, marks=pytest.mark.nightly),
         ("raflora", True, {"download": "whole", "core": True}),
-        ("core", True, {}),
+        pytest.param("core", True, {}, marks=pytest.mark.nightly),
     ],
 )
 async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_base, handed_out, tmp_path: Path) -> None:

@@ -65,6 +65,7 @@ def pooled_statistics(model: Path, head: dict[str, np.ndarray]) -> HeadStatistic
     return HeadStatistics(members.sum(axis=0), members.T @ features, features.T @ features)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     "launch",
     [LaunchConfig(), pytest.param(LaunchConfig(processes=2, shard_base=True), marks=pytest.mark.search)],

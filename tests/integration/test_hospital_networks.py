@@ -29,7 +29,7 @@ from raflora.worker.config import CoordinatorAddress, ModelConfig
 from raflora.worker.transport.client import CoordinatorClient, Credentials
 from raflora.worker.transport.retry import is_transient
 
-pytestmark = pytest.mark.search
+pytestmark = pytest.mark.nightly
 
 RAFLORA = (sys.executable, "-m", "raflora")
 JOIN = ("worker", "--join", "clinic-a.token", "--data", "notes.csv", "--yes")

@@ -53,7 +53,7 @@ def test_the_trainer_never_imports_kernels_whatever_the_environment(kernels: Pat
     assert not kernels.exists()
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.parametrize("modules", [run_processes._LOADED, ("raflora.simulation.check_adapter", "peft")])
 def test_simulation_and_demo_processes_never_import_kernels(kernels: Path, modules: tuple[str, ...]) -> None:
     loads = "".join(f"import {module}\n" for module in modules)

@@ -361,7 +361,7 @@ async def test_backup_takes_overrides_and_restore_says_what_to_do_about_the_pref
 
 
 @needs_postgres
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_a_standby_takes_over_with_a_folder_of_its_own(
     tmp_path: Path, shelf: Shelf, database: str, expected: str
 ) -> None:

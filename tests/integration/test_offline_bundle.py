@@ -14,7 +14,7 @@ from huggingface_hub import constants
 from raflora.common.version import software_version
 from raflora.worker.trainer.model.base_model import _DOWNLOADED, digest_of_weights
 
-pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.torch, pytest.mark.nightly, pytest.mark.timeout(1500)]
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs/how-to/offline.md").read_text(encoding="utf-8")

@@ -157,7 +157,7 @@ assert Walk is ResumableRun and Means and Assignment
     run(installed, program, tmp_path)
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 def test_every_name_that_was_ever_installed_is_found(installed: Path, tmp_path: Path) -> None:
     program = f"""
 import importlib, warnings

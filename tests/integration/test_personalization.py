@@ -62,6 +62,7 @@ def site_in(folder: Path, address: str, data: DataConfig, **changes: Any) -> Wor
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.torch
 async def test_personalization_can_be_requested_later_and_for_different_test_records(tmp_path: Path) -> None:
     site = save_vit(tmp_path / "site")

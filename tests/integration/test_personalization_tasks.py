@@ -17,7 +17,7 @@ from raflora.worker.personalization.on_demand import request_personalization
 from raflora.worker.personalization.pipeline import Gain
 from raflora.worker.run import work
 
-pytestmark = [pytest.mark.search, pytest.mark.torch]
+pytestmark = [pytest.mark.nightly, pytest.mark.torch]
 HEAD = {"adapter__modules_to_save": ["classifier"]}
 PAIRS = [(one, other) for one in WORDS for other in WORDS]
 

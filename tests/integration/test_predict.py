@@ -211,6 +211,7 @@ def test_answers_are_generated_from_the_training_prompt(tmp_path: Path, capsys: 
     assert report["metrics"]["exact_match"]["value"] == 0.5
 
 
+@pytest.mark.nightly
 def test_a_tally_does_not_keep_the_scores_of_a_million_records() -> None:
     found, rows = tally.ClassTally(lambda _: 1), [Row("", Path(), {})] * 1000
     scores = np.random.default_rng(0).dirichlet(np.ones(20), 1000)

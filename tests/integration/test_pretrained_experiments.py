@@ -14,7 +14,7 @@ from tiny_models import save_dinov2, save_distilbert, tiny_llama
 from raflora.cli.main import main
 from raflora.simulation.results import read_results
 
-pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nightly, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 
 SMALL = {
     "seeds": "[0]",

@@ -59,7 +59,15 @@ async def joined(task, name, capsys, settings=(), epsilon=None):
 
 
 @pytest.mark.parametrize(
-    "task", ["token-classification", "multi-label-classification", "regression", "causal-lm", "seq2seq", "dpo"]
+    "task",
+    [
+        "token-classification",
+        pytest.param("multi-label-classification", marks=pytest.mark.nightly),
+        pytest.param("regression", marks=pytest.mark.nightly),
+        pytest.param("causal-lm", marks=pytest.mark.nightly),
+        pytest.param("seq2seq", marks=pytest.mark.nightly),
+        pytest.param("dpo", marks=pytest.mark.nightly),
+    ],
 )
 async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

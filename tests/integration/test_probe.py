@@ -68,6 +68,7 @@ async def run(*arguments: str) -> int:
     return await asyncio.to_thread(main, list(arguments))
 
 
+@pytest.mark.nightly
 async def test_a_language_model_is_measured_with_the_coordinator_s_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -104,6 +105,7 @@ async def test_a_language_model_is_measured_with_the_coordinator_s_settings(
     assert not (tmp_path / "state" / "egress.jsonl").exists(), "a probe sends nothing about site or model"
 
 
+@pytest.mark.nightly
 def test_a_launch_file_is_applied_and_a_worker_with_that_file_uses_the_rank(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -163,6 +163,7 @@ async def in_a_federation(folder: Path, call: Callable[[], Any], **settings: Any
         await beside(call)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("name", WITH_A_LOOP)
 async def test_the_examples_with_a_training_loop_run(name: str, tmp_path: Path) -> None:
     names = {"model": Tiny(), "dataset": range(EXAMPLES), "train": partial(fit, seed=0), "train_step": train_step}

@@ -15,7 +15,7 @@ from tiny_models import save_bert
 
 import raflora
 
-pytestmark = [pytest.mark.search, pytest.mark.torch]
+pytestmark = [pytest.mark.nightly, pytest.mark.torch]
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "how-to" / "python.md"
 

@@ -73,6 +73,7 @@ def test_a_crash_is_reported_for_the_case_that_was_running() -> None:
     assert found == [("float32", Verdict.OK), ("4bit", Verdict.FAILED)]
 
 
+@pytest.mark.nightly
 def test_the_command_fails_only_the_path_with_a_broken_kernel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -72,7 +72,7 @@ def ended(process: "subprocess.Popen[str]") -> list[dict[str, Any]]:
     return [json.loads(line) for line in said.splitlines() if line.startswith("{")]
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_one_service_takes_part_in_three_federations_with_one_trainer_at_a_time(
     federations: dict[str, Observer], tmp_path: Path
 ) -> None:

@@ -174,10 +174,10 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({**WHOLE, "max_change": 1.05, "core": True}, 2, 2, ()),
         ({"preset": "init"}, 3, 3, ("classifier",)),
         pytest.param({"preset": "init-secure"}, 3, 3, ("classifier",), marks=pytest.mark.search),
-        (TERNARY, 3, 3, ()),
-        pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.search),
-        pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.search),
-        pytest.param({"method": "ffa-lora"}, 2, 2, ("classifier",), marks=pytest.mark.search),
+        pytest.param(TERNARY, 3, 3, (), marks=pytest.mark.nightly),
+        pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.nightly),
+        pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.nightly),
+        pytest.param({"method": "ffa-lora"}, 2, 2, ("classifier",), marks=pytest.mark.nightly),
     ],
 )
 async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(

@@ -30,7 +30,7 @@ from raflora.simulation.executors.trainer import Hello, PutBase
 from raflora.simulation.schedule import RunPlan
 from raflora.worker.profiling.measurement import has_gpu_device
 
-pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.torch, pytest.mark.nightly, pytest.mark.timeout(600)]
 
 SETTINGS = """
 name = "tiny"
@@ -92,7 +92,7 @@ def test_a_cluster_gives_the_same_bytes_as_one_machine_even_if_a_node_dies(
     assert "; other trainers take over" in capsys.readouterr().out
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.skipif(has_gpu_device(), reason="torch must find no GPU")
 def test_a_gpu_that_torch_cannot_use_leaves_no_core_idle(cluster: tuple[Any, Any], tmp_path: Path) -> None:
     node = cluster[0].add_node(num_cpus=1, num_gpus=1, node_ip_address="127.0.0.1", object_store_memory=100_000_000)

@@ -18,7 +18,7 @@ from raflora.simulation.experiment import ExperimentConfig  # noqa: E402 - after
 from raflora.simulation.results import Results, read_results  # noqa: E402
 from raflora.simulation.schedule import first_plans  # noqa: E402
 
-pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nightly, pytest.mark.torch, pytest.mark.timeout(300)]
 
 EXPERIMENT = ExperimentConfig.model_validate(
     {

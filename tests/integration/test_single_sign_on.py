@@ -27,7 +27,7 @@ from proxies import (
     program,
 )
 
-pytestmark = pytest.mark.search
+pytestmark = pytest.mark.nightly
 
 URL = "https://dashboard.test"
 

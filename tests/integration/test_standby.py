@@ -99,6 +99,7 @@ async def test_a_standby_takes_over_from_one_that_sleeps_and_the_sleeper_from_on
     assert first.terminate() == 0
 
 
+@pytest.mark.nightly
 async def test_a_client_that_knows_both_addresses_fails_over(
     start: Start, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -126,7 +127,7 @@ async def line_to(database: str) -> AsyncIterator[tuple[FaultProxy, str]]:
         yield line, make_url(database).set(host=host, port=int(port)).render_as_string(hide_password=False)
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_a_coordinator_that_waited_for_a_dead_leader_s_lock_does_not_warn(start: Start, database: str) -> None:
     async with line_to(database) as (line, journal):
         first = start("a", store__journal=journal)
@@ -149,7 +150,7 @@ def renewed(database: str, times: int) -> None:
     engine.dispose()
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_a_former_leader_is_unavailable_instead_of_rejecting_requests(start: Start, database: str) -> None:
     async with line_to(database) as (line, journal):
         address = await asyncio.to_thread(start("a", store__journal=journal).wait_until_listening)
@@ -179,7 +180,7 @@ async def health_at(address: str) -> int:
         return int((await stub.Check(health_pb2.HealthCheckRequest())).status)
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_a_standby_is_seen_in_the_status_and_ends_at_sigterm(start: Start, tmp_path: Path, database: str) -> None:
     address, second = start("a").wait_until_listening(), start("b")
     waiting = second.wait_until("on standby")["address"]
@@ -250,7 +251,7 @@ async def test_a_restarted_coordinator_waits_for_a_database_that_is_unavailable_
     assert await asyncio.to_thread(first.wait_until_listening)
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 async def test_waiting_coordinators_report_a_database_outage(start: Start, postgres: str, database: str) -> None:
     first = start("a")
     address = await asyncio.to_thread(first.wait_until_listening)

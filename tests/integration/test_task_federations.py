@@ -44,6 +44,7 @@ async def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return said.out
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("mode", ["default", "secure-aggregation"])
 @pytest.mark.parametrize("task", NEWER)
 async def test_a_task_needs_no_written_settings(

@@ -340,6 +340,7 @@ raise SystemExit(sorted(name for name in sys.modules if name == "grpc" or name.s
 """
 
 
+@pytest.mark.nightly
 def test_the_trainer_never_loads_grpc() -> None:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     done = subprocess.run(

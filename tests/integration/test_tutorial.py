@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants, try_to_load_from_cache
 
-pytestmark = [pytest.mark.torch, pytest.mark.search, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.torch, pytest.mark.nightly, pytest.mark.timeout(1500)]
 
 ROOT = Path(__file__).resolve().parents[2]
 MODEL = "distilbert/distilbert-base-uncased"

@@ -16,8 +16,8 @@ from raflora.common.errors import NotFinite, WrongSize
 from raflora.common.lora.codec import Layout, check_file
 from raflora.common.lora.tensor_file import check_header
 
-CODEC_MUTANTS = (5_000, pytest.param(100_000, marks=pytest.mark.search))
-REQUESTS = (300, pytest.param(2_000, marks=pytest.mark.search))
+CODEC_MUTANTS = (5_000, pytest.param(100_000, marks=pytest.mark.nightly))
+REQUESTS = (300, pytest.param(2_000, marks=pytest.mark.nightly))
 PLANTED_MUTANTS = 6_000  # enough for the rarest of the plants below
 
 

@@ -10,7 +10,7 @@ from releases import OLDER, TODAY, Release, release_of, running
 
 from raflora.worker.messages import Outcome
 
-pytestmark = [pytest.mark.search, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(300)]
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
 

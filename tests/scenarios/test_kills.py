@@ -24,7 +24,7 @@ async def place() -> AsyncIterator[Nursery]:
         yield nursery_
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 async def test_two_hundred_kills_change_nothing(tmp_path: Path, place: Nursery) -> None:
     campaign = Campaign(place, tmp_path, SEED)

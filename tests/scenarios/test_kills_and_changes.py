@@ -50,12 +50,14 @@ async def test_a_restarted_coordinator(tmp_path: Path, monkeypatch: pytest.Monke
     await survives_kills(tmp_path, monkeypatch)
 
 
+@pytest.mark.nightly
 async def test_a_coordinator_on_another_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stores = {"store__journal": f"sqlite:///{tmp_path / 'journal.sqlite'}", "store__blobs": f"s3://{BUCKET}/changes"}
     with object_store():
         await survives_kills(tmp_path, monkeypatch, moves=True, **stores)
 
 
+@pytest.mark.nightly
 @needs_postgres
 async def test_a_new_leader_after_every_kill(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, database: str) -> None:
     await survives_kills(tmp_path, monkeypatch, store__journal=database)

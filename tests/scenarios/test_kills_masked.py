@@ -43,7 +43,7 @@ async def test_a_kill_at_every_step_of_a_masked_round_changes_nothing(
     assert owed <= {kill.step for kill in outcome.kills}
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("setting", [SMALL, WHOLE], ids=["slices", "whole"])
 async def test_a_hundred_kills_change_no_secure_aggregate(setting: Setting, tmp_path: Path, place: Nursery) -> None:

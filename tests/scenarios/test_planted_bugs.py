@@ -34,7 +34,7 @@ async def ground(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Grou
         yield Ground(place, await undisturbed(place, tmp_path_factory.mktemp("undisturbed"), SETTING))
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.asyncio(loop_scope="module")
 @pytest.mark.parametrize("name", BUGS)
 async def test_a_planted_bug_is_caught_by_its_name(name: str, tmp_path: Path, ground: Ground) -> None:

@@ -13,6 +13,7 @@ TROUBLES = 100  # `make takeovers` has more
 pytestmark = [needs_postgres, pytest.mark.search, pytest.mark.slow]
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 async def test_a_hundred_faults_change_nothing(tmp_path: Path, postgres: str) -> None:
     found = await campaign(tmp_path, postgres, SEED, TROUBLES)

@@ -43,7 +43,7 @@ def pooled(probabilities: Array, labels: NDArray[np.int64]) -> MetricsReport:
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize(
     ("num_classes", "num_records"),
-    [(2, 500), (5, 3000), *(pytest.param(*size, marks=pytest.mark.search) for size in ((2, 50_000), (150, 30_000)))],
+    [(2, 500), (5, 3000), *(pytest.param(*size, marks=pytest.mark.nightly) for size in ((2, 50_000), (150, 30_000)))],
 )
 def test_summed_counts_give_the_metrics_of_the_pooled_predictions(
     model: str, num_classes: int, num_records: int

@@ -117,7 +117,7 @@ def test_narrow_gates_are_left_out(has_torch: bool, tmp_path: Path, monkeypatch:
     assert "*.up_proj" in targets
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.parametrize("has_torch", [True, False])
 @pytest.mark.parametrize("task", MAPPED)
 def test_every_family_gets_layers_that_exist_and_a_rank_that_fits(
@@ -142,7 +142,7 @@ def test_every_family_gets_layers_that_exist_and_a_rank_that_fits(
     assert accepted >= len(families) / 2
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 def test_init_refuses_the_language_models_that_a_worker_refuses(tmp_path: Path) -> None:
     save_bpe(tmp_path)
     wrong, tried = [], 0

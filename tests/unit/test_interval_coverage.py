@@ -11,7 +11,7 @@ from raflora.common.reports.report import report_of
 from raflora.worker.personalization.selection import difference, difference_of_counts
 from raflora.worker.trainer.measuring.record_scores import class_scores
 
-pytestmark = pytest.mark.search
+pytestmark = pytest.mark.nightly
 
 TRIALS = 300
 LEAST = 0.92  # 95 % minus 2.4 standard errors of so many trials
@@ -40,9 +40,9 @@ def estimates(counts):
     [
         (classifier, count_predictions, [0.5, 0.5], 1.8, 100),
         (classifier, count_predictions, [0.1, 0.9], 1.8, 300),
-        pytest.param(classifier, count_predictions, [0.1, 0.3, 0.6], 2.0, 1000, marks=pytest.mark.search),
-        pytest.param(classifier, count_predictions, [1 / 16] * 16, 3.0, 160, marks=pytest.mark.search),
-        pytest.param(label_sets, count_label_sets, [0.1, 0.2, 0.3, 0.5], 2.5, 300, marks=pytest.mark.search),
+        pytest.param(classifier, count_predictions, [0.1, 0.3, 0.6], 2.0, 1000, marks=pytest.mark.nightly),
+        pytest.param(classifier, count_predictions, [1 / 16] * 16, 3.0, 160, marks=pytest.mark.nightly),
+        pytest.param(label_sets, count_label_sets, [0.1, 0.2, 0.3, 0.5], 2.5, 300, marks=pytest.mark.nightly),
     ],
 )
 def test_the_intervals_of_a_report_cover_the_true_values(draw, count, shares, signal, size):
@@ -58,7 +58,7 @@ def test_the_intervals_of_a_report_cover_the_true_values(draw, count, shares, si
 
 
 @pytest.mark.parametrize(
-    ("num_classes", "accuracy"), [(3, 0.7), *(pytest.param(77, each, marks=pytest.mark.search) for each in (0.6, 0.9))]
+    ("num_classes", "accuracy"), [(3, 0.7), *(pytest.param(77, each, marks=pytest.mark.nightly) for each in (0.6, 0.9))]
 )
 def test_macro_averages_cover_the_true_value_with_ten_records_per_class(num_classes, accuracy):
     generator, covered = np.random.default_rng(0), Counter()

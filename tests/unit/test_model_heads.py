@@ -46,7 +46,7 @@ UNSAID: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("task", TASKS)
-@pytest.mark.search
+@pytest.mark.nightly
 def test_every_head_has_the_same_name_as_in_transformers(task: str, tmp_path: Path) -> None:
     order = ModelOrder(task, LABELS, ("all-linear",), (), lora_rank=1, seed=0)
     wrong = []

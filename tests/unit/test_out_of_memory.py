@@ -227,7 +227,7 @@ for line, mib in zip(requests, map(int, sys.argv[2:]), strict=True):
 """
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="uses Linux memory limits")
 def test_a_process_that_runs_out_of_memory_continues_with_a_smaller_micro_batch(tmp_path: Path) -> None:

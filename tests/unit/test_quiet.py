@@ -31,7 +31,7 @@ logging.getLogger("worker").info("an event of ours")
 """
 
 
-@pytest.mark.search
+@pytest.mark.nightly
 @pytest.mark.parametrize("module", ["benchmarks.worker_step", "raflora.simulation.check_adapter"])
 def test_bitsandbytes_is_quiet_before_it_is_imported(module: str) -> None:
     """Both modules import torch and transformers directly, before they import the worker's trainer."""
