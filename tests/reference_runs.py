@@ -30,7 +30,7 @@ from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.config import SitePolicy
-from raflora.worker.run import work
+from raflora.worker.agent.run import work
 
 REVISION = "edd238b4"
 PROGRAM = Path(__file__).resolve()

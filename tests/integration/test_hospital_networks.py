@@ -29,7 +29,7 @@ from raflora.worker.agent.transport.client import CoordinatorClient, Credentials
 from raflora.worker.agent.transport.retry import is_transient
 from raflora.worker.config import CoordinatorAddress, ModelConfig
 
-pytestmark = pytest.mark.search
+pytestmark = pytest.mark.nightly
 
 RAFLORA = (sys.executable, "-m", "raflora")
 JOIN = ("worker", "--join", "clinic-a.token", "--data", "notes.csv", "--yes")

@@ -17,7 +17,7 @@ from raflora.worker.agent.personalization.pipeline import Gain
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 
-pytestmark = [pytest.mark.search, pytest.mark.torch]
+pytestmark = [pytest.mark.nightly, pytest.mark.torch]
 HEAD = {"adapter__modules_to_save": ["classifier"]}
 PAIRS = [(one, other) for one in WORDS for other in WORDS]
 
