@@ -20,6 +20,7 @@ from raflora.common.auth.identity import Role
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout, decode
 from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.system.failpoints import arm
 from raflora.common.transport.channel import client_channel
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import State
@@ -90,6 +91,27 @@ async def test_a_coordinator_that_keeps_everything_cannot_tell_two_updates_apart
     counts = np.bincount(np.frombuffer(b"".join(vectors), np.uint8), minlength=256)
     expected = counts.sum() / 256
     assert ((counts - expected) ** 2 / expected).sum() < 400  # chi-squared, 255 degrees of freedom: p = 1e-8
+
+
+async def test_an_upload_that_the_coordinator_lost_is_sent_again_with_its_masks(tmp_path: Path) -> None:
+    lost = []
+
+    def lose_uploads(step: str) -> None:
+        if step == "update.submitting" and not lost:
+            lost.extend(file for file in tmp_path.glob("state/uploads/*/*") if not file.suffix)
+            for file in lost:
+                file.unlink()
+
+    arm(lose_uploads)
+    try:
+        with capture_logs() as told:
+            _, state = await played(tmp_path, rounds__quorum=5)
+    finally:
+        arm(None)
+    events = [line["event"] for line in told]
+    assert "an upload is sent again" in events
+    assert "an upload arrived damaged" not in events, "the bytes have the masked vector's digest"
+    assert [(record.attempts, len(record.contributions)) for record in state.history] == [(1, 5)]
 
 
 async def test_a_restored_coordinator_gets_no_second_sum_of_the_same_updates(tmp_path: Path) -> None:

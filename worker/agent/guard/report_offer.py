@@ -185,5 +185,6 @@ def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False
     if config.data.opt_out and quantity is DATA_SUMMARY:  # two summaries would differ by one person's classes
         return CountsStatus.POLICY
     if (permission := getattr(config.policy, quantity.setting)) is None:
-        permission = all(getattr(config.policy, other) is not False for other in quantity.follows)
+        # A budget turns off `may_send_metrics`, which is about values without noise.
+        permission = is_noised or all(getattr(config.policy, other) is not False for other in quantity.follows)
     return CountsStatus.SENT if permission else CountsStatus.POLICY
