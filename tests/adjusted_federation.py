@@ -13,7 +13,11 @@ from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.agent.messages import Evaluation, Task, TaskKind
 from raflora.worker.peft_format import write_peft_folder
 
-DIVERGES_IN, SET_IN, ROLLED_BACK_IN, BACK_TO, LAST = 2, 3, 5, 3, 6
+DIVERGES_IN = 2
+SET_IN = 3
+ROLLED_BACK_IN = 5
+BACK_TO = 3
+LAST = 6
 _ZERO = initial_adapter(SPEC, 4, seed=3)
 START = Adapter({n: Factors(f.lora_A, f.lora_B + 0.1) for n, f in _ZERO.modules.items()}, _ZERO.tensors)
 

@@ -41,14 +41,17 @@ def cohort(kind: str, seed: int = 0, *, shape: tuple[int, int] = (150, 97), clie
     made = []
     for k in range(clients):
         rank = RANKS[k % len(RANKS)]
-        A, B = previous.lora_A[:rank].astype(float), previous.lora_B[:, :rank].astype(float)
+        A = previous.lora_A[:rank].astype(float)
+        B = previous.lora_B[:, :rank].astype(float)
         match kind:
             case "real":
-                A, B = moved(A, rng), moved(B, rng)
+                A = moved(A, rng)
+                B = moved(B, rng)
             case "first":
                 B = 1e-3 * rng.standard_normal(B.shape)
             case "flat":
-                A, B = rng.standard_normal(A.shape), rng.standard_normal(B.shape)
+                A = rng.standard_normal(A.shape)
+                B = rng.standard_normal(B.shape)
         made.append(Client(single(B), single(A), int(rng.integers(50, 500))))
     return Cohort(previous, tuple(made))
 
@@ -69,6 +72,7 @@ def merge(c: Cohort, options: MethodOptions = RAFLORA) -> MergedModule:
 def excess(found: Matrix, W: Matrix, *, rank: int = RANK) -> float:
     """Return the error in excess of the optimal truncation's, relative to it, or to W if that truncation is exact."""
     values = np.linalg.svd(W, compute_uv=False)
-    optimum, energy = float(np.sum(values[rank:] ** 2)), float(np.sum(values**2))
+    optimum = float(np.sum(values[rank:] ** 2))
+    energy = float(np.sum(values**2))
     error = float(np.sum((W - found) ** 2))
     return (error - optimum) / (2.0 * (optimum if optimum > 1e-12 * energy else energy))

@@ -51,7 +51,8 @@ class BestModel:
             assert state.phase is Phase.FINISHED
 
     def _note_evaluation(self, state: State) -> None:
-        stopping, opened = state.known_rules.stopping, state.open
+        stopping = state.known_rules.stopping
+        opened = state.open
         told = [
             (result.metrics[stopping.metric], result.num_examples)
             for result in (*(part.evaluation for part in (opened.assignments if opened else ())), *self.totals)
@@ -62,7 +63,8 @@ class BestModel:
         value = sum(each * examples for each, examples in told) / sum(examples for _, examples in told)
         sign = 1 if stopping.is_larger_better else -1
         if self.best is None or not self._asks_the_same(stopping) or sign * (value - self.best[1]) > stopping.min_delta:
-            self.best, self._found_by = (state.round, value, 0), stopping
+            self.best = (state.round, value, 0)
+            self._found_by = stopping
         else:
             self.best = (*self.best[:2], self.best[2] + 1)
 
@@ -70,7 +72,8 @@ class BestModel:
         """A best adapter that is not discarded gives way only to a round that the rollback restores."""
         if state.phase is Phase.EVALUATING:
             self._note_evaluation(state)
-        after, before = evolve(state, event), self.best
+        after = evolve(state, event)
+        before = self.best
         best = after.best
         self.best = best and (best.round, best.value, best.evaluations_since)
         lineage = {0, *after.lineage_of(after.adapter_round)}
@@ -109,6 +112,7 @@ def _check_cohort(state: State, opening: RoundOpened) -> None:
     else:
         assert not invited & evaluators
         assert len(active - evaluators) >= len(invited) >= state.known_rules.min_clients
-        ranks, fewest = [rank for _, rank in opening.cohort], state.known_rules.min_organisations
+        ranks = [rank for _, rank in opening.cohort]
+        fewest = state.known_rules.min_organisations
         if state.known_rules.caps_rare_ranks and len(ranks) >= fewest:
             assert ranks.count(max(ranks)) >= fewest, "a rank is trained that cannot be unmasked"

@@ -55,7 +55,8 @@ def _environment_as_it_was() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _logs_as_they_were() -> Iterator[None]:
-    level, disabled = logging.root.level, logging.root.manager.disable
+    level = logging.root.level
+    disabled = logging.root.manager.disable
     yield
     logging.root.setLevel(level)
     logging.disable(disabled)

@@ -216,7 +216,8 @@ class NumpyClient:
             start = with_zero_cores(start, self.extra_core_rank)
         tensors = {name: _shaken(tensor, noise) for name, tensor in start.tensors.items()}
         content = encode(Adapter(modules, tensors), self.wire_dtype)
-        self.sent[task.round], self.scalings[task.round] = content, task.scaling
+        self.sent[task.round] = content
+        self.scalings[task.round] = task.scaling
         return content
 
     async def upload(self, task: Task, content: bytes, *, stop_at: int | None = None) -> int:

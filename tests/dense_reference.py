@@ -100,7 +100,8 @@ def shares(clients: Sequence[Client]) -> list[float]:
 def padded(client: Client, rank: int) -> tuple[Matrix, Matrix]:
     B = np.zeros((client.B.shape[0], rank))
     A = np.zeros((rank, client.A.shape[1]))
-    B[:, : client.rank], A[: client.rank] = client.scaling * client.B, client.A
+    B[:, : client.rank] = client.scaling * client.B
+    A[: client.rank] = client.A
     return B, A
 
 
@@ -125,14 +126,17 @@ def replication(clients: Sequence[Client], rank: int) -> tuple[Matrix, Matrix]:
     filled = []
     for c in clients:
         B, A = padded(c, rank)
-        B[:, c.rank :], A[c.rank :] = top_B[:, c.rank :], top_A[c.rank :]
+        B[:, c.rank :] = top_B[:, c.rank :]
+        A[c.rank :] = top_A[c.rank :]
         filled.append((B, A))
     return mean_of(filled, shares(clients))
 
 
 def raflora_factors(clients: Sequence[Client], B: Matrix, A: Matrix, *, shrink: Shrink | None = None) -> Matrix:
     """Index by index: both factors of an index move by their owners' mean change."""
-    total, moved_B, moved_A = sum(c.num_examples for c in clients), B.copy(), A.copy()
+    total = sum(c.num_examples for c in clients)
+    moved_B = B.copy()
+    moved_A = A.copy()
     for i in range(B.shape[1]):
         owners = [c for c in clients if c.rank > i]
         if not owners:
@@ -148,7 +152,8 @@ def raflora_factors(clients: Sequence[Client], B: Matrix, A: Matrix, *, shrink: 
 
 def rb_lora(clients: Sequence[Client], rank: int) -> tuple[Matrix, Matrix]:
     """Partition by partition, as FediLoRA and RBLA write it."""
-    B, A = np.zeros((clients[0].B.shape[0], rank)), np.zeros((rank, clients[0].A.shape[1]))
+    B = np.zeros((clients[0].B.shape[0], rank))
+    A = np.zeros((rank, clients[0].A.shape[1]))
     bounds = sorted({c.rank for c in clients})
     for low, high in zip([0, *bounds], bounds, strict=False):
         owners = [c for c in clients if c.rank >= high]
@@ -164,7 +169,8 @@ def rb_lora_as_published(clients: Sequence[Client], rank: int) -> tuple[Matrix, 
     for i in range(rank):
         share = sum(p for p, c in zip(shares(clients), clients, strict=True) if c.rank > i)
         if share > 0:
-            B[:, i], A[i] = B[:, i] / share, A[i] / share
+            B[:, i] = B[:, i] / share
+            A[i] = A[i] / share
     return B, A
 
 
@@ -203,5 +209,6 @@ def factor_mean_error(clients: Sequence[Client]) -> Matrix:
     """Return the mean of the products minus the product of the mean factors, for equal ranks."""
     p = shares(clients)
     pairs = [(j, k) for j in range(len(clients)) for k in range(len(clients))]
-    B, A = [c.scaling * c.B for c in clients], [c.A for c in clients]
+    B = [c.scaling * c.B for c in clients]
+    A = [c.A for c in clients]
     return sum(0.5 * p[j] * p[k] * (B[j] - B[k]) @ (A[j] - A[k]) for j, k in pairs)

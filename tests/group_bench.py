@@ -42,7 +42,8 @@ from raflora.worker.trainer_protocol import (
     Trained,
 )
 
-RANK, OTHER_RANK = 4, 2
+RANK = 4
+OTHER_RANK = 2
 GLOBAL_RANK = 6  # the directions above a site's rank are its frozen remainder
 PLANS = (  # with 21 examples, the last batch of 8 has 5, and its last part is one example on one process
     dataclasses.replace(PLAN, local_steps=3, batch_size=4),
@@ -142,7 +143,8 @@ class Bench:
     ) -> Trained:
         start = self.folder / "slice"
         await asyncio.to_thread(start.write_bytes, encode(random_adapter(self.spec, rank)))
-        update, rest = str(self.folder / "update"), await self.rest_above(rank)
+        update = str(self.folder / "update")
+        rest = await self.rest_above(rank)
         return await self.trainer.train(Train(str(start), update, rank, 1.0, "float32", plan, rest), report)
 
     async def rest_above(self, rank: int) -> RemainderFile:

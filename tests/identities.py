@@ -71,7 +71,8 @@ class Identities:
 
     def worker(self, site: str) -> Pem:
         """Return the credentials of a site's only worker, enrolled."""
-        token, key = self.joining(site), new_key()
+        token = self.joining(site)
+        key = new_key()
         assert token.certificate is not None
         certificate, _ = self.issuer.enrol(read_certificate(token.certificate), request_of(key), "")
         return Pem(self.authority.certificate, certificate, key)

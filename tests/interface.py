@@ -8,7 +8,8 @@ REFERENCE = Path(__file__).parents[1] / "docs/reference"  # generated from the c
 
 def interface():
     """Return the flags of each command, and the keys of each section of the settings, by the heading above them."""
-    found, above = {}, {}
+    found = {}
+    above = {}
     for page in ("cli.md", "configuration.md"):
         for line in (REFERENCE / page).read_text(encoding="utf-8").splitlines():
             if heading := re.match(r"(#+) (.*)", line):

@@ -70,7 +70,8 @@ def client_of(admission: Admission) -> CoordinatorClient:
 
 
 def token_at(identities: Identities, address: str, site: str = "clinic-a", **how: Any) -> str:
-    workers, again = how.get("workers", 1), how.get("again", False)
+    workers = how.get("workers", 1)
+    again = how.get("again", False)
     return identities.issuer.invite(site, workers=workers, days=how.get("days", 7.0), again=again, address=address)[
         1
     ].text

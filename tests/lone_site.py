@@ -81,7 +81,8 @@ class Site:
         assert await self.submit(task) is Outcome.ACCEPTED
 
     async def published(self, rounds: int = 1) -> str:
-        engine, version = self.service.engine, -1
+        engine = self.service.engine
+        version = -1
         while engine.state.round < rounds:
             version = await engine.wait_for_change(version, 30.0)
         return engine.state.adapter_digest

@@ -36,7 +36,8 @@ from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunKey
 from raflora.simulation.schedule import RunPlan
 
-CLASSES, FEATURES = 8, 10
+CLASSES = 8
+FEATURES = 10
 SPEC = AdapterSpec((ModuleShape("dense", CLASSES, FEATURES),), (TensorShape("bias", (CLASSES,)),))
 DIGEST = "5eed" * 16
 CONTENTS = InputDigests(train_examples="7ea1" * 16, test_examples="7e57" * 16, base_model=DIGEST)
@@ -65,15 +66,18 @@ class NumpyWork:
     def train(self, task: LocalTask) -> LocalUpdate:
         self.trained.append((task.client.client_id, task.adapter.rank))
         factors = task.adapter.modules["dense"]
-        lora_A, lora_B = factors.lora_A.astype(float), factors.lora_B.astype(float)
+        lora_A = factors.lora_A.astype(float)
+        lora_B = factors.lora_B.astype(float)
         bias = task.adapter.tensors["bias"].astype(float)
         rest = product_of(task.remainder)
-        steps, loss = max(1, task.plan.local_steps), 0.0
+        steps = max(1, task.plan.local_steps)
+        loss = 0.0
         for step in range(steps):
             rate = task.plan.learning_rate * (1 - step / steps if task.decays else 1)
             with np.errstate(all="ignore"):
                 loss, slope, slope_bias = self._slope(task.client.train, lora_B @ lora_A * task.scaling + rest, bias)
-                step_A, step_B = lora_B.T @ slope * task.scaling, slope @ lora_A.T * task.scaling
+                step_A = lora_B.T @ slope * task.scaling
+                step_B = slope @ lora_A.T * task.scaling
                 if not task.plan.freezes_lora_A:
                     lora_A -= rate * step_A
                 lora_B -= rate * step_B
@@ -131,7 +135,8 @@ def as_single(array: NDArray[np.float64]) -> NDArray[np.float32]:
 def _prune(task: LocalTask, lora_A: NDArray[np.float64], lora_B: NDArray[np.float64]) -> None:
     """One step down HetLoRA's penalty on the high directions."""
     kept = shrunk_rank(lora_B.shape[1], task.method.prune_share)
-    tail_A, tail_B = float(np.linalg.norm(lora_A[kept:])), float(np.linalg.norm(lora_B[:, kept:]))
+    tail_A = float(np.linalg.norm(lora_A[kept:]))
+    tail_B = float(np.linalg.norm(lora_B[:, kept:]))
     if task.method.prune_penalty > 0.0 and tail_A > 0.0 and tail_B > 0.0:
         step = task.plan.learning_rate * task.method.prune_penalty
         lora_A[kept:] *= max(0.0, 1.0 - step * tail_B / tail_A)

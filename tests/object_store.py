@@ -25,7 +25,8 @@ from werkzeug.serving import WSGIRequestHandler, make_server
 _NAMED = urlsplit(os.environ.get("RAFLORA_TEST_S3", ""))
 BUCKET = f"raflora-test-{uuid4().hex[:12]}"  # a real store may hold others
 # With both set, obstore does not look for credentials elsewhere.
-KEY, SECRET = unquote(_NAMED.username or "made-up-key"), unquote(_NAMED.password or "made-up-secret")
+KEY = unquote(_NAMED.username or "made-up-key")
+SECRET = unquote(_NAMED.password or "made-up-secret")
 FULL = b"<Error><Code>XMinioStorageFull</Code><Message>no room</Message></Error>"
 REFUSED = b"<Error><Code>SignatureDoesNotMatch</Code><AWSAccessKeyId>made-up-key</AWSAccessKeyId></Error>"
 _OF_ONE_CONNECTION = ("connection", "transfer-encoding", "keep-alive")

@@ -12,7 +12,9 @@ from coordinators import settings_of
 import raflora
 from raflora.coordinator.config import CoordinatorConfig
 
-IN, OUT, EXAMPLES = 6, 8, 32
+IN = 6
+OUT = 8
+EXAMPLES = 32
 
 
 class Tiny(torch.nn.Module):

@@ -15,7 +15,8 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.state import Profile
 from raflora.worker.agent.profiling.measurement import Measurement, MemoryFit, Probe, Proposal
 
-HIDDEN, LAYERS = 3072, 28  # LLaMA-3.2-3B
+HIDDEN = 3072
+LAYERS = 28  # LLaMA-3.2-3B
 LLAMA = BaseFacts(
     parameters=3_212_749_824,
     linear_parameters=2_818_572_288,

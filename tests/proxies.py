@@ -110,7 +110,8 @@ class Squid:
 @contextmanager
 def squid(allowed_port: int, *, inspects_tls: bool = False) -> Iterator[Squid]:
     """Run a proxy that requires LOGIN and allows only CONNECT to this port of HOST."""
-    binary, port = program("squid"), free_port()
+    binary = program("squid")
+    port = free_port()
     if not (_SQUID_HELPERS / ("security_file_certgen" if inspects_tls else "basic_ncsa_auth")).exists():
         pytest.skip(f"needs Squid with OpenSSL, and its helpers in {_SQUID_HELPERS}")
     # Started as root, Squid becomes another user, who cannot enter tmp_path.
@@ -143,7 +144,8 @@ def load_balancer(name: str, folder: Path, port: int, *, coordinator: str, dashb
         "fl.example.org": HOST,
         "dashboard.example.org": "dashboard.test",
     }
-    binary, settings = program(name), folder / f"{name}.conf"
+    binary = program(name)
+    settings = folder / f"{name}.conf"
     if name == "haproxy":
         settings.write_text("global\n    maxconn 100\n" + example("haproxy.cfg", changes))
         command = [binary, "-f", settings]

@@ -29,8 +29,8 @@ from raflora.common.auth.identity_folder import AUTHORITY_FILE, CERTIFICATE_FILE
 from raflora.coordinator.identity.authority import load_authority
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.config import SitePolicy
 from raflora.worker.agent.run import work
+from raflora.worker.config import SitePolicy
 
 REVISION = "edd238b4"
 PROGRAM = Path(__file__).resolve()

@@ -36,7 +36,9 @@ RULES = Rules(
     evaluate_every=0,
 )
 REPORT = '{"report": {}, "aggregation_seconds": 0.0}'
-ADA, BOB, CEM = "ada", "bob", "cem"
+ADA = "ada"
+BOB = "bob"
+CEM = "cem"
 EVERYBODY = (ADA, BOB, CEM)
 RANKS = {ADA: 2, BOB: 4, CEM: 8}
 
@@ -54,7 +56,8 @@ class At:
 
 def after(*acts: Act | At, start: State = State()) -> State:
     """Return the state after these steps. Time advances only with `At`."""
-    state, now = start, 0.0
+    state = start
+    now = 0.0
     for entry in acts:
         now, act = (entry.seconds, entry.act) if isinstance(entry, At) else (now, entry)
         state = transition(state, act, now).state
@@ -89,7 +92,8 @@ def claims(client_id: str, *, held: int = 0) -> Act:
     """Fetches the task of the open round; `held` is the lease that the same process was given before."""
 
     def act(state: State) -> Claim:
-        round, step = opened(state), part(state, client_id).step
+        round = opened(state)
+        step = part(state, client_id).step
         return Claim(client_id, round.kind, round.number, round.attempt, slice_of(state, client_id), held, step)
 
     return act
@@ -113,7 +117,8 @@ def answers(client_id: str, digest: str = "", **changes: object) -> Act:
     """Answers the current secure aggregation step, with the lease that the client holds."""
 
     def act(state: State) -> AnswerStep | SubmitUpdate:
-        round, asked = opened(state), part(state, client_id)
+        round = opened(state)
+        asked = part(state, client_id)
         if asked.step is MaskedStep.MASK and not changes:
             return uploads(client_id, digest)(state)  # type: ignore[operator, return-value]
         said = digest or f"{asked.step.value} by {client_id}"
@@ -132,7 +137,8 @@ def evaluates(client_id: str, **changes: object) -> Act:
     """Submits an evaluation with the lease that the client holds."""
 
     def act(state: State) -> SubmitEvaluation:
-        round, held = opened(state), part(state, client_id).lease_token
+        round = opened(state)
+        held = part(state, client_id).lease_token
         result = Evaluation(10, {"accuracy": 0.5})
         slice_digest = slice_of(state, client_id)
         return replace(SubmitEvaluation(client_id, held, round.number, round.attempt, slice_digest, result), **changes)

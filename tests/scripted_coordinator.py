@@ -152,7 +152,8 @@ class ScriptedCoordinator(rpc.FederationServiceServicer):
 
     async def UploadAdapter(self, request_iterator, context):
         metadata = dict(context.invocation_metadata())
-        digest, offset = metadata["raflora-digest"], int(metadata["raflora-offset"])
+        digest = metadata["raflora-digest"]
+        offset = int(metadata["raflora-offset"])
         if self.script.forgets_announcements:
             self.script.forgets_announcements -= 1
             await _refuse(context, UnknownBlob(f"no upload of {digest[:12]} is open"))

@@ -48,7 +48,9 @@ def a_run(
 ) -> Results:
     """A run whose energy above the smallest rank is 0.4 in round 1 and multiplied by `factor` in each later one."""
     rank = levels[0] if len(levels) == 1 else 0
-    rows, partitions, accuracies = [], [], []
+    rows = []
+    partitions = []
+    accuracies = []
     for number in range(1, rounds + 1):
         above = 0.4 * factor ** (number - 1) if len(levels) > 1 else 0.0
         rows.append(

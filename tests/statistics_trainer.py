@@ -52,7 +52,8 @@ def statistics_of(
     labels = np.repeat(range(3), counts)
     features = np.random.default_rng(list(site.encode())).normal(labels[:, None], 1.0, (NUM_EXAMPLES, layer.width))
     is_sent = np.bincount(labels)[labels] >= min_records
-    features, members = features[is_sent], np.eye(layer.num_classes)[labels[is_sent]]
+    features = features[is_sent]
+    members = np.eye(layer.num_classes)[labels[is_sent]]
     return HeadStatistics(members.sum(axis=0), members.T @ features, features.T @ features)
 
 
@@ -67,17 +68,16 @@ def _evaluated(site: str, request: Evaluate) -> Evaluated | Failed:
     if (site, request.round) == ("eve", 2):
         return Failed("out_of_memory", "eve never evaluates round 2")
     logits, labels = predictions_of(site, request.round)
-    losses, counts = (
-        tempered_losses(logits, labels),
-        count_predictions(softmax(logits), labels, request.counting or CountLimits()),
-    )
+    losses = tempered_losses(logits, labels)
+    counts = count_predictions(softmax(logits), labels, request.counting or CountLimits())
     metrics = {"accuracy": float(np.mean(logits.argmax(axis=1) == labels)), "eval_loss": losses[12] / NUM_EXAMPLES}
     sums = {"calibration": (float(NUM_EXAMPLES), *losses.tolist())}
     return Evaluated(NUM_EXAMPLES, metrics, counts=b64encode(encode_counts(counts)).decode(), sums=sums)
 
 
 def main() -> None:
-    site, counts = "", [19, 19, 2]
+    site = ""
+    counts = [19, 19, 2]
     for line in sys.stdin.buffer:
         match request := request_from_line(line):
             case Load():

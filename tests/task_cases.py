@@ -88,7 +88,8 @@ def image(number: int) -> list[list[int]]:
 
 def recording(number: int, folder: Path) -> str:
     """Write a tone in one of several formats and rates."""
-    name, rate = f"{number}.{('wav', 'flac')[number % 2]}", (8_000, 16_000, 44_100)[number % 3]
+    name = f"{number}.{('wav', 'flac')[number % 2]}"
+    rate = (8_000, 16_000, 44_100)[number % 3]
     soundfile.write(folder / name, 0.5 * np.sin(np.arange(rate // 2) * (900 + 200 * number) / rate), rate)
     return name
 
@@ -111,7 +112,9 @@ class Case:
         return file
 
 
-_BERT, _VIT, _TWO = ("pre_classifier", "classifier"), ("classifier",), ("good", "bad")
+_BERT = ("pre_classifier", "classifier")
+_VIT = ("classifier",)
+_TWO = ("good", "bad")
 CASES: Mapping[str, Case] = {
     "sequence-classification": Case(save_encoder, _TWO, _BERT, lambda n, _: {"note": text(n), "mood": _TWO[n % 2]}),
     "image-classification": Case(save_vit, _TWO, _VIT, lambda n, _: {"image": image(n), "label": _TWO[n % 4 // 2]}),

@@ -229,7 +229,8 @@ def test_an_impure_state_machine_is_caught(line: str) -> None:
 
 def test_a_pure_state_machine_is_allowed() -> None:
     text = "import hashlib\nfrom dataclasses import replace\nfrom raflora.coordinator.federation.state import State\n"
-    step, state = parse("coordinator/federation/step.py", text), parse("coordinator/federation/state.py", "")
+    step = parse("coordinator/federation/step.py", text)
+    state = parse("coordinator/federation/state.py", "")
     assert not _sentences(rules.purity_breaches([step, state]))
 
 

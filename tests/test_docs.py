@@ -61,14 +61,18 @@ def _name(path: Path) -> str:
 
 def blocks_of(text: str) -> Iterator[tuple[int, str, str]]:
     """Line, language and content of every fenced block."""
-    begun, language, content = 0, "", list[str]()
+    begun = 0
+    language = ""
+    content = list[str]()
     for number, line in enumerate(text.splitlines(), 1):
         fence = _FENCE.match(line)
         if fence and begun:
             yield begun, language, "\n".join(content)
             begun = 0
         elif fence:
-            begun, language, content = number, fence[1], []
+            begun = number
+            language = fence[1]
+            content = []
         elif begun:
             content.append(line)
 
@@ -87,7 +91,8 @@ def links_of(text: str) -> Iterator[tuple[int, str]]:
 
 def anchors_of(text: str) -> set[str]:
     """Return the valid `#...` anchors: every heading, slugified as code hosts do."""
-    fenced, anchors = False, set()
+    fenced = False
+    anchors = set()
     for line in text.splitlines():
         if _FENCE.match(line):
             fenced = not fenced

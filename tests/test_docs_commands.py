@@ -31,7 +31,9 @@ def _name(path: Path) -> str:
 
 def commands_of(text: str) -> Iterator[tuple[int, list[str]]]:
     """Yield the line and arguments of each command in a block or table, without any trailing explanation."""
-    fenced, begun, so_far = False, 0, ""
+    fenced = False
+    begun = 0
+    so_far = ""
     for number, line in enumerate(text.splitlines(), 1):
         if _FENCE.match(line):
             fenced = not fenced
@@ -47,7 +49,8 @@ def commands_of(text: str) -> Iterator[tuple[int, list[str]]]:
                 so_far = so_far[:-1].rstrip()
                 continue
             yield from ((begun, words) for words in _words(so_far.strip()))
-            begun, so_far = 0, ""
+            begun = 0
+            so_far = ""
 
 
 def _words(line: str) -> Iterator[list[str]]:

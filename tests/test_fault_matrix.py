@@ -19,7 +19,8 @@ _NOT_TESTED = re.compile(r"not tested: \S.{10,}")
 
 def faults_of(text: str) -> list[str]:
     """The first cell of every row of the table of faults."""
-    found, is_matrix = [], False
+    found = []
+    is_matrix = False
     for line in text.splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
         if not line.startswith("|"):

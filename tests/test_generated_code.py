@@ -15,7 +15,8 @@ def _generated(root: Path) -> dict[str, bytes]:
 
 def test_the_generated_code_is_current(tmp_path: Path) -> None:
     subprocess.run([sys.executable, str(PROTO / "generate.py"), str(tmp_path)], check=True, timeout=200)
-    committed, fresh = _generated(PROTO), _generated(tmp_path)
+    committed = _generated(PROTO)
+    fresh = _generated(tmp_path)
     assert fresh, "proto/generate.py wrote nothing"
     differing = sorted(name for name in committed | fresh if committed.get(name) != fresh.get(name))
     assert not differing, f"`make proto` would change {', '.join(differing)}"

@@ -29,7 +29,8 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer_protocol import ModelOrder
 
 WORDS = ("good", "bad", "film", "book", "very", "not", "a", "the")
-_PADDING, _UNKNOWN = "[PAD]", "[UNK]"
+_PADDING = "[PAD]"
+_UNKNOWN = "[UNK]"
 _VOCABULARY = {word: number for number, word in enumerate((_PADDING, _UNKNOWN, *WORDS))}
 SIDES = ("left", "right")
 MOODS = ("sad", "happy", "neither")
@@ -72,7 +73,9 @@ CHAT_TEMPLATE = (
     "<|{{ message['role'] }}|>{{ message['content'] }}{{ eos_token }}"
     "{% endfor %}{% if add_generation_prompt %}<|assistant|>{% endif %}"
 )
-BOS, EOS, PAD = "<s>", "</s>", "<pad>"
+BOS = "<s>"
+EOS = "</s>"
+PAD = "<pad>"
 _ROLES = ("<|system|>", "<|user|>", "<|assistant|>")
 # Every turn ends in a token that is not the end of sequence, as where a base model is given ChatML's template.
 FOREIGN_END = "<|system|>"  # a special token of this tokenizer that the template uses for nothing else
@@ -209,10 +212,12 @@ def save_bpe(folder: Path, *, chat_template: bool = True, pad_token: bool = True
 def word_problems(count: int, seed: int = 0) -> list[dict[str, str]]:
     """Records as in GSM8K: a question, and a worked answer that ends in `#### NUMBER`."""
     generator = np.random.default_rng(seed)
-    names, things = ("Ada", "Bob", "Cleo"), ("apples", "books", "coins")
+    names = ("Ada", "Bob", "Cleo")
+    things = ("apples", "books", "coins")
     rows = []
     for _ in range(count):
-        name, thing = names[generator.integers(3)], things[generator.integers(3)]
+        name = names[generator.integers(3)]
+        thing = things[generator.integers(3)]
         one, other = (int(number) for number in generator.integers(1, 10, size=2))
         question = f"{name} has {one} {thing} and buys {other} more. How many {thing} does {name} have?"
         rows.append({"question": question, "answer": f"{name} has {one} + {other} {thing}.\n#### {one + other}"})

@@ -102,7 +102,8 @@ def _changed_messages(old: FileDescriptorProto, new: FileDescriptorProto) -> Ite
                 if field.number not in reserved:
                     yield f"{here}: {field.name} was released and is gone; write `reserved {field.number};`"
             elif _meaning(fields[field.number]) != _meaning(field):
-                was, now = _meaning(field), _meaning(fields[field.number])
+                was = _meaning(field)
+                now = _meaning(fields[field.number])
                 yield f"{here}: was {' '.join(was)}, is now {' '.join(now)}; take a new number"
 
 

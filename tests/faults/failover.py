@@ -193,7 +193,9 @@ class Two:
         points = parse_plan(self._plans[key]).points if self._plans[key] else ()
         if not steps:
             return ""
-        last, number, hit = steps[-1], len(steps), steps.count(steps[-1])
+        last = steps[-1]
+        number = len(steps)
+        hit = steps.count(steps[-1])
         return last if any(p.signal == sent and p.is_met(last, number, hit) for p in points) else ""
 
     def _start(self, key: str, *, in_peace: bool = False) -> None:
@@ -243,7 +245,8 @@ class Two:
         """Move the journal and the last term's folder to a single coordinator's layout, and run the oracle."""
         for key in self._lines:  # a running coordinator would clean this up shortly, but both have exited
             shutil.rmtree(self._folder / key / "export", ignore_errors=True)
-        url, state = self._url.render_as_string(hide_password=False), self._folder / "state"
+        url = self._url.render_as_string(hide_password=False)
+        state = self._folder / "state"
         if current := folder_of(url, FEDERATION):
             state.rename(self._folder / "earlier")
             (self._folder / "earlier" / current).rename(state)
@@ -300,10 +303,12 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=7)
     parser.add_argument("--troubles", type=int, default=200)
     asked = parser.parse_args()
-    folder, started = Path(tempfile.mkdtemp(prefix="raflora-takeovers-")), time.perf_counter()
+    folder = Path(tempfile.mkdtemp(prefix="raflora-takeovers-"))
+    started = time.perf_counter()
     with postgres_server() as server:
         found = asyncio.run(campaign(folder, server, asked.seed, asked.troubles))
-    killed, slept = sum(t.killed.total() for t in found), sum(t.slept.total() for t in found)
+    killed = sum(t.killed.total() for t in found)
+    slept = sum(t.slept.total() for t in found)
     cut = sum(t.cut for t in found)
     seconds = time.perf_counter() - started
     print(f"seed {asked.seed}: {len(found)} federations in {seconds:.0f} s; coordinators were killed {killed} times,")

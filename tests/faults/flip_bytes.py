@@ -106,7 +106,8 @@ def _try(ruin: Ruin, kind: str, random: Random, folder: Path) -> Trial:
     names = [path for path in found if _is_of(kind, path)]
     file = random.choice(names)
     content = bytearray(file.read_bytes())
-    offset, flipped = random.randrange(len(content)), 1 << random.randrange(8)
+    offset = random.randrange(len(content))
+    flipped = 1 << random.randrange(8)
     content[offset] ^= flipped
     file.write_bytes(content)
     ended, sentence = asyncio.run(asyncio.wait_for(_outcome(config, ruin.expected), LIMIT_SECONDS))

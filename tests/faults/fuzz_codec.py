@@ -111,7 +111,9 @@ def mutant_of(seed: int, number: int, good: Sequence[Base]) -> Mutant:
 
 def hunt(check: Check, seed: int, numbers: Iterable[int], folder: Path) -> Tally:
     """Run the check on these mutants. Each violation's message begins with the mutant's number."""
-    tally, good, path = Tally(), bases(), folder / "mutant"
+    tally = Tally()
+    good = bases()
+    path = folder / "mutant"
     for number in numbers:
         mutant = mutant_of(seed, number, good)
         path.write_bytes(mutant.content)
@@ -142,7 +144,8 @@ def is_canonical(content: bytes, layout: Layout) -> bool:
 
     It relies only on the spec, the rank and the description of the format.
     """
-    word, shapes = WORDS[layout.dtype], dict[str, tuple[int, ...]]()
+    word = WORDS[layout.dtype]
+    shapes = dict[str, tuple[int, ...]]()
     for tensor in layout.spec.tensors:
         shapes[tensor.name] = tensor.shape
     for module in layout.spec.modules:
@@ -156,9 +159,11 @@ def is_canonical(content: bytes, layout: Layout) -> bool:
         return False
     if not isinstance(said, dict) or said.keys() != shapes.keys():
         return False
-    entries, end = [], 0
+    entries = []
+    end = 0
     for name in sorted(shapes):
-        begin, end = end, end + NUMPY[word].itemsize * math.prod(shapes[name])
+        begin = end
+        end = end + NUMPY[word].itemsize * math.prod(shapes[name])
         sizes = ",".join(map(str, shapes[name]))
         quoted = json.dumps(name, ensure_ascii=False)
         entries.append(f'{quoted}:{{"dtype":"{word}","shape":[{sizes}],"data_offsets":[{begin},{end}]}}')
@@ -211,7 +216,8 @@ def _batch(seed: int, begin: int, end: int) -> Tally:
 
 def hunt_in_processes(seed: int, mutants: int, processes: int, progress: Progress) -> tuple[Tally, list[Flatness]]:
     """Fuzz the product's check in parallel. Return the tally and each process's memory trend."""
-    total, flat = Tally(), dict[int, Flatness]()
+    total = Tally()
+    flat = dict[int, Flatness]()
     limits = [(begin, min(begin + BATCH, mutants)) for begin in range(0, mutants, BATCH)]
     with ProcessPoolExecutor(processes, mp_context=get_context("spawn")) as pool:
         for done in as_completed([pool.submit(_batch_of_process, seed, *limit) for limit in limits]):

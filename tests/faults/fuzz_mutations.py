@@ -99,8 +99,10 @@ def _rename(random: Random, parts: Parts) -> None:
 
 
 def _swap_names(random: Random, parts: Parts) -> None:
-    (i, left, of_left), (j, right, of_right) = _entry(random, parts), _entry(random, parts)
-    parts.entries[i], parts.entries[j] = (right, of_left), (left, of_right)
+    (i, left, of_left) = _entry(random, parts)
+    (j, right, of_right) = _entry(random, parts)
+    parts.entries[i] = (right, of_left)
+    parts.entries[j] = (left, of_right)
 
 
 def _duplicate(random: Random, parts: Parts) -> None:
@@ -141,7 +143,8 @@ def _offsets(random: Random, parts: Parts) -> None:
     old = fields.get("data_offsets")
     begin, end = old if isinstance(old, list) and len(old) == 2 else (0, 4)
     if not isinstance(begin, int) or not isinstance(end, int):
-        begin, end = 0, 4
+        begin = 0
+        end = 4
     step = random.choice((1, 2, 4, 8))
     fields["data_offsets"] = random.choice(
         ([begin + step, end + step], [begin - step, end], [begin, end + step], [end, begin], [begin, begin], [-1, end],

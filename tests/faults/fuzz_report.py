@@ -65,7 +65,8 @@ class Progress:
     """A progress line that updates in place on a terminal. Otherwise it prints one line per 10 %."""
 
     def __init__(self, what: str, total: int) -> None:
-        self._what, self._total = what, max(1, total)
+        self._what = what
+        self._total = max(1, total)
         self._started = time.monotonic()
         self._tenths = 0
 

@@ -261,7 +261,8 @@ async def bombard(
     address: str, seed: int, numbers: Iterable[int], trace: Callable[[], str], progress: Progress
 ) -> Tally:
     """Make these calls in sequence. A rejected call must not change the value of `trace`."""
-    tally, present = Tally(), Present()
+    tally = Tally()
+    present = Present()
     async with AsyncExitStack() as stack:
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(address))
         await stack.enter_async_context(clients_of(address, {"ada": 4, "bob": 2, "eve": 1}))
@@ -312,7 +313,8 @@ async def _look_around(channel: grpc.aio.Channel, address: str, present: Present
             polled = await bob.rpc.poll_task(0.05)
         for task in polled.tasks:
             present.update = await bob.train(task)
-            digest, size = digest_of(present.update), len(present.update)
+            digest = digest_of(present.update)
+            size = len(present.update)
             with suppress(RafloraError):  # an odd profile may have given bob another rank than his task's
                 whole = bool(task.round % 2)  # otherwise upload half, so that a fuzzed stream can resume it
                 await bob.upload(task, present.update, stop_at=None if whole else size // 2)

@@ -207,7 +207,8 @@ class _Federation:
                 self._bury(key, status)
 
     def _bury(self, key: str, status: int) -> None:
-        plan, life = self._plans.pop(key), self._lives[key] - 1
+        plan = self._plans.pop(key)
+        life = self._lives[key] - 1
         steps = self._steps_of(key, life)
         self.outcome.reached.update(steps)
         if status == -signal.SIGKILL and _was_planned(plan, steps):
@@ -254,7 +255,8 @@ class _Federation:
     def _note_recovery(self, key: str) -> None:
         died_at = self._died_at.pop(key, None)
         if died_at is not None:
-            mine, theirs = self.outcome.recovery_seconds, self.outcome.worker_recovery_seconds
+            mine = self.outcome.recovery_seconds
+            theirs = self.outcome.worker_recovery_seconds
             (mine if key == COORDINATOR else theirs).append(time.perf_counter() - died_at)
 
     def _steps_of(self, key: str, life: int) -> list[str]:
@@ -280,7 +282,8 @@ def _was_planned(plan: str, steps: Sequence[str]) -> bool:
     """Return whether this plan kills a process at the last of these steps."""
     if not steps:
         return False
-    last, number = steps[-1], len(steps)
+    last = steps[-1]
+    number = len(steps)
     kills = [point for point in parse_plan(plan).points if not point.error]
     return any(point.is_met(last, number, steps.count(last)) for point in kills)
 

@@ -93,7 +93,8 @@ def breaches_of_the_dead(folder: Path, expected: History | None) -> list[str]:
 
 def breaches_at_the_end(folder: Path, expected: History | None) -> list[str]:
     """Return the violations, including leftover files, after the federation has finished and restarted once more."""
-    journaled, state_dir = read_journal(folder / "state"), folder / "state"
+    journaled = read_journal(folder / "state")
+    state_dir = folder / "state"
     found = [*breaches_of_the_dead(folder, expected)]
     if expected is not None and journaled.history.rounds != expected.rounds:
         found.append(f"{len(journaled.history.rounds)} rounds are finished, expected {len(expected.rounds)}")

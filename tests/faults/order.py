@@ -93,7 +93,8 @@ def calls_of(lines: Iterable[str]) -> Iterator[Call]:
         match = _LINE.fullmatch(line)
         if match is None:
             continue
-        thread, rest = match["thread"], match["rest"]
+        thread = match["thread"]
+        rest = match["rest"]
         if rest.endswith("<unfinished ...>"):
             waiting[thread] = rest
             continue

@@ -124,7 +124,8 @@ class FaultProxy:
 
     def cut_after(self, way: Way, size_bytes: int, how: Cut = Cut.RESET) -> None:
         """Close a connection once, after exactly this many more bytes in this direction."""
-        self._cuts[way], self._cut_how = self.sent[way] + size_bytes, how
+        self._cuts[way] = self.sent[way] + size_bytes
+        self._cut_how = how
 
     def hold(self, *ways: Way) -> None:
         """Hold all bytes, as a network partition does. The default is both directions."""
@@ -153,7 +154,9 @@ class FaultProxy:
 
     def heal(self) -> None:
         """Remove all faults. Counters, open connections and bytes in flight are kept."""
-        self._refuses, self._rate, self._delay = False, {}, {}
+        self._refuses = False
+        self._rate = {}
+        self._delay = {}
         self._cuts.clear()
         self.release()
 
@@ -210,7 +213,9 @@ class FaultProxy:
 
     async def _take_in(self, connection: _Connection, way: Way) -> None:
         """Read one direction of a connection to its end, within the limit on bytes in flight."""
-        reader, flight, data = connection.readers[way], connection.flights[way], b"?"
+        reader = connection.readers[way]
+        flight = connection.flights[way]
+        data = b"?"
         try:
             while data:
                 await self.until(lambda: self._flow[way] is not _Flow.HOLD and self._has_room(flight, way))
@@ -227,7 +232,8 @@ class FaultProxy:
 
     async def _bring(self, connection: _Connection, way: Way) -> None:
         """Forward each part when it is due, and propagate the end of the stream."""
-        writer, flight = connection.writers[way], connection.flights[way]
+        writer = connection.writers[way]
+        flight = connection.flights[way]
         try:
             while not connection.is_closed:
                 due, data = await flight.parts.get()

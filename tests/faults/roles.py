@@ -177,7 +177,8 @@ class SeededTrainer(TrainerProcess):
     async def load(self, order: Load) -> Loaded:
         """Report the same model at every site, with `data.max_examples` examples."""
         data = json.loads(order.config_json)["data"]
-        self._num_examples, self._has_test_file = int(data["max_examples"]), bool(data.get("test"))
+        self._num_examples = int(data["max_examples"])
+        self._has_test_file = bool(data.get("test"))
         return Loaded(
             base_model_digest=BASE_MODEL,
             modules=tuple((m.name, m.out_features, m.in_features) for m in SPEC.modules),

@@ -69,7 +69,8 @@ class WideClient:
         return await SliceCache(self.folder / "slices", self.rpc, self.retrier).fetch(task.adapter)
 
     async def send(self, task: Task, update: bytes) -> Blob:
-        path, blob = self.folder / "update.safetensors", Blob(digest_of(update), len(update))
+        path = self.folder / "update.safetensors"
+        blob = Blob(digest_of(update), len(update))
         path.write_bytes(update)
         await uploads.send(uploads.Upload(path, blob, task.lease_token), self.rpc, self.retrier)
         return blob

@@ -67,7 +67,8 @@ def test_keys_are_repeated_where_flash_attention_cannot_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capability: Any, dtype: Any, key_heads: int
 ) -> None:
     model = load_model(ModelConfig(path=str(tiny_llama(tmp_path)), dtype=dtype), LLAMA_ORDER)
-    attention, heads = torch.nn.functional.scaled_dot_product_attention, set()
+    attention = torch.nn.functional.scaled_dot_product_attention
+    heads = set()
 
     def recording(query: Any, key: Any, *more: Any, **named: Any) -> Any:
         heads.add(key.shape[1])
@@ -92,7 +93,8 @@ def test_a_model_trains_in_tf32_and_without_a_triton_that_fails(
     model = load_model(ModelConfig(path=str(tiny_llama(tmp_path))), LLAMA_ORDER)
     collator = model.task.prepare(tmp_path, model.base, (), DataConfig()).collator
     assert not chunked_logprob._TRITON_AVAILABLE
-    precisions, examples = set(), [{"input_ids": [5, 6, 7], "labels": [5, 6, 7]}] * 4
+    precisions = set()
+    examples = [{"input_ids": [5, 6, 7], "labels": [5, 6, 7]}] * 4
     train(
         model,
         examples,

@@ -47,7 +47,8 @@ async def test_training_on_cuda_improves_the_slice(tmp_path: Path) -> None:
             tuple(ModuleShape(*module) for module in loaded.modules),
             tuple(TensorShape(*tensor) for tensor in loaded.tensors),
         )
-        start, update = tmp_path / "slice", tmp_path / "update"
+        start = tmp_path / "slice"
+        update = tmp_path / "update"
         start.write_bytes(encode(initial_adapter(spec, 8, 0)))
         steps: list[ProgressMade] = []
         await trainer.train(Train(str(start), str(update), 8, 1.0, "float32", PLAN), steps.append)

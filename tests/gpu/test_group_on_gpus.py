@@ -59,7 +59,8 @@ async def adapted(
         loaded = await trainer.load(Load(settings(folder, launch).model_dump_json(), order))
         assert loaded.device.startswith("cuda")
         spec = AdapterSpec(tuple(ModuleShape(*module) for module in loaded.modules), ())
-        start, update = folder / "slice", folder / "update"
+        start = folder / "slice"
+        update = folder / "update"
         await asyncio.to_thread(start.write_bytes, encode(random_adapter(spec, RANK)))
         await trainer.train(Train(str(start), str(update), RANK, 1.0, "float32", PLAN), lambda _: None)
         measured = await trainer.evaluate(Evaluate(str(start), RANK, 1.0, "float32"), lambda _: None)

@@ -84,7 +84,8 @@ async def test_an_out_of_memory_costs_one_measurement(model: Path) -> None:
 def test_the_command_proposes_a_rank_for_this_gpu(
     model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    federation, worker = tmp_path / "federation.toml", tmp_path / "worker.toml"
+    federation = tmp_path / "federation.toml"
+    worker = tmp_path / "worker.toml"
     asked = settings_of(
         tmp_path / "coordinator",
         model__task="feature-classification",

@@ -35,7 +35,10 @@ SERVICES: tuple[ServiceDescriptor, ...] = tuple(
 )
 METHODS: tuple[MethodDescriptor, ...] = tuple(method for service in SERVICES for method in service.methods)
 
-WORKER, OBSERVER, OPERATOR, JOIN = "worker", "observer", "operator", "join"
+WORKER = "worker"
+OBSERVER = "observer"
+OPERATOR = "operator"
+JOIN = "join"
 # An independent, hand-written copy of the access table. The coordinator's table must agree with it.
 MAY_CALL: Mapping[str, set[str]] = {
     "raflora.v1.FederationService": {WORKER},
@@ -88,8 +91,10 @@ class House:
 
 def certificates_in(identities: Identities) -> dict[str, Pem]:
     """Return the credentials of every test identity, by its label."""
-    ada, day = Subject(Role.WORKER, "ada", "ada"), 86_400.0
-    revoked_worker, revoked_operator = identities.worker("gone"), identities.person("mallory", Role.OPERATOR)
+    ada = Subject(Role.WORKER, "ada", "ada")
+    day = 86_400.0
+    revoked_worker = identities.worker("gone")
+    revoked_operator = identities.person("mallory", Role.OPERATOR)
     revoked_token = identities.joining("going")
     identities.registry.revoke_site("gone")
     identities.registry.revoke_site("going")

@@ -211,7 +211,8 @@ async def test_a_backup_starts_over_if_a_blob_is_swept_during_the_copy(
 ) -> None:
     config = config_of(tmp_path, rounds__num_rounds=1)
     expected = await adapter_of(config)
-    real, tries = backup_module._open, []
+    real = backup_module._open
+    tries = []
 
     def once_gone(blobs: FileBlobs, digest: str) -> Path:
         tries.append(digest)

@@ -38,7 +38,8 @@ class Tape:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.calls: list[tuple[str, str]] = []
-        fsync, replace_ = os.fsync, os.replace
+        fsync = os.fsync
+        replace_ = os.replace
 
         def spy_fsync(descriptor: int) -> None:
             fsync(descriptor)
@@ -69,7 +70,9 @@ async def test_a_retry_copies_only_the_missing_blobs(
     config: CoordinatorConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     blobs = FileBlobs(config.state_dir / "blobs")
-    stale, real, copied = blobs.put(b"needed by the first moment only"), backup_module._copy, list[str]()
+    stale = blobs.put(b"needed by the first moment only")
+    real = backup_module._copy
+    copied = list[str]()
     wanted = backup_module._older_adapters
 
     def copy(source: Path, target: Path) -> None:
@@ -129,7 +132,8 @@ async def test_a_restored_folder_is_durable_before_it_is_renamed_into_place(
 async def test_a_restore_that_fails_leaves_nothing_behind_and_the_same_command_works_afterwards(
     config: CoordinatorConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    authority, places = tmp_path / "authority", (tmp_path / "restored", tmp_path / "again")
+    authority = tmp_path / "authority"
+    places = (tmp_path / "restored", tmp_path / "again")
     (authority / "sites").mkdir(parents=True)
     (authority / "ca-key.pem").write_bytes(b"secret")
     back_up(replace(source_of(config), authority=authority), tmp_path / "backup")

@@ -89,7 +89,8 @@ class Site:
         await self.observer.federation.Join(request)
 
     async def begin(self, content: bytes, **changes: Any) -> None:
-        digest, size = changes.get("digest", digest_of(content)), changes.get("size_bytes", len(content))
+        digest = changes.get("digest", digest_of(content))
+        size = changes.get("size_bytes", len(content))
         blob = pb.BlobReference(digest=digest, size_bytes=size)
         who = {key: changes.get(key, value) for key, value in self.me.items()}
         request = pb.BeginUploadRequest(**who, lease_token=self.task.lease_token, blob=blob)

@@ -44,7 +44,8 @@ def test_a_measurement_counts_what_the_coordinator_sends_to_sites_store_and_data
     )
     assert done.returncode == 0, done.stderr
     measured = json.loads(done.stdout)
-    rounds, update_bytes = {each["arm"]: each for each in measured["rounds"]}, measured["update_bytes"]
+    rounds = {each["arm"]: each for each in measured["rounds"]}
+    update_bytes = measured["update_bytes"]
     assert {each["in_bytes"] // update_bytes for each in rounds.values()} == {4}
     # Four slices go to the sites. Four updates and the next adapter, which equals its slice here, go to the store.
     sent = {arm: each["out_bytes"] // update_bytes for arm, each in rounds.items()}

@@ -148,7 +148,8 @@ async def test_a_round_reports_federated_per_rank_and_central_scores(
         crew[1].accuracies = {1: 0.25}
         await play_round(crew)
         status = await observer.see()
-        last, clients = status.last_round, (await observer.status.ListClients(pb.ListClientsRequest())).clients
+        last = status.last_round
+        clients = (await observer.status.ListClients(pb.ListClientsRequest())).clients
     # ada 10 examples at 0.25, bob 20 and cem 30 at 0.5
     assert last.accuracy == last.federated_metrics["accuracy"] == pytest.approx((10 * 0.25 + 50 * 0.5) / 60)
     assert last.eval_loss == pytest.approx((10 * 2 + 50 * 4) / 60)

@@ -24,9 +24,11 @@ from raflora.worker.agent.messages import JoinDetails, RankProfile, Task
 
 pytestmark = pytest.mark.search
 
-RANK, ROUNDS = 8, 6
+RANK = 8
+ROUNDS = 6
 SITES = {"ada": (8, 32), "bob": (4, 32), "eve": (8, 4)}  # rank, records
-BROKEN, HONEST = "eve", ("ada", "bob")
+BROKEN = "eve"
+HONEST = ("ada", "bob")
 
 
 @dataclass
@@ -125,7 +127,8 @@ async def test_the_result_is_as_good_as_without_the_broken_site(tmp_path: Path) 
     async with serving(config) as address, observing(address) as observer:
         await take_part(address, SITES)
         status = await observer.finished()
-        rounds, found = await rounds_of(observer), await accuracy_of(observer)
+        rounds = await rounds_of(observer)
+        found = await accuracy_of(observer)
     assert found > max(without - 0.02, 0.6)  # untrained: 0.4
     (warning,) = clippings_in(status)
     assert warning.startswith(f"an update of {BROKEN} was clipped in round {ROUNDS}: it changed ranks 1-4 ")
@@ -146,7 +149,8 @@ async def test_without_max_change_the_broken_site_ruins_the_first_round(tmp_path
 
 async def test_a_restart_of_the_coordinator_does_not_change_clipping(tmp_path: Path) -> None:
     """The typical update size is stored in the journal."""
-    at_once, in_two = federation(tmp_path / "at-once", SITES), federation(tmp_path / "in-two", SITES)
+    at_once = federation(tmp_path / "at-once", SITES)
+    in_two = federation(tmp_path / "in-two", SITES)
     async with serving(at_once) as address, observing(address) as observer:
         await take_part(address, SITES)
         await observer.finished()

@@ -89,7 +89,8 @@ async def test_an_upload_in_planes_counts_plain_bytes_and_resumes_at_their_offse
         blob = Blob(digest_of(content), len(content))
         await ada.rpc.begin_upload(task.lease_token, blob)
         half = len(content) // 4 * 2
-        first, second = encode(content[:half], 2), encode(content[half:], 2)
+        first = encode(content[:half], 2)
+        second = encode(content[half:], 2)
         assert first
         assert second
         assert await sent(observer.federation, blob.digest, 0, pb.UploadAdapterRequest(planes=first)) == half
@@ -106,7 +107,8 @@ async def test_a_decompression_bomb_is_refused_and_earlier_bytes_are_kept(addres
         blob = Blob(digest_of(content), len(content))
         await ada.rpc.begin_upload(task.lease_token, blob)
         bomb = struct.pack("<BI", 2, 1 << 30)
-        plain, bad = pb.UploadAdapterRequest(data=content[:10]), pb.UploadAdapterRequest(planes=bomb)
+        plain = pb.UploadAdapterRequest(data=content[:10])
+        bad = pb.UploadAdapterRequest(planes=bomb)
         with pytest.raises(
             grpc.aio.AioRpcError, match="client 'ada': invalid byte planes in a chunk: 1073741824 bytes"
         ) as refused:

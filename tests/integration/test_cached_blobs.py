@@ -46,7 +46,9 @@ def test_a_refused_delete_blocks_no_upload_and_is_retried_later(
 
 def test_a_response_during_the_backoff_ends_the_backoff(shelf: Shelf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bucket, "REST_SECONDS", 60.0)
-    store, is_asked, answers = Bucket(URL), threading.Event(), threading.Event()
+    store = Bucket(URL)
+    is_asked = threading.Event()
+    answers = threading.Event()
     store.create("slow", b"an answer")
 
     def fault(_: str, path: str) -> str:
@@ -102,8 +104,10 @@ def test_a_former_leader_deletes_no_blob_of_its_successor(tmp_path: Path, shelf:
 
 
 def test_a_blob_that_a_site_uploaded_and_a_sweep_deleted_is_stored_again(tmp_path: Path, shelf: Shelf) -> None:
-    blobs, content = CachedBlobs(tmp_path / "blobs", Bucket(URL), Owner("digits", "here"), ""), b"an update"
-    delivery, update = blobs.expect_delivery(digest_of(content), len(content)), tmp_path / "update"
+    blobs = CachedBlobs(tmp_path / "blobs", Bucket(URL), Owner("digits", "here"), "")
+    content = b"an update"
+    delivery = blobs.expect_delivery(digest_of(content), len(content))
+    update = tmp_path / "update"
     update.write_bytes(content)
     put_piece(delivery.addresses(0)[0], Piece(update, 0, len(content)))
     assert delivery.read(0) == content

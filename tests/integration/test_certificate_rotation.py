@@ -21,7 +21,8 @@ SHORT_DAYS = 0.03  # 2,592 s; with the 600 s by which they are backdated a third
 def serial_shown_by(address: str) -> int:
     """Return the serial number of the certificate presented to a new connection. Blocking."""
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     host, _, port = address.rpartition(":")
     with socket.create_connection((host, int(port)), SECONDS) as plain, context.wrap_socket(plain) as secure:
@@ -63,7 +64,8 @@ async def test_replaced_certificate_files_are_used_and_open_connections_survive(
 
 def write_certificate(folder: Path, identities: Identities) -> dict[str, str]:
     """Write a new coordinator certificate and key."""
-    key, subject = new_key(), Subject(Role.COORDINATOR, "coordinator", "coordinator")
+    key = new_key()
+    subject = Subject(Role.COORDINATOR, "coordinator", "coordinator")
     certificate = identities.authority.issue(subject, private_key(key).public_key(), DAY_SECONDS, ("127.0.0.1",))
     (folder / "cert.pem").write_bytes(certificate)
     (folder / "key.pem").write_bytes(key)

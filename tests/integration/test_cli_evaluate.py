@@ -230,7 +230,8 @@ def test_an_evaluation_on_the_cpu_leaves_a_gpu_alone(site: Site, monkeypatch: py
 @pytest.mark.skipif(importlib.util.find_spec("bitsandbytes") is None, reason="needs the extra quantized")
 def test_a_quantized_model_keeps_its_precision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda: False)
-    folder, bits = tiny_llama(tmp_path / "base"), BitsAndBytesConfig(load_in_4bit=True)  # type: ignore[no-untyped-call]
+    folder = tiny_llama(tmp_path / "base")
+    bits = BitsAndBytesConfig(load_in_4bit=True)  # type: ignore[no-untyped-call]
     AutoModelForCausalLM.from_pretrained(folder, quantization_config=bits, device_map="cpu").save_pretrained(folder)
     assert _model_of(Benchmark(folder, "", ("any",)), folder, "cpu").model.is_quantized
 

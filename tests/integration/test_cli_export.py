@@ -39,7 +39,8 @@ def offsets(canned: Canned) -> list[int]:
 def test_the_folder_holds_the_published_adapter_under_pefts_names(
     dtype: WireDtype, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    canned, folder = Canned(), tmp_path / "made" / "adapter"
+    canned = Canned()
+    folder = tmp_path / "made" / "adapter"
     canned.publish(rank=4, dtype=dtype)
     folder.parent.mkdir()
     with serving(canned) as address:
@@ -96,7 +97,8 @@ def test_json_output_includes_the_vllm_command(
     del canned.header.modules_to_save[:]
     bare = replace(adapter_of(4), tensors={})
     canned.adapter = encode(bare)
-    canned.header.digest, canned.header.size_bytes = digest_of(canned.adapter), len(canned.adapter)
+    canned.header.digest = digest_of(canned.adapter)
+    canned.header.size_bytes = len(canned.adapter)
     worker = tmp_path / "worker.toml"
     worker.write_text('[model]\npath = "m"\n[data]\ntrain = "t.csv"\nchat = true\n')
     with serving(canned) as address:
@@ -117,7 +119,8 @@ def test_json_output_includes_the_vllm_command(
 def test_the_given_base_model_name_is_used_in_every_file(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder, again = tmp_path / "adapter", tmp_path / "again"
+    folder = tmp_path / "adapter"
+    again = tmp_path / "again"
     with serving(canned) as address:
         assert export(folder, address, "--model", "org/vit") == 0
     assert "warning" not in capsys.readouterr().out.replace("warning: never evaluated", "")
@@ -133,7 +136,8 @@ def test_the_given_base_model_name_is_used_in_every_file(
 def test_a_local_base_model_path_appears_only_in_the_printed_code(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    base, folder = tmp_path / "models" / "vit", tmp_path / "adapter"
+    base = tmp_path / "models" / "vit"
+    folder = tmp_path / "adapter"
     base.mkdir(parents=True)
     with serving(canned) as address:
         assert export(folder, address, "--model", str(base)) == 0
@@ -146,7 +150,9 @@ def test_a_local_base_model_path_appears_only_in_the_printed_code(
 def test_a_local_base_model_path_does_not_replace_the_hub_id(
     canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    base, folder, again = tmp_path / "base", tmp_path / "adapter", tmp_path / "again"
+    base = tmp_path / "base"
+    folder = tmp_path / "adapter"
+    again = tmp_path / "again"
     base.mkdir()
     with serving(canned) as address:
         assert export(folder, address, "--model", "org/vit") == 0

@@ -324,7 +324,8 @@ def test_the_shapes_of_a_configuration_are_those_of_the_loaded_model(folders: Ma
     name = case.partition(",")[0]
     config = ModelConfig(path=str(folders[name]), device="cpu", offline=True)
     order = order_of(task, *targets, saved=saved, labels=labels)
-    shapes, loaded = shapes_of(config, order), load_model(config, order)
+    shapes = shapes_of(config, order)
+    loaded = load_model(config, order)
     assert shapes.spec == loaded.spec
     own = [p for key, p in loaded.base.named_parameters() if "lora_" not in key and "modules_to_save" not in key]
     assert shapes.base["parameters"] == sum(parameter.numel() for parameter in own)

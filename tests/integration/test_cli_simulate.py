@@ -78,7 +78,8 @@ def test_an_experiment_runs_from_its_file_to_its_report(
     assert {run.key.stage for run in results.runs} == {"same", "tuning", "best"}
     # "best" equals "same": it is shown twice and was run once.
     assert not (out / "runs" / "best").exists()
-    same, best = results.of_stage("same"), results.of_stage("best")
+    same = results.of_stage("same")
+    best = results.of_stage("best")
     assert [row.accuracy for row in same.accuracy] == [row.accuracy for row in best.accuracy]
     assert {row.split for row in same.accuracy} == {"test"}
     # `compare` retries the failed runs, shows the others, and exits with an error.

@@ -39,7 +39,8 @@ def watching(address: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 def test_a_watcher_without_a_terminal_gets_a_line_for_each_change(capsys: pytest.CaptureFixture[str]) -> None:
-    same, later = training(), training()
+    same = training()
+    later = training()
     same.explanation = "1 of 2 updates, quorum 2, deadline in 41 s"  # only the deadline changed
     later.round = 3
     with serving(Canned(watched=[training(), same, later, finished()])) as address:

@@ -127,7 +127,8 @@ async def test_an_update_with_invalid_core_matrices_is_refused_with_its_reason(
     async with serving(config) as address, two_clients(address) as (ada, _):
         task = await ada.fetch_task()
         right = await ada.train(task)
-        wrong, before = encode(change(decode(right, Layout(CORES, RANK), "ada"))), len(entries_of(config))
+        wrong = encode(change(decode(right, Layout(CORES, RANK), "ada")))
+        before = len(entries_of(config))
         with pytest.raises(error, match=message):
             await sent(ada, task, wrong)
         assert len(entries_of(config)) == before, "nothing has changed"

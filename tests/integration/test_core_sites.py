@@ -88,7 +88,8 @@ async def test_an_adapter_trained_on_heterogeneous_gpus_loads_in_stock_peft(tmp_
     write_adapter(model, cores, scaling=2.0)
     untouched = ViTForImageClassification.from_pretrained(base)
     with torch.no_grad():
-        expected, before = model.live.eval()(pixel_values=PIXELS).logits, untouched(pixel_values=PIXELS).logits
+        expected = model.live.eval()(pixel_values=PIXELS).logits
+        before = untouched(pixel_values=PIXELS).logits
         whole, part = (
             PeftModel.from_pretrained(ViTForImageClassification.from_pretrained(base), str(tmp_path / f"rank-{rank}"))
             for rank in (RANK, 2)

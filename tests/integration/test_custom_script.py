@@ -72,11 +72,13 @@ async def test_custom_loops_of_two_ranks_train_one_model(tmp_path: Path, *, core
             for seed, (file, one) in enumerate(zip(files, models, strict=True))
         ]
         (ada, rounds), (bob, _) = await beside(*calls)
-        status, last = await observer.finished(), await last_round(observer)
+        status = await observer.finished()
+        last = await last_round(observer)
     assert rounds == [1, 2]
     assert (status.round, status.best.metric) == (2, "eval_loss")
     assert {one.client_id: one.num_examples for one in last.evaluations} == {"ada": 20, "bob": 20}
-    of_ada, of_bob = adapter_in(ada), adapter_in(bob)
+    of_ada = adapter_in(ada)
+    of_bob = adapter_in(bob)
     for name, lora_A in of_bob.items():
         if "lora_A" in name:  # the result is in both models, each at its rank
             np.testing.assert_array_equal(lora_A, of_ada[name][:2])
@@ -276,7 +278,8 @@ def test_raflora_local_starts_a_script_for_every_site(tmp_path: Path, capsys: py
 
 @pytest.mark.nightly
 def test_two_processes_of_a_site_train_as_one(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    federation, file = tmp_path / "federation.toml", tmp_path / "ada.toml"
+    federation = tmp_path / "federation.toml"
+    file = tmp_path / "ada.toml"
     federation.write_text(to_toml(custom_settings(tmp_path, rounds__min_clients=1)))
     more = f'[trainer]\nscript = "{own_group.__file__}"\narguments = ["{file}"]\n[launch]\nprocesses = 2'
     site_file(tmp_path, "ada", "127.0.0.1:1", 2, more)

@@ -38,7 +38,8 @@ def right_signs(model: Tiny) -> list[float]:
 
 async def test_a_loop_continues_with_personalization_and_reports_the_gain(tmp_path: Path) -> None:
     config = custom_federation(tmp_path, rounds__min_clients=1, rounds__evaluate_every=1, training__local_steps=30)
-    model, at_home = Tiny(), []
+    model = Tiny()
+    at_home = []
 
     def measure() -> dict[str, Any]:
         outcomes = right_signs(model)

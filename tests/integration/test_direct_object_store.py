@@ -123,8 +123,10 @@ async def test_only_the_host_that_the_site_allows_is_contacted(tmp_path: Path, s
 
 async def handed_in(ada: NumpyClient, folder: Path, shelf: Shelf, fault: Fault = lambda *_: "") -> str:
     """Submit an update with the worker's transfer code and return its digest. `fault` is injected into the store."""
-    task, transfers = await ada.fetch_task(), Transfers(ada.rpc, shelf.endpoint)
-    path, content = folder / "update", await ada.train(task)
+    task = await ada.fetch_task()
+    transfers = Transfers(ada.rpc, shelf.endpoint)
+    path = folder / "update"
+    content = await ada.train(task)
     path.write_bytes(content)
     upload = Upload(path, Blob(digest_of(content), len(content)), task.lease_token)
     assert len(content) > 4 * PIECE
@@ -153,7 +155,8 @@ async def test_a_presigned_url_accepts_one_piece_of_the_announced_size_once(
 ) -> None:
     task = await ada.fetch_task()
     content = await ada.train(task)
-    blob, path = Blob(digest_of(content), len(content)), tmp_path / "other"
+    blob = Blob(digest_of(content), len(content))
+    path = tmp_path / "other"
     path.write_bytes(b"?" * (PIECE + 1))
     await ada.rpc.begin_upload(task.lease_token, blob)
     committed, (address, *_), piece_bytes = await ada.rpc.collect(blob)
@@ -201,7 +204,8 @@ async def test_the_rest_of_an_update_goes_through_the_coordinator_if_the_store_f
 async def test_an_update_that_arrived_damaged_in_the_store_is_uploaded_again(
     tmp_path: Path, shelf: Shelf, ada: NumpyClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, damaged = presigned_urls._chunks_of, iter([True])
+    real = presigned_urls._chunks_of
+    damaged = iter([True])
     monkeypatch.setattr(
         presigned_urls,
         "_chunks_of",
@@ -216,7 +220,8 @@ async def test_an_update_sent_partly_through_the_coordinator_is_complete_in_the_
 ) -> None:
     task = await ada.fetch_task()
     content = await ada.train(task)
-    blob, path = Blob(digest_of(content), len(content)), tmp_path / "update"
+    blob = Blob(digest_of(content), len(content))
+    path = tmp_path / "update"
     path.write_bytes(content)
     await ada.rpc.begin_upload(task.lease_token, blob)
     await ada.rpc.collect(blob)
@@ -228,8 +233,11 @@ async def test_an_update_sent_partly_through_the_coordinator_is_complete_in_the_
 
 
 async def test_a_stale_call_does_not_disturb_a_newer_upload(tmp_path: Path, shelf: Shelf, ada: NumpyClient) -> None:
-    task, asked, answers = await ada.fetch_task(), asyncio.Event(), threading.Event()
-    content, loop = await ada.train(task), asyncio.get_running_loop()
+    task = await ada.fetch_task()
+    asked = asyncio.Event()
+    answers = threading.Event()
+    content = await ada.train(task)
+    loop = asyncio.get_running_loop()
     blob = Blob(digest_of(content), len(content))
 
     def slow(method: str, path: str) -> str:

@@ -17,7 +17,8 @@ from raflora.v1 import status_pb2
 from raflora.worker.agent.messages import Task
 
 RANK = 8
-MODULE, TENSOR = SPEC.modules[0].name, SPEC.tensors[0].name
+MODULE = SPEC.modules[0].name
+TENSOR = SPEC.tensors[0].name
 
 
 @dataclass

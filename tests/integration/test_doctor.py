@@ -189,7 +189,8 @@ async def test_a_machine_that_drops_every_packet() -> None:
 
 
 async def test_a_certificate_problem_names_the_side_and_the_cause(identities: Identities, tmp_path: Path) -> None:
-    good, stranger = identities.worker("clinic-a"), Identities(tmp_path / "stranger")
+    good = identities.worker("clinic-a")
+    stranger = Identities(tmp_path / "stranger")
     worker = Subject(Role.WORKER, "clinic-a", "clinic-a")
     cases = {
         "the coordinator's certificate was issued by an untrusted CA": Pem(
@@ -349,7 +350,8 @@ def test_settings_for_a_custom_script_need_no_model_and_no_data(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "site.toml"
-    coordinator, privacy = '[coordinator]\naddress = "127.0.0.1:1"', "[policy.privacy]\nepsilon = 8"
+    coordinator = '[coordinator]\naddress = "127.0.0.1:1"'
+    privacy = "[policy.privacy]\nepsilon = 8"
     file.write_text(f'rank = 4\nstate_dir = "{tmp_path}/state"\n{coordinator}\n{privacy}\n')
     assert main(["doctor", "--config", str(file), "--format", "json"]) == 1
     verdicts = {check["name"]: check["verdict"] for check in json.loads(capsys.readouterr().out)["checks"]}

@@ -34,7 +34,8 @@ def identities(tmp_path: Path) -> Identities:
 
 
 def test_a_certificate_is_checked_against_its_validity_period(identities: Identities, tmp_path: Path) -> None:
-    folder, now = identity(tmp_path / "identity", identities.worker("clinic-a")), time.time()
+    folder = identity(tmp_path / "identity", identities.worker("clinic-a"))
+    now = time.time()
     verdicts = [
         [check.verdict for check in check_identity(folder, now + days * DAY_SECONDS)] for days in (0, 25, 31, -1)
     ]
@@ -61,7 +62,8 @@ def test_a_token_is_read_without_being_used(identities: Identities) -> None:
 
 
 def test_certificate_files_from_a_custom_ca_are_checked(identities: Identities, tmp_path: Path) -> None:
-    folder, now = identity(tmp_path / "identity", identities.worker("clinic-a")), time.time()
+    folder = identity(tmp_path / "identity", identities.worker("clinic-a"))
+    now = time.time()
     for days, verdict in ((0, Verdict.OK), (25, Verdict.WARNING), (31, Verdict.FAILED)):
         assert next(check_certificate_files(folder.tls, now + days * DAY_SECONDS)).verdict is verdict
     missing = Tls(tmp_path / "none.pem")
@@ -169,7 +171,8 @@ def test_offline_a_hub_id_must_be_in_the_cache(tmp_path: Path, monkeypatch: pyte
 
 
 def test_missing_or_empty_data_is_reported(tmp_path: Path) -> None:
-    train, empty = tmp_path / "train.jsonl", tmp_path / "test.csv"
+    train = tmp_path / "train.jsonl"
+    empty = tmp_path / "test.csv"
     train.write_text("{}\n")
     empty.touch()
     good, bad = check_data(DataConfig(train=str(train), test=str(empty)))
@@ -201,7 +204,8 @@ def test_missing_or_empty_data_is_reported(tmp_path: Path) -> None:
 def test_a_file_without_the_named_columns_lists_those_it_has(
     header: str, named: dict[str, str], verdict: Verdict, said: str, tmp_path: Path
 ) -> None:
-    table, lines = tmp_path / "train.csv", tmp_path / "train.jsonl"
+    table = tmp_path / "train.csv"
+    lines = tmp_path / "train.jsonl"
     table.write_text(f"{header}\nfine,5\n")
     lines.write_text(json.dumps(dict.fromkeys(header.split(","), "x")) + "\n")
     semicolons = tmp_path / "semicolons.csv"

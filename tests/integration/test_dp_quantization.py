@@ -120,7 +120,8 @@ def test_a_custom_trainer_with_an_8_bit_model_is_rejected(bert: Path, tmp_path: 
 
 
 def test_the_probe_does_not_try_8_bits(bert: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    federation, worker = tmp_path / "federation.toml", tmp_path / "worker.toml"
+    federation = tmp_path / "federation.toml"
+    worker = tmp_path / "worker.toml"
     federation.write_text(to_toml(settings_of(tmp_path / "coordinator", adapter__target_modules=["query"])))
     write_site(worker, private_site(tmp_path, bert, gradient_checkpointing=False))
     nothing_fits = ["--memory-share", "0.0001", "--steps", "3", "--format", "json"]

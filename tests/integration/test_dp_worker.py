@@ -71,7 +71,9 @@ async def test_without_its_ledger_a_worker_does_not_begin_a_new_one(site: Site) 
 
 async def test_heartbeats_do_not_reveal_the_number_of_records(site: Site) -> None:
     task = of_two(1)
-    task.plan.local_steps, task.plan.local_epochs, task.plan.batch_size = 0, 1.0, 1
+    task.plan.local_steps = 0
+    task.plan.local_epochs = 1.0
+    task.plan.batch_size = 1
     site.script.tasks = [task]
     await site.work(POLICY)
     assert site.coordinator.updates

@@ -45,7 +45,8 @@ from raflora.worker.config import CoordinatorAddress
 
 async def test_a_token_for_one_worker_enrolls_one_key_under_the_sites_name(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
-        token, key = house.identities.joining("clinic-a"), new_key()
+        token = house.identities.joining("clinic-a")
+        key = new_key()
         worker = await house.enrol(token, key, "gpu1")
         assert name_of(worker) == "clinic-a"
         assert (await house.shake_hands(worker)).federation == "digits"
@@ -55,7 +56,8 @@ async def test_a_token_for_one_worker_enrolls_one_key_under_the_sites_name(tmp_p
 
 async def test_a_token_for_three_workers_enrolls_three_keys(tmp_path: Path) -> None:
     async with a_house(tmp_path) as house:
-        token, first = house.identities.joining("clinic-b", workers=3), new_key()
+        token = house.identities.joining("clinic-b", workers=3)
+        first = new_key()
         assert name_of(await house.enrol(token, first, "gpu1")) == "clinic-b.gpu1"
         assert await refused(house.enrol(token, new_key(), "gpu1")) == "identity_conflict"
         assert await refused(house.enrol(token, new_key(), "")) == "invalid_request"
@@ -82,7 +84,8 @@ async def test_concurrent_enrollments_do_not_exceed_the_tokens_limit(tmp_path: P
 async def test_a_used_token_is_still_used_after_a_restart(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
     config = config_of(tmp_path / "federation", server__identity=identities.settings())
-    token, key = identities.joining("clinic-a"), new_key()
+    token = identities.joining("clinic-a")
+    key = new_key()
     async with serving(config) as address:
         worker = await House(address, identities, config).enrol(token, key)
     async with serving(config) as address:
@@ -168,7 +171,8 @@ async def test_a_certificate_is_renewed_only_for_its_own_key(tmp_path: Path) -> 
         clock.at += 300.0  # less than the backdating of certificates, because TLS uses the real clock
         fresh = await house.renew(worker, request_of(key))
         assert worker.certificate is not None
-        before, after = read_certificate(worker.certificate), read_certificate(fresh)
+        before = read_certificate(worker.certificate)
+        after = read_certificate(fresh)
         assert (after.subject, after.key_digest) == (before.subject, before.key_digest)
         await house.shake_hands(replace(worker, certificate=fresh))
 
@@ -343,7 +347,8 @@ class Endless(status_pb2_grpc.StatusServiceServicer):
 
 
 async def test_a_revocation_ends_a_download_that_nobody_reads(tmp_path: Path) -> None:
-    identities, endless = Identities(tmp_path / "authority"), Endless()  # type: ignore[abstract]
+    identities = Identities(tmp_path / "authority")
+    endless = Endless()  # type: ignore[abstract]
     security = security_of(ServerConfig.model_validate({"identity": identities.settings()}))
     assert security.gate is not None
     assert security.tls_credentials is not None

@@ -84,7 +84,8 @@ async def test_an_evaluator_without_a_rank_gets_the_full_adapter(site: Site) -> 
 
 
 async def test_evaluation_options_reach_the_trainer_only_within_the_policy(site: Site) -> None:
-    long, short = evaluate(1), evaluate(2)
+    long = evaluate(1)
+    short = evaluate(2)
     for task, tokens in ((long, 300), (short, 200)):
         task.evaluation.CopyFrom(pb.EvaluationPlan(method="generation", max_new_tokens=tokens, match="last-number"))
     unknown = evaluate(3)

@@ -26,7 +26,9 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
-OPERATOR, JSON, WIDTH = ("--identity", "fed/operator"), ("--format", "json"), 192
+OPERATOR = ("--identity", "fed/operator")
+JSON = ("--format", "json")
+WIDTH = 192
 
 
 @pytest.fixture
@@ -54,7 +56,8 @@ async def founded(run, flags=(), settings=()):
 async def joined(run, name, settings=()):
     """Join with 60 patients of two records. Their labels are random, so a model can only learn them by heart."""
     token = (await run("site", "add", name, "--folder", "fed")).splitlines()[0]
-    generator, data = np.random.default_rng(list(name.encode())), Path(f"{name}.jsonl").absolute()
+    generator = np.random.default_rng(list(name.encode()))
+    data = Path(f"{name}.jsonl").absolute()
     patients = [(generator.normal(size=WIDTH), "ab"[generator.integers(2)]) for _ in range(60)]
     rows = (
         {"features": (own + generator.normal(0, 0.1, WIDTH)).tolist(), "label": label, "patient_id": f"{n:03}"}
@@ -175,10 +178,12 @@ async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_ope
 
 @pytest.mark.nightly
 async def test_an_opt_out_counts_from_the_next_round_and_a_finished_federation_can_be_tested(run):
-    config, listed = await founded(run, settings=["rounds.num_rounds=1"]), Path("opt-outs.txt").absolute()
+    config = await founded(run, settings=["rounds.num_rounds=1"])
+    listed = Path("opt-outs.txt").absolute()
     listed.write_text("")
     async with serving(config):
-        a, b = await joined(run, "a", [f'data.opt_out="{listed}"']), await joined(run, "b")
+        a = await joined(run, "a", [f'data.opt_out="{listed}"'])
+        b = await joined(run, "b")
         working = asyncio.create_task(work(a))
         while not json.loads(await run("clients", *OPERATOR, *JSON))["clients"]:
             assert not working.done()

@@ -127,7 +127,8 @@ def test_the_printed_code_reproduces_the_federations_logits(name: str, form: str
 def test_truncating_or_removing_the_adapter_changes_the_logits(name: str, made: Made) -> None:
     """Control: without these differences, the test above could not fail."""
     model = made.models[name]
-    whole, cut = model.logits(), model.logits(CUT)
+    whole = model.logits()
+    cut = model.logits(CUT)
     none = replace(model, adapter=model.without_update()).logits()
     assert np.abs(whole - cut).max() > 0.01
     assert np.abs(cut - none).max() > 0.01
@@ -252,7 +253,8 @@ def test_a_quantized_base_is_refused(made: Made, tmp_path: Path, capsys: pytest.
 
 
 def test_an_adapter_can_overwrite_a_merged_model(made: Made, tmp_path: Path) -> None:
-    folder, source = tmp_path / "model", made.folders["llama", "adapter"]
+    folder = tmp_path / "model"
+    source = made.folders["llama", "adapter"]
     export(folder, "--from", source, "--merged", "--model", made.models["llama"].base)
     (folder / "mine.txt").write_text("mine")
     export(folder, "--from", source, "--overwrite")
@@ -265,7 +267,8 @@ def test_an_adapter_can_overwrite_a_merged_model(made: Made, tmp_path: Path) -> 
 def test_shards_are_written_and_replaced_by_one_file(
     made: Made, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    model, folder = made.models["llama"], tmp_path / "merged"
+    model = made.models["llama"]
+    folder = tmp_path / "merged"
     flags = ("--from", made.folders["llama", "adapter"], "--merged", "--model", model.base)
     with monkeypatch.context() as patched:
         patched.setattr(merge, "MAX_SHARD_SIZE", "40KB")
@@ -296,7 +299,8 @@ def test_a_layer_that_shares_its_weights_is_not_merged_into(tmp_path: Path) -> N
 
 
 def test_merging_does_not_use_the_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    base, into = tmp_path / "base", tmp_path / "merged"
+    base = tmp_path / "base"
+    into = tmp_path / "merged"
     config = LlamaConfig(
         vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2
     )  # fmt: skip
@@ -312,7 +316,8 @@ def test_merging_does_not_use_the_gpu(tmp_path: Path, monkeypatch: pytest.Monkey
 
 
 def test_a_merged_model_that_loads_as_another_one_is_refused(tmp_path: Path) -> None:
-    base, into = tmp_path / "base", tmp_path / "merged"
+    base = tmp_path / "base"
+    into = tmp_path / "merged"
     config = LlamaConfig(
         vocab_size=16, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2
     )  # fmt: skip

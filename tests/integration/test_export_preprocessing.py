@@ -27,7 +27,8 @@ from raflora.worker.config import WorkerConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 Record = Mapping[str, Any]
-WORDS, TAGS = ("good", "bad", "film", "book", "very", "not", "a", "the"), ("O", "B-THING", "I-THING")
+WORDS = ("good", "bad", "film", "book", "very", "not", "a", "the")
+TAGS = ("O", "B-THING", "I-THING")
 ANSWERS = {"prompt_column": "question", "response_column": "answer"}
 
 
@@ -62,7 +63,8 @@ def tag_losses(code: Mapping[str, Any], record: Record) -> torch.Tensor:
 
 
 def answer_losses(code: Mapping[str, Any], record: Record) -> torch.Tensor:
-    tokenizer, prompt = code["tokenizer"], code["encode"](record["question"])["input_ids"][0]
+    tokenizer = code["tokenizer"]
+    prompt = code["encode"](record["question"])["input_ids"][0]
     answer = torch.tensor([*tokenizer(record["answer"], add_special_tokens=False)["input_ids"], tokenizer.eos_token_id])
     logits = code["model"](input_ids=torch.cat([prompt, answer])[None]).logits[0]
     return cross_entropy(logits[len(prompt) - 1 : -1], answer, reduction="none")
@@ -83,7 +85,9 @@ def language(data: Mapping[str, Any], recorded: Mapping[str, Any]) -> Case:
     return Case("causal-lm", tiny_llama, lambda _: word_problems(40), answer_losses, {**ANSWERS, **data}, recorded)
 
 
-SHORT, SMALL, TEMPLATE = {"max_length": 8}, {"image_size": 42}, {"prompt_template": "Q: {prompt}\nA: "}
+SHORT = {"max_length": 8}
+SMALL = {"image_size": 42}
+TEMPLATE = {"prompt_template": "Q: {prompt}\nA: "}
 CASES = {
     "texts": Case("sequence-classification", save_bert, texts, class_losses, SHORT, SHORT, ("no", "yes")),
     "entities": Case("token-classification", save_bert, texts, tag_losses, SHORT, SHORT, TAGS),
@@ -137,7 +141,8 @@ def exported(capsys: pytest.CaptureFixture[str], *arguments: object) -> list[str
 async def test_an_export_reproduces_the_reported_loss(
     name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    case, base = CASES[name], ("--model", tmp_path / "model")
+    case = CASES[name]
+    base = ("--model", tmp_path / "model")
     async with serving(prepared(tmp_path, case, 1)) as address, observing(address) as observer:
         uncalibrated = {"may_send_calibration": False}  # the reported loss is that without a temperature
         await work(site(tmp_path, "ada", address, case.data, policy=uncalibrated))

@@ -39,7 +39,8 @@ def push(folder: Path, *flags: str, **environment: str) -> subprocess.CompletedP
 @pytest.mark.nightly
 @pytest.mark.parametrize("private", [True, False])
 def test_the_folder_reaches_the_hub_and_nothing_else_does(private: bool, tmp_path: Path) -> None:
-    folder, hub = tmp_path / "adapter", CannedHub()
+    folder = tmp_path / "adapter"
+    hub = CannedHub()
     folder.mkdir()
     (folder / "patients.csv").write_text("secret")
     with serving_hub(hub) as address:

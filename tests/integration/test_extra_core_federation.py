@@ -125,7 +125,8 @@ async def test_an_update_that_does_not_fit_the_round_is_refused_with_its_reason(
     async with serving(config) as address, two_clients(address) as (ada, _):
         task = await ada.fetch_task()
         right = await ada.train(task)
-        wrong, before = encode(change(decode(right, Layout(UPDATES, 2), "ada"))), len(entries_of(config))
+        wrong = encode(change(decode(right, Layout(UPDATES, 2), "ada")))
+        before = len(entries_of(config))
         with pytest.raises(error, match=message):
             await sent(ada, task, wrong)
         assert len(entries_of(config)) == before, "nothing has changed"

@@ -348,7 +348,8 @@ async def _play_with(address: str, acknowledged: list[str]) -> None:
 async def test_a_broken_disk_ends_the_process_with_a_status_and_health_says_so_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    serving_, not_serving = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+    serving_ = health_pb2.HealthCheckResponse.SERVING
+    not_serving = health_pb2.HealthCheckResponse.NOT_SERVING
     settings = settings_of(tmp_path, rounds__num_rounds=1, rounds__min_clients=2)
     monkeypatch.setenv(FAILPOINTS_VARIABLE, "fail@part.writing=EIO")
     process = CoordinatorProcess(tmp_path, settings)

@@ -95,7 +95,8 @@ async def test_a_poll_that_is_still_waiting_takes_no_task_from_the_successor_of_
 
 async def test_a_copied_state_folder_ends_the_older_worker_and_the_newer_one_finishes(tmp_path: Path) -> None:
     config = tiny_federation(tmp_path, rounds__lease_ttl_seconds=5)
-    older, newer = tmp_path / "older", tmp_path / "newer"
+    older = tmp_path / "older"
+    newer = tmp_path / "newer"
     mishap(older, "wait_for_stop")
     with capture_logs() as logs:
         async with serving(config) as address, observing(address) as observer:

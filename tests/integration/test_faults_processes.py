@@ -47,7 +47,8 @@ def signalled(process: CoordinatorProcess, kind: signal.Signals) -> None:
 
 
 async def test_a_worker_killed_in_training_is_restarted_and_the_same_round_completes(tmp_path: Path) -> None:
-    config, folder = tiny_federation(tmp_path, rounds__lease_ttl_seconds=5), tmp_path / "ada"
+    config = tiny_federation(tmp_path, rounds__lease_ttl_seconds=5)
+    folder = tmp_path / "ada"
     mishap(folder, "wait_for_stop")
     async with serving(config) as address, observing(address) as observer:
         with worker_process(address, folder, "ada") as first:
@@ -70,7 +71,8 @@ async def until_training(observer: Any) -> None:
 
 
 async def test_a_trainer_killed_in_training_costs_its_task_and_the_same_round_completes(tmp_path: Path) -> None:
-    config, folder = tiny_federation(tmp_path), tmp_path / "ada"
+    config = tiny_federation(tmp_path)
+    folder = tmp_path / "ada"
     mishap(folder, "crash")
     async with serving(config) as address, observing(address) as observer:
         with worker_process(address, folder, "ada") as agent:
@@ -144,7 +146,8 @@ async def test_a_coordinator_that_slept_while_another_took_its_journal_records_n
     journal = f"sqlite:///{tmp_path / 'shared.sqlite'}"
     old = start(store__journal=journal)
     async with clients_of(old.wait_until_listening(), RANKS) as (ada, bob, _):
-        ada_task, bob_task = await ada.fetch_task(), await bob.fetch_task()
+        ada_task = await ada.fetch_task()
+        bob_task = await bob.fetch_task()
         content = await ada.train(ada_task)
         await ada.upload(ada_task, content)
         bobs = await bob.train(bob_task)

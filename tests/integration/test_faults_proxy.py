@@ -49,7 +49,8 @@ class Caller:
     """The client side of a connection."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
 
     @classmethod
     async def to(cls, line: FaultProxy) -> "Caller":

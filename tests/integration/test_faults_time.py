@@ -28,7 +28,9 @@ from raflora.worker.agent.messages import Outcome, Progress, Task
 pytestmark = pytest.mark.search
 
 RANKS = {"ada": 2, "bob": 4, "cem": 8}
-LEASE_SECONDS, DEADLINE_SECONDS, HOUR = 90.0, 36_000.0, 3600.0
+LEASE_SECONDS = 90.0
+DEADLINE_SECONDS = 36_000.0
+HOUR = 3600.0
 SHORTEST_LEASE_SECONDS = 1.0
 
 
@@ -237,7 +239,8 @@ async def test_a_wall_clock_that_jumps_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, jump: float
 ) -> None:
     """The jump affects both sides, which share this process. Leases and deadlines use durations, not dates."""
-    real, config = time.time, config_of(tmp_path)
+    real = time.time
+    config = config_of(tmp_path)
     async with serving(config) as address, observing(address) as observer, clients_of(address, RANKS) as clients:
         tasks = [await client.fetch_task() for client in clients]
         before = await observer.see()

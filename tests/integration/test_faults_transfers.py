@@ -98,7 +98,8 @@ async def test_an_upload_cut_at_each_chunk_boundary_goes_on_at_the_durable_offse
         await ada.join()
         task = await ada.task()
         for number, cut in enumerate(BOUNDARIES):
-            line.cut_uploads, line.uploaded_bytes = [cut], 0
+            line.cut_uploads = [cut]
+            line.uploaded_bytes = 0
             blob = await ada.send(task, content(number))
             assert line.cut_uploads == []
             again = line.uploaded_bytes - len(CONTENT)
@@ -117,7 +118,8 @@ async def test_an_upload_over_a_line_that_is_reset_at_random_bytes_arrives(tmp_p
         await ada.join()
         task = await ada.task()
         sending = asyncio.create_task(accepted(ada, task, content(1)))
-        before, resets = line.sent[Way.UP], 4
+        before = line.sent[Way.UP]
+        resets = 4
         for number in range(1, resets + 1):
             line.cut_after(Way.UP, chance.randrange(1000, CHUNK_BYTES))
             await line.until(lambda number=number: line.connections > number)

@@ -34,7 +34,8 @@ def assert_is_raflora(published: Adapter, previous: Adapter, clients: Sequence[N
             )
             for client, update in zip(clients, updates, strict=True)
         ]
-        before, found = previous.modules[module.name], published.modules[module.name]
+        before = previous.modules[module.name]
+        found = published.modules[module.name]
         dense = raflora(trained, before.lora_B.astype(float), before.lora_A.astype(float))
         np.testing.assert_allclose(found.lora_B @ found.lora_A, truncated(dense, published.rank), atol=2e-6)
     weights = [client.num_examples for client in clients]

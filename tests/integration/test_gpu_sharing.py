@@ -114,7 +114,8 @@ async def test_a_near_deadline_goes_first_and_the_device_holder_is_reported(site
 
 async def test_a_killed_worker_frees_the_device_as_soon_as_its_trainer_is_gone(sites: dict[str, Site]) -> None:
     lungs, eyes, _ = sites.values()
-    lungs.script.tasks, eyes.script.tasks = [train()], [train()]
+    lungs.script.tasks = [train()]
+    eyes.script.tasks = [train()]
     lungs.mishaps("hang")
     lungs.state_dir.mkdir()
     agent = await asyncio.create_subprocess_exec(

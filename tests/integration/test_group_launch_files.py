@@ -20,7 +20,8 @@ from raflora.worker.distributed.accelerate_file import apply_launch_options
 pytestmark = [pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(600)]
 
 TWO = {"num_processes": 2, "num_machines": 1, "machine_rank": 0}
-LAYERS, BASE = 2, 41_120  # of the tiny Llama: layers, and frozen weights
+LAYERS = 2
+BASE = 41_120  # of the tiny Llama: layers, and frozen weights
 
 
 @pytest.fixture(autouse=True)

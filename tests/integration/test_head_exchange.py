@@ -97,7 +97,8 @@ def sent_by(folder: Path, name: str) -> list[Mapping[str, Any]]:
 async def test_the_head_is_frozen_for_an_older_worker_and_recomputed_for_a_late_joiner(tmp_path: Path) -> None:
     config = federation(tmp_path)
     async with serving(config) as address, observing(address) as observer:
-        ada, old = await offering(address, "ada"), NumpyClient(address, "old", 8)
+        ada = await offering(address, "ada")
+        old = NumpyClient(address, "old", 8)
         await old.join()
         during = await observer.see()
         await send(ada, await ada.fetch_task())
@@ -107,7 +108,8 @@ async def test_the_head_is_frozen_for_an_older_worker_and_recomputed_for_a_late_
         await ada.do(await ada.fetch_task())
         await send(bob, await bob.fetch_task())
         await bob.fetch_task()
-        between, (header, published) = await observer.see(), await observer.fetch()
+        between = await observer.see()
+        (header, published) = await observer.fetch()
         await asyncio.gather(*(client.work() for client in (ada, bob, old)))
         await asyncio.gather(*(client.rpc.close() for client in (ada, bob, old)))
 
@@ -148,14 +150,16 @@ async def test_a_rollback_keeps_a_late_joiner_in_the_head(tmp_path: Path) -> Non
 async def test_bad_statistics_are_refused_and_too_few_records_leave_the_head_to_training(tmp_path: Path) -> None:
     async with serving(federation(tmp_path, rounds__min_clients=1)) as address, observing(address) as observer:
         ada = await offering(address, "ada")
-        task, good = await ada.fetch_task(), statistics_of("ada", WIDE)
+        task = await ada.fetch_task()
+        good = statistics_of("ada", WIDE)
         with pytest.raises(WrongSize, match="'ada': 3 bytes were announced, but a file of head statistics"):
             await ada.upload(task, b"abc")
         with pytest.raises(OutOfBounds, match="client 'ada', head statistics: counts adds up to 80"):
             await send(ada, task, good + good)
         first = np.array([1.0, 0.0, 0.0])
         await send(ada, task, replace(good, counts=good.counts * first, sums=good.sums * first[:, None]))
-        training, status = await ada.fetch_task(), await observer.see()
+        training = await ada.fetch_task()
+        status = await observer.see()
         await ada.rpc.close()
     assert (training.round, training.plan.freezes_head) == (1, False)
     assert "instead of computed, because the statistics cover only 19 of 40 records" in status.head
@@ -175,7 +179,8 @@ async def first_slice(config: CoordinatorConfig) -> bytes:
 
 
 async def test_a_restart_after_any_event_of_the_exchange_gives_the_same_bytes(tmp_path: Path) -> None:
-    config, crashed = federation(tmp_path / "undisturbed"), []
+    config = federation(tmp_path / "undisturbed")
+    crashed = []
 
     def copy_state(step: str) -> None:
         if step == "events.adopted":

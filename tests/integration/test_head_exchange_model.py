@@ -72,7 +72,8 @@ def pooled_statistics(model: Path, head: dict[str, np.ndarray]) -> HeadStatistic
     ids=["single", "sharded"],
 )
 async def test_the_published_head_is_that_of_the_pooled_records(launch: LaunchConfig, tmp_path: Path) -> None:
-    model, order = save_distilbert(tmp_path / "model"), DISTILBERT_ORDER
+    model = save_distilbert(tmp_path / "model")
+    order = DISTILBERT_ORDER
     layers = {"target_modules": order.target_modules, "modules_to_save": order.modules_to_save}
     config = config_of(
         tmp_path / "coordinator",

@@ -188,7 +188,8 @@ def test_a_trainer_whose_download_is_blocked_names_the_host(monkeypatch: pytest.
 def test_a_cached_model_needs_the_hub_only_where_its_library_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commit, repository = "a" * 40, tmp_path / "hub" / "models--lab--tiny"
+    commit = "a" * 40
+    repository = tmp_path / "hub" / "models--lab--tiny"
     for name, content in (("refs/main", commit), (f"snapshots/{commit}/config.json", "{}")):
         (repository / name).parent.mkdir(parents=True)
         (repository / name).write_text(content)
@@ -228,7 +229,9 @@ def test_a_site_behind_a_proxy_without_the_hub_joins_and_trains(
 ) -> None:
     from tiny_models import save_distilbert  # noqa: PLC0415 - imports torch
 
-    model, port, public = str(save_distilbert(tmp_path / "model")), free_port(), free_port()
+    model = str(save_distilbert(tmp_path / "model"))
+    port = free_port()
+    public = free_port()
     backend = f"127.0.0.1:{port}"
     assert main(["init", "fed", "--name", HOST, "--port", str(port), "--model", model, "--labels", "no,yes"]) == 0
     address = f"{HOST}:{public}"

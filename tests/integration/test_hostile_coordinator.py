@@ -239,7 +239,8 @@ async def test_error_messages_are_sanitized(site: WatchedSite) -> None:
 
 
 async def test_an_unresponsive_coordinator_is_retried_with_pauses(site: WatchedSite) -> None:
-    silent, honest = asyncio.Event(), handshake()
+    silent = asyncio.Event()
+    honest = handshake()
 
     async def twice_nothing(*_: object) -> Any:
         if site.hostile.calls["Handshake"] < 3:

@@ -17,8 +17,10 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 
 
 async def test_training_that_is_too_short_for_secure_aggregation_is_refused(site: Site) -> None:
-    few_steps, one_batch = train(1), train(2)
-    one_batch.plan.batch_size, one_batch.plan.local_steps = 1_000, 10
+    few_steps = train(1)
+    one_batch = train(2)
+    one_batch.plan.batch_size = 1_000
+    one_batch.plan.local_steps = 10
     for task in (few_steps, one_batch):
         task.masked.CopyFrom(pb.MaskedTask(step=pb.MASKED_STEP_WORK, min_organisations=3))
     site.script.tasks = [few_steps, one_batch]
@@ -32,7 +34,8 @@ async def test_training_that_is_too_short_for_secure_aggregation_is_refused(site
 
 
 async def test_an_update_never_leaves_without_its_mask(site: Site) -> None:
-    plain, alone = train(1), train(2)
+    plain = train(1)
+    alone = train(2)
     alone.masked.CopyFrom(pb.MaskedTask(step=pb.MASKED_STEP_WORK, min_organisations=1))
     site.script.tasks = [plain, alone]
 

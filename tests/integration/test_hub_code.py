@@ -25,7 +25,8 @@ SWITCH = "USE_HUB_KERNELS"
 @pytest.fixture
 def kernels(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The path of a file that is created when the package is imported."""
-    told, package = tmp_path / "imported", tmp_path / "packages" / "kernels"
+    told = tmp_path / "imported"
+    package = tmp_path / "packages" / "kernels"
     package.mkdir(parents=True)
     (package / "__init__.py").write_text(f"open({str(told)!r}, 'w').close()\nraise ImportError('only looked at')\n")
     about = package.parent / f"kernels-{KERNELS_MIN_VERSION}.dist-info"
@@ -76,7 +77,8 @@ class Kernelized(torch.nn.Linear):
 
     def __init__(self, kernel_config: Any = None) -> None:
         super().__init__(1, 1)
-        self.use_kernels, self.kernel_config = True, kernel_config
+        self.use_kernels = True
+        self.kernel_config = kernel_config
 
     def reset_kernels(self) -> None:
         """The presence of this method distinguishes those versions from older ones."""

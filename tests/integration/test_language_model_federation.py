@@ -32,7 +32,8 @@ def site(folder: Path, rank: int, model: Path, address: str, data: dict[str, Any
     records: list[Any] = word_problems(40, seed=rank)
     if data.get("format") == "messages":
         records = [{"messages": turns(record)} for record in records]
-    train, file = folder / "train.jsonl", folder / "worker.toml"
+    train = folder / "train.jsonl"
+    file = folder / "worker.toml"
     train.write_text("".join(json.dumps(record) + "\n" for record in records))
     settings: dict[str, Any] = {
         "name": folder.name,

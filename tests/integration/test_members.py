@@ -153,7 +153,8 @@ async def member_of(house: House, site: str) -> AsyncIterator[NumpyClient]:
     pem = await house.enrol(house.identities.joining(site), new_key())
     client = NumpyClient(house.address, site, 4)
     await client.rpc.close()
-    where, who = CoordinatorAddress(address=house.address), Credentials(site, client.enrol_key, "0")
+    where = CoordinatorAddress(address=house.address)
+    who = Credentials(site, client.enrol_key, "0")
     client.rpc = CoordinatorClient(where, who, join_token=pem)
     try:
         await client.join()
@@ -258,7 +259,8 @@ async def test_certificate_renewals_are_rate_limited(tmp_path: Path) -> None:
 
 async def test_a_site_that_prepares_is_named_until_it_joins(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
-        ada, prober = NumpyClient(address, "ada", 2), NumpyClient(address, "prober", 2)
+        ada = NumpyClient(address, "ada", 2)
+        prober = NumpyClient(address, "prober", 2)
         await prober.rpc.handshake(is_joining=False)
         assert "preparing" not in (await observer.see()).explanation
         await ada.rpc.handshake()

@@ -44,7 +44,8 @@ async def test_after_a_rollback_the_score_is_that_of_the_restored_adapter(tmp_pa
             await ada.do(await ada.fetch_task())
             await ada.rpc.submit_evaluation(Evaluation(await ada.fetch_task(), 10, {"accuracy": accuracy}))
         await observer.admin.RollBack(admin_pb2.RollBackRequest(round=1))
-        screen, back = await shown(capsys, address, "status"), await observer.see()
+        screen = await shown(capsys, address, "status")
+        back = await observer.see()
         await observer.admin.RollBack(admin_pb2.RollBackRequest(round=2))
         forward = await observer.see()
     assert "accuracy 78.9 %" in screen

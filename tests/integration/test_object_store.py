@@ -157,7 +157,8 @@ async def test_a_store_that_hangs_holds_nobody_else_up_and_is_named(
     tmp_path: Path, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bucket, "SLOW_SECONDS", 0.0)
-    hangs, answers = threading.Event(), threading.Event()
+    hangs = threading.Event()
+    answers = threading.Event()
 
     def fault(method: str, _path: str) -> str:
         if method == "PUT":
@@ -190,7 +191,8 @@ async def test_uploads_that_wait_for_the_store_do_not_block_the_disk_threads(
     tmp_path: Path, shelf: Shelf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "_DISK_THREADS", 1)
-    answers, waiting = threading.Event(), set[str]()
+    answers = threading.Event()
+    waiting = set[str]()
 
     def fault(method: str, path: str) -> str:
         if method == "PUT":
@@ -338,7 +340,8 @@ def test_doctor_does_not_retry_a_store_that_hangs(
 ) -> None:
     monkeypatch.setattr(bucket, "SLOW_SECONDS", 0.2)
     monkeypatch.setattr(bucket, "_RETRIES", 2)
-    asked, is_over = len(shelf.requests), threading.Event()
+    asked = len(shelf.requests)
+    is_over = threading.Event()
     shelf.fault = lambda _method, _path: "refused" if is_over.wait(30) else ""
     checks = {check.name: check for check in check_coordinator(config_for(tmp_path, store__blobs=URL), 0.0)}
     is_over.set()
@@ -349,7 +352,8 @@ def test_doctor_does_not_retry_a_store_that_hangs(
 async def test_backup_takes_overrides_and_restore_says_what_to_do_about_the_prefix(
     tmp_path: Path, shelf: Shelf, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    config, file = config_for(tmp_path / "fed", store__blobs=URL), tmp_path / "federation.toml"
+    config = config_for(tmp_path / "fed", store__blobs=URL)
+    file = tmp_path / "federation.toml"
     await play(config)
     file.write_text(to_toml(settings_of(tmp_path / "elsewhere", store__blobs=URL)), encoding="utf-8")
     arguments = [str(tmp_path / "backup"), "--set", f"state_dir={config.state_dir}"]
@@ -365,7 +369,8 @@ async def test_backup_takes_overrides_and_restore_says_what_to_do_about_the_pref
 async def test_a_standby_takes_over_with_a_folder_of_its_own(
     tmp_path: Path, shelf: Shelf, database: str, expected: str
 ) -> None:
-    processes, said = [], list[str]()
+    processes = []
+    said = list[str]()
     for name in ("a", "b"):
         (tmp_path / name).mkdir()
         settings = settings_of(

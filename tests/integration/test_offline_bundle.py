@@ -37,7 +37,8 @@ def bash(script: str, folder: Path, *, is_offline: bool = False) -> str:
 
 @pytest.mark.skipif(constants.HF_HUB_OFFLINE, reason="HF_HUB_OFFLINE is set")
 def test_a_bundle_is_verified_and_installed_without_a_network(tmp_path: Path) -> None:
-    clone, site = tmp_path / "clone", tmp_path / "site"
+    clone = tmp_path / "clone"
+    site = tmp_path / "site"
     shutil.copytree(ROOT, clone, symlinks=True, ignore=shutil.ignore_patterns(".*", "runs", "site", "tests", "dist"))
     bash(PACKAGES + MODEL, clone)
     noted = bash(CHECKSUMS, clone)

@@ -137,7 +137,8 @@ async def test_a_site_keeps_its_class_prior_as_a_stock_peft_folder_if_that_score
         async with observing(address) as observer:
             (told,) = (await observer.status.ListClients(status_pb2.ListClientsRequest())).clients
 
-    home, gain = config.state_dir / "home", await request_personalization(config.state_dir)
+    home = config.state_dir / "home"
+    gain = await request_personalization(config.state_dir)
     assert (gain.kept, gain.personalization, told.gain.kept) == ("home", "class-prior", "home")
     assert f"lack 1 of 2 classes ({SIDES[0]})" in gain.sentence
     assert "output bias shifted" in (home / "README.md").read_text()

@@ -47,7 +47,8 @@ class TestPostgresJournal(JournalPromises):
 def test_the_journal_recovers_from_a_server_outage(tmp_path: Path, database: str, postgres: str) -> None:
     journal = SqlJournal(database)
     journal.append("digits", entries(1, 2))
-    server, name = sql.create_engine(postgres, isolation_level="AUTOCOMMIT"), make_url(database).database
+    server = sql.create_engine(postgres, isolation_level="AUTOCOMMIT")
+    name = make_url(database).database
     with server.connect() as connection:
         connection.exec_driver_sql(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
         connection.exec_driver_sql(
@@ -103,7 +104,8 @@ def test_doctor_does_not_migrate_an_older_journal(tmp_path: Path, database: str,
 
 
 def test_a_user_who_cannot_create_tables_is_told_what_to_do(tmp_path: Path, postgres: str, database: str) -> None:
-    server, guest = sql.create_engine(postgres, isolation_level="AUTOCOMMIT"), "raflora_test_guest"
+    server = sql.create_engine(postgres, isolation_level="AUTOCOMMIT")
+    guest = "raflora_test_guest"
     with server.connect() as connection:
         connection.exec_driver_sql(f"CREATE USER {guest} PASSWORD '{guest}'")
         try:
@@ -125,7 +127,8 @@ def test_doctor_reports_an_unreachable_database(tmp_path: Path) -> None:
 
 
 def test_a_read_that_loses_its_connection_can_be_retried(database: str, postgres: str) -> None:
-    journal, server = SqlJournal(database), sql.create_engine(postgres, isolation_level="AUTOCOMMIT")
+    journal = SqlJournal(database)
+    server = sql.create_engine(postgres, isolation_level="AUTOCOMMIT")
 
     def cut(*about: object) -> None:
         if "FROM snapshot" in str(about[2]):  # the statement
@@ -147,7 +150,8 @@ def test_a_read_that_loses_its_connection_can_be_retried(database: str, postgres
 
 def test_a_snapshot_interrupted_by_a_suspend_can_be_retried(database: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stores_database, "SILENCE_SECONDS", 1.0)
-    journal, other = SqlJournal(database), sql.create_engine(database, isolation_level="AUTOCOMMIT")
+    journal = SqlJournal(database)
+    other = sql.create_engine(database, isolation_level="AUTOCOMMIT")
     journal.append("digits", entries(1, 2))
 
     def sleep(step: str) -> None:
@@ -171,7 +175,8 @@ def test_a_snapshot_interrupted_by_a_suspend_can_be_retried(database: str, monke
 
 async def test_a_killed_coordinator_resumes_from_postgres(tmp_path: Path, database: str) -> None:
     settings = settings_of(tmp_path, store__journal=database)
-    first, second = None, None
+    first = None
+    second = None
     try:
         first = CoordinatorProcess(tmp_path, settings)
         async with clients_of(first.wait_until_listening(), RANKS) as clients:

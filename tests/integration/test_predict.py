@@ -30,7 +30,8 @@ from raflora.worker.trainer.prediction import tally
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
-TEXTS, TAGS = "sequence-classification", ("O", "B-THING", "I-THING")
+TEXTS = "sequence-classification"
+TAGS = ("O", "B-THING", "I-THING")
 Capture = pytest.CaptureFixture[str]
 
 
@@ -70,14 +71,16 @@ def stock_probabilities(folder: Path, model: Any, inputs: Sequence[str], max_len
 def test_texts_are_truncated_as_in_training_and_scored_like_scikit_learn(
     texts: tuple[Path, Any], tmp_path: Path, capsys: Capture
 ) -> None:
-    inputs, labels = sentences(90), np.arange(80) % 3
+    inputs = sentences(90)
+    labels = np.arange(80) % 3
     records = [{"text": text, "label": MOODS[n % 3] if n < 80 else None} for n, text in enumerate(inputs)]
     rows, report = predicted(texts[0], written(tmp_path / "in.jsonl", records), capsys, "--batch-size", "2")
     wanted = stock_probabilities(*texts, inputs, 8)
     assert [row["text"] for row in rows] == inputs
     assert np.allclose([[float(row[f"probability_{mood}"]) for mood in MOODS] for row in rows], wanted, atol=1e-5)
     assert [row["prediction"] for row in rows] == [MOODS[best] for best in wanted.argmax(1)]
-    found, scores = {name: each["value"] for name, each in report["metrics"].items()}, wanted[:80]
+    found = {name: each["value"] for name, each in report["metrics"].items()}
+    scores = wanted[:80]
     assert found["balanced_accuracy"] == pytest.approx(balanced_accuracy_score(labels, scores.argmax(1)))
     assert found["macro_f1"] == pytest.approx(f1_score(labels, scores.argmax(1), average="macro"))
     assert found["auroc"] == pytest.approx(roc_auc_score(labels, scores, multi_class="ovr"), abs=0.005)
@@ -106,7 +109,8 @@ def test_user_text_stays_text_in_a_spreadsheet(texts: tuple[Path, Any], tmp_path
 def test_a_wrong_label_column_or_base_model_is_an_error_that_changes_nothing(
     texts: tuple[Path, Any], tmp_path: Path, capsys: Capture, *, last: Any, flags: Sequence[str], message: str
 ) -> None:
-    source, out = written(tmp_path / "in.jsonl", [{"text": "bad"}, last]), tmp_path / "out.csv"
+    source = written(tmp_path / "in.jsonl", [{"text": "bad"}, last])
+    out = tmp_path / "out.csv"
     out.write_text("earlier")
     flags = [str(save_bert(tmp_path / flag, layers=2)) if flag == "other" else flag for flag in flags]
     assert main(["predict", str(texts[0] / "adapter"), str(source), "--out", str(out), *flags]) == 2
@@ -123,7 +127,8 @@ def test_an_empty_record_can_keep_its_row(texts: tuple[Path, Any], tmp_path: Pat
 
 def test_load_streams_an_endless_input_and_names_a_bad_one(texts: tuple[Path, Any]) -> None:
     model = raflora.load(texts[0] / "adapter", batch_size=2)
-    one, (wanted,) = model.predict("a good film"), stock_probabilities(*texts, ["a good film"], 8)
+    one = model.predict("a good film")
+    (wanted,) = stock_probabilities(*texts, ["a good film"], 8)
     assert list(one.probabilities.values()) == pytest.approx(wanted, abs=1e-5)
     assert [each.label for each in islice(model.stream("a good film" for _ in count()), 3)] == [one.label] * 3
     with pytest.raises(DataError, match="input 1: column 'text' holds 5"):
@@ -134,7 +139,8 @@ def test_load_streams_an_endless_input_and_names_a_bad_one(texts: tuple[Path, An
 
 def test_an_earlier_export_and_its_merged_model_predict_alike(tmp_path: Path) -> None:
     save_bert(tmp_path / "base")
-    stock, inputs = exported(tmp_path, TEXTS, MOODS, None), sentences(8)
+    stock = exported(tmp_path, TEXTS, MOODS, None)
+    inputs = sentences(8)
     wanted = stock_probabilities(tmp_path, stock, inputs, 16)
     stock.merge_and_unload().save_pretrained(tmp_path / "merged")
     AutoTokenizer.from_pretrained(tmp_path / "base").save_pretrained(tmp_path / "merged")
@@ -163,7 +169,8 @@ def test_images_are_read_from_class_folders_and_from_memory(tmp_path: Path, caps
 
 def test_features_are_classified(tmp_path: Path) -> None:
     FeatureClassifier(FeatureConfig(hidden_size=4, num_hidden_layers=0)).save_pretrained(tmp_path / "base")
-    stock, features = exported(tmp_path, "feature-classification", MOODS, Preprocessing()), torch.randn(5, 4)
+    stock = exported(tmp_path, "feature-classification", MOODS, Preprocessing())
+    features = torch.randn(5, 4)
     found = raflora.load(tmp_path / "adapter").predict(features.numpy())
     wanted = stock(features=features).logits.softmax(-1).detach()
     assert np.allclose([list(each.probabilities.values()) for each in found], wanted, atol=1e-5)
@@ -172,12 +179,15 @@ def test_features_are_classified(tmp_path: Path) -> None:
 def test_entities_are_found_in_every_chunk_of_a_long_text(tmp_path: Path, capsys: Capture) -> None:
     save_bert(tmp_path / "base")
     stock = exported(tmp_path, "token-classification", TAGS, Preprocessing(max_length=8))
-    tokenizer, words = AutoTokenizer.from_pretrained(tmp_path / "base"), " ".join(sentences(6)).split()
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "base")
+    words = " ".join(sentences(6)).split()
     chunks = (tokenizer(" ".join(words[at : at + 8]), return_tensors="pt") for at in range(0, len(words), 8))
     tags = [TAGS[tag] for chunk in chunks for tag in stock(**chunk).logits[0].argmax(-1)]
-    text, spans = "", list[list[Any]]()
+    text = ""
+    spans = list[list[Any]]()
     for word, tag, before in zip(words, tags, ["O", *tags], strict=False):
-        start, text = len(text) + 2, f"{text} \n{word}"
+        start = len(text) + 2
+        text = f"{text} \n{word}"
         if tag != "O":
             spans.append([spans.pop()[0] if tag == "I-THING" and before != "O" else start, len(text), "THING"])
     assert len(spans) > 2
@@ -194,8 +204,10 @@ def test_entities_are_found_in_every_chunk_of_a_long_text(tmp_path: Path, capsys
 def test_answers_are_generated_from_the_training_prompt(tmp_path: Path, capsys: Capture, template: str) -> None:
     tiny_llama(tmp_path / "base")
     used = Preprocessing(64, prompt_format="template" if template else "chat", prompt_template=template)
-    stock, tokenizer = exported(tmp_path, "causal-lm", (), used), AutoTokenizer.from_pretrained(tmp_path / "base")
-    prompts, wanted = ["Ada has 3 apples", "How many books does Bob have?", "Cleo"], []
+    stock = exported(tmp_path, "causal-lm", (), used)
+    tokenizer = AutoTokenizer.from_pretrained(tmp_path / "base")
+    prompts = ["Ada has 3 apples", "How many books does Bob have?", "Cleo"]
+    wanted = []
     for prompt in prompts:
         chat = tokenizer.apply_chat_template([{"role": "user", "content": prompt}], add_generation_prompt=True)
         ids = (tokenizer(template.format(prompt=prompt)) if template else chat)["input_ids"]
@@ -213,12 +225,14 @@ def test_answers_are_generated_from_the_training_prompt(tmp_path: Path, capsys: 
 
 @pytest.mark.nightly
 def test_a_tally_does_not_keep_the_scores_of_a_million_records() -> None:
-    found, rows = tally.ClassTally(lambda _: 1), [Row("", Path(), {})] * 1000
+    found = tally.ClassTally(lambda _: 1)
+    rows = [Row("", Path(), {})] * 1000
     scores = np.random.default_rng(0).dirichlet(np.ones(20), 1000)
     tracemalloc.start()
     for _ in range(1000):
         found.add(rows, scores)
-    counts, peak = found.counts(), tracemalloc.get_traced_memory()[1]
+    counts = found.counts()
+    peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert counts is not None
     assert counts.total == 1_000_000
@@ -250,7 +264,8 @@ def test_a_named_sheet_is_scored_by_its_label_column_and_truncation_is_counted(
     for row in (["text", "mood"], ["good " * 3, MOODS[0]], ["good " * 12, MOODS[1]]):
         sheet.append(row)
     book.save(tmp_path / "book.xlsx")
-    source, out = f"{tmp_path}/book.xlsx#New", str(tmp_path / "out.csv")
+    source = f"{tmp_path}/book.xlsx#New"
+    out = str(tmp_path / "out.csv")
     assert main(["predict", str(texts[0] / "adapter"), source, "--out", out, "--format", "json"]) == 0
     said = capsys.readouterr()
     assert json.loads(said.out)["num_labeled"] == 2

@@ -9,7 +9,8 @@ from raflora.worker.agent.messages import JoinDetails, RankProfile
 
 
 async def test_a_site_that_joins_with_another_tokenizer_is_warned(tmp_path: Path) -> None:
-    ranks, warnings = {"ada": 4, "bob": 4, "cleo": 4}, []
+    ranks = {"ada": 4, "bob": 4, "cleo": 4}
+    warnings = []
     async with serving(config_of(tmp_path, rounds__min_clients=4)) as address, clients_of(address, ranks) as clients:
         for client, digest in zip(clients, ("1", "2", ""), strict=True):
             reading = {"tokenizer": digest} if digest else {}

@@ -62,7 +62,8 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
         for number in range(30):
             picture = io.BytesIO()
             Image.new("RGB", (8, 8), (60 * (number % 2), 100, 3 * number)).save(picture, format="PNG")
-            part, kind = "train" if number < 24 else "test", ("cat", "dog")[number % 2]
+            part = "train" if number < 24 else "test"
+            kind = ("cat", "dog")[number % 2]
             file.writestr(f"{part}/{kind}/{number}.png", picture.getvalue())
     return folder
 

@@ -49,7 +49,8 @@ async def founded(task, tmp_path, capsys, *settings):
 
 async def joined(task, name, capsys, settings=(), epsilon=None):
     """Join with 48 records of 24 patients, and return the site's settings and its consent text."""
-    token, first = (await run(capsys, "site", "add", name, "--folder", "fed")).strip(), 48 * "abcd".index(name)
+    token = (await run(capsys, "site", "add", name, "--folder", "fed")).strip()
+    first = 48 * "abcd".index(name)
     data = CASES[task].write(Path.cwd() / f"data/{name}.jsonl", range(first, first + 48))
     rows = [{**json.loads(line), "patient_id": f"p{n // 2}"} for n, line in enumerate(data.read_text().splitlines())]
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -89,8 +90,11 @@ async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monke
 async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(tmp_path, monkeypatch, capsys):
     """Two sites share their noise, one adds its own, and one has no budget. Site a crashes once after it has paid."""
     monkeypatch.chdir(tmp_path)
-    task, noises, crashed = "sequence-classification", [], asyncio.Event()
-    unmask, send = merging.noised_total, TaskRunner._upload
+    task = "sequence-classification"
+    noises = []
+    crashed = asyncio.Event()
+    unmask = merging.noised_total
+    send = TaskRunner._upload
 
     def measuring(*arguments):
         total = unmask(*arguments)

@@ -109,7 +109,8 @@ async def test_a_language_model_is_measured_with_the_coordinator_s_settings(
 def test_a_launch_file_is_applied_and_a_worker_with_that_file_uses_the_rank(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    own, launch = tmp_path / "deepspeed.json", tmp_path / "accelerate.yaml"
+    own = tmp_path / "deepspeed.json"
+    launch = tmp_path / "accelerate.yaml"
     own.write_text(json.dumps({"bf16": {"enabled": True}, "train_micro_batch_size_per_gpu": 2}))
     block = {"deepspeed_config_file": str(own)}
     launch.write_text(json.dumps({"distributed_type": "DEEPSPEED", "num_processes": 2, "deepspeed_config": block}))

@@ -145,7 +145,8 @@ async def test_accuracy_is_compared_with_the_class_shares_if_no_counts_arrive(tm
         serving(federation(tmp_path, rounds__num_rounds=1)) as address,
         clients_of(address, {"ada": 2}) as (ada,),
     ):
-        profile, summary = RankProfile(2, "cpu", 1, 1000), DataSummary(1000, (980, 20))
+        profile = RankProfile(2, "cpu", 1, 1000)
+        summary = DataSummary(1000, (980, 20))
         await ada.rpc.join(JoinDetails(PROTOCOL, profile, BASE_MODEL, SPEC, data=summary))
         await train(ada)
         await ada.rpc.submit_evaluation(Evaluation(await ada.fetch_task(), 100, {"accuracy": 0.98, "eval_loss": 0.1}))

@@ -38,7 +38,8 @@ Records = Sequence[Mapping[str, Any]]
 
 def notes(seed: int, counts: Sequence[int], words: int = 6) -> Records:
     """Return texts in which each class prefers its own word."""
-    drawn, vocabulary = random.Random(seed), ("good", "bad", "film", "book", "very", "not", "a", "the")  # noqa: S311
+    drawn = random.Random(seed)  # noqa: S311
+    vocabulary = ("good", "bad", "film", "book", "very", "not", "a", "the")
     return [
         {"text": " ".join(drawn.choices([*vocabulary, *[vocabulary[index]] * 5], k=words)), "label": LABELS[index]}
         for index, count in enumerate(counts)
@@ -168,7 +169,8 @@ async def test_entities_are_reported_by_type_and_identical_test_records_count_on
         await asyncio.gather(*(work(site(tmp_path / name, address, train, test)) for name in ("ada", "bob")))
         status = (await observer.status.GetStatus(pb.GetStatusRequest())).status
         data = (await observer.status.GetDataReport(pb.GetDataReportRequest())).report
-    report, expected = status.reports[0], [sum(one["tokens"].count(w) for one in test) for w in ("book", "film")]
+    report = status.reports[0]
+    expected = [sum(one["tokens"].count(w) for one in test) for w in ("book", "film")]
     assert [(one.name, one.support) for one in report.classes] == list(zip(("BOOK", "FILM"), expected, strict=True))
     assert report.metrics["f1"].value == pytest.approx(status.last_round.evaluations[0].metrics["f1"])
     assert all(one.metrics["auroc"].value > 0.9 and "specificity" in one.metrics for one in report.classes)
@@ -179,7 +181,8 @@ async def test_entities_are_reported_by_type_and_identical_test_records_count_on
 async def test_the_join_preview_counts_the_data_before_consent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    identities, model = Identities(tmp_path / "authority"), save_bert(tmp_path / "model")
+    identities = Identities(tmp_path / "authority")
+    model = save_bert(tmp_path / "model")
     monkeypatch.chdir(tmp_path)
     data = tmp_path / "notes.jsonl"
     data.write_text("\n".join(map(json.dumps, notes(0, (100,), words=40))))

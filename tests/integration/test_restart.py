@@ -69,8 +69,10 @@ async def test_a_coordinator_killed_in_the_middle_of_a_round_resumes_with_identi
 ) -> None:
     process = start()
     async with clients_of(process.wait_until_listening(), RANKS) as (ada, bob, cem):
-        ada_task, bob_task = await ada.fetch_task(), await bob.fetch_task()
-        ada_update, bob_update = await ada.train(ada_task), await bob.train(bob_task)
+        ada_task = await ada.fetch_task()
+        bob_task = await bob.fetch_task()
+        ada_update = await ada.train(ada_task)
+        bob_update = await bob.train(bob_task)
         await ada.upload(ada_task, ada_update)
         assert await ada.submit(ada_task, ada_update) is Outcome.ACCEPTED
         half = len(bob_update) // 2
@@ -173,7 +175,8 @@ async def test_only_referenced_blobs_stay_on_disk(tmp_path: Path) -> None:
 def as_it_was_when_the_round_closed(config: CoordinatorConfig, folder: Path, updates: list[bytes]) -> CoordinatorConfig:
     """The state folder of a coordinator that died between freezing the inputs of round 1 and publishing."""
     dead = config_of(folder, **{"rounds__num_rounds": 1, "rounds__max_attempts": config.rounds.max_attempts})
-    source, blobs = FileBlobs(config.state_dir / "blobs"), folder / "state" / "blobs"
+    source = FileBlobs(config.state_dir / "blobs")
+    blobs = folder / "state" / "blobs"
     blobs.parent.mkdir(parents=True)
     entries = entries_of(config)
     closed = next(i for i, entry in enumerate(entries) if entry.kind == "RoundClosed")

@@ -47,7 +47,8 @@ def test_keys_belong_to_the_organization_of_the_certificate_that_signed_them(ide
 
 
 def test_keys_that_somebody_else_has_signed_or_changed_are_refused(identities: Identities, tmp_path: Path) -> None:
-    offer, authority = offer_of(identities, "clinic-a"), identities.authority.certificate
+    offer = offer_of(identities, "clinic-a")
+    authority = identities.authority.certificate
     stranger = Identities(tmp_path / "stranger").authority.certificate
     for changed, attempt, name, trusted, refusal in (
         (offer, ATTEMPT, "clinic-b", authority, "the signature was not made by"),

@@ -53,7 +53,8 @@ async def test_the_report_is_that_of_the_pooled_records_and_a_missing_site_is_no
     state = stored(config)
     _, without_eve, last = state.history
     logits, labels = pooled(3)
-    exact, [report] = report_of(count_predictions(softmax(logits), labels)), metrics_reports(state, config)
+    exact = report_of(count_predictions(softmax(logits), labels))
+    [report] = metrics_reports(state, config)
     assert [(c.actual, c.predicted, c.count) for c in report.confusion] == list(exact.confusion)
     assert (report.reporting_sites, len(report.omissions), len(report.classes[2].roc) > 2) == (5, 0, True)
     assert report.metrics["auroc"].value == pytest.approx(exact.metrics["auroc"].value, abs=2e-3)
@@ -86,7 +87,8 @@ async def test_the_report_is_that_of_the_pooled_records_and_a_missing_site_is_no
 async def test_the_coordinator_cannot_tell_which_site_has_only_small_classes_or_who_knows_the_loss(
     strict: tuple[str, ...], tmp_path: Path
 ) -> None:
-    config, names = federation(tmp_path, rounds__min_clients=4), ("ada", "bob", "cem")
+    config = federation(tmp_path, rounds__min_clients=4)
+    names = ("ada", "bob", "cem")
     policies = {name: SitePolicy(min_cell_size=35) for name in strict} | {"dan": SitePolicy(may_send_metrics=False)}
     async with (
         serving(config) as address,
@@ -110,7 +112,9 @@ async def test_a_sum_goes_on_after_everybody_restarts_in_the_middle_of_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bob sends his own results, and Cem has a privacy budget, so that three organizations remain for the counts."""
-    config, masking_began, stopped = federation(tmp_path), Event(), Event()
+    config = federation(tmp_path)
+    masking_began = Event()
+    stopped = Event()
     policies = {"bob": OWN, "cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8))}
     vector = ReportParticipant.report_vector
 
@@ -142,8 +146,10 @@ async def test_a_sum_goes_on_after_everybody_restarts_in_the_middle_of_it(
 
 
 async def test_every_export_of_an_evaluated_round_has_its_temperature_folded_in(tmp_path: Path) -> None:
-    config, written = federation(tmp_path, aggregation__masked=False), asyncio.Event()
-    loop, temperature = asyncio.get_running_loop(), best_temperature(tempered_losses(*pooled(1)).tolist())
+    config = federation(tmp_path, aggregation__masked=False)
+    written = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    temperature = best_temperature(tempered_losses(*pooled(1)).tolist())
 
     def publish(folder: Path, published: object) -> None:
         _export(folder, published)

@@ -105,7 +105,8 @@ async def test_a_worker_cannot_pose_as_the_coordinator(tmp_path: Path) -> None:
 
 
 async def test_files_of_an_external_ca_are_reloaded_and_broken_ones_are_not_used(tmp_path: Path) -> None:
-    mine, fake = Identities(tmp_path / "mine"), Subject(Role.COORDINATOR, "coordinator", "coordinator")
+    mine = Identities(tmp_path / "mine")
+    fake = Subject(Role.COORDINATOR, "coordinator", "coordinator")
 
     def write(pem_key: bytes | None = None) -> int:
         key = new_key()

@@ -23,7 +23,8 @@ async def final_adapter(config):
 
 
 async def test_a_restart_finds_the_earlier_adapter_although_only_one_round_is_kept(tmp_path):
-    config, crashed = federation(tmp_path / "undisturbed"), []
+    config = federation(tmp_path / "undisturbed")
+    crashed = []
 
     def copy_state(step):
         if step == "round.publishing":

@@ -148,7 +148,8 @@ async def test_watching_ends_with_the_finished_federation(tmp_path: Path) -> Non
 async def test_rapid_changes_are_coalesced_for_watchers(tmp_path: Path) -> None:
     async with serving(config_of(tmp_path)) as address, observing(address) as observer:
         async with clients_of(address, {"ada": 2}):
-            seen, changes = 0, 200
+            seen = 0
+            changes = 200
             watch = observer.status.WatchStatus(status_pb2.WatchStatusRequest(), timeout=60)
             await watch.read()
             for _ in range(changes // 2):

@@ -116,7 +116,8 @@ async def test_the_first_round_after_a_rollback_has_no_momentum(tmp_path: Path) 
 async def test_real_workers_follow_changes_under_secure_aggregation_as_far_as_their_policy_allows(
     tmp_path: Path, capsys
 ) -> None:
-    config, policies = masking(tmp_path, rounds__num_rounds=2), {"ada": SitePolicy(max_learning_rate=1.0)}
+    config = masking(tmp_path, rounds__num_rounds=2)
+    policies = {"ada": SitePolicy(max_learning_rate=1.0)}
     async with serving(config) as address, observing(address) as observer:
         async with at_work(tmp_path, address, policies):
             await observer.finished()
@@ -135,7 +136,8 @@ async def test_real_workers_follow_changes_under_secure_aggregation_as_far_as_th
 @pytest.mark.timeout(900)
 async def test_a_crash_after_any_commit_gives_the_same_adapters(tmp_path: Path) -> None:
     """Copy the state after every commit, as a kill -9 would leave it, and play every copy to the end."""
-    config, crashed = CoordinatorConfig.model_validate(adjusted_settings(tmp_path)), []
+    config = CoordinatorConfig.model_validate(adjusted_settings(tmp_path))
+    crashed = []
 
     def copy_state(step: str) -> None:
         if step == "events.adopted":
@@ -159,7 +161,8 @@ async def test_a_crash_after_any_commit_gives_the_same_adapters(tmp_path: Path) 
 
 
 async def test_the_settings_of_init_wait_for_a_site_that_holds_a_token(tmp_path: Path, capsys) -> None:
-    folder, port = tmp_path / "fed", free_port()
+    folder = tmp_path / "fed"
+    port = free_port()
     assert await raflora("init", folder, "--name", "localhost", "--port", port) == 0
     written = load_settings(CoordinatorConfig, folder / "federation.toml")
     assert (written.recovery.max_rollbacks, written.recovery.usual_learning_rate) == (3, written.training.learning_rate)

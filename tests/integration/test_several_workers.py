@@ -24,7 +24,8 @@ FEDERATIONS = ("eyes", "lungs", "skin")
 @pytest.fixture
 async def federations(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[dict[str, Observer]]:
     """Three coordinators that wait for `param` clients (default 1), with worker settings for each in `sites`."""
-    base, data = save_bert(tmp_path / "base"), tmp_path / "notes.jsonl"
+    base = save_bert(tmp_path / "base")
+    data = tmp_path / "notes.jsonl"
     data.write_text("".join(json.dumps({"text": f"{word} film", "label": word}) + "\n" for word in ("no", "yes") * 8))
     (tmp_path / "sites").mkdir()
     async with AsyncExitStack() as stack:
@@ -112,7 +113,8 @@ async def test_sigterm_stops_all_workers_cleanly(federations: dict[str, Observer
 def test_settings_that_would_clash_are_refused_with_both_names(tmp_path: Path) -> None:
     (tmp_path / "base").mkdir()
     common = {"trainer": {"script": __file__}}
-    first, second = tmp_path / "first.toml", tmp_path / "second.toml"
+    first = tmp_path / "first.toml"
+    second = tmp_path / "second.toml"
     for one, other, key in (
         (worker_settings(tmp_path, "a"), worker_settings(tmp_path, "a"), "state_dir"),
         (

@@ -111,7 +111,8 @@ def served(config: CoordinatorConfig, folder: Path, work: LocalWork) -> Coordina
 
 def worker_of(folder: Path, base: Path, address: str, client: SimulatedClient) -> WorkerConfig:
     """Return the settings of a worker that has the simulated client's training data."""
-    state_dir, rows = folder / client.client_id, side_images(NUM_EXAMPLES)
+    state_dir = folder / client.client_id
+    rows = side_images(NUM_EXAMPLES)
     state_dir.mkdir()
     (state_dir / "train.jsonl").write_text("".join(json.dumps(rows[index]) + "\n" for index in client.train))
     return WorkerConfig(
@@ -183,7 +184,8 @@ def clipped_in(journal_file: Path) -> list[str]:
 async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
     method: Mapping[str, Any], per_round: int, num_rounds: int, modules_to_save: tuple[str, ...], tmp_path: Path
 ) -> None:
-    plan, base = plan_of(method, per_round, num_rounds), tmp_path / "base"
+    plan = plan_of(method, per_round, num_rounds)
+    base = tmp_path / "base"
     material = material_in(base, modules_to_save)
     row = execute_run(plan, material, tmp_path / "simulated")
     assert (row.status, row.rounds) == ("finished", num_rounds)
@@ -195,7 +197,8 @@ async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
     assert (config.adapter.remainder == "ternary") == (method is TERNARY)
     await serve(config, tmp_path, base, clients)
 
-    simulated, real = told_by(tmp_path / "simulated" / "journal.sqlite"), told_by(tmp_path / "real" / "journal.sqlite")
+    simulated = told_by(tmp_path / "simulated" / "journal.sqlite")
+    real = told_by(tmp_path / "real" / "journal.sqlite")
     assert len(set(real[2])) == num_rounds
     assert simulated == real
     assert bool(clipped_in(tmp_path / "real" / "journal.sqlite")) == ("max_change" in method)
@@ -207,7 +210,8 @@ def test_a_resumed_run_keeps_the_clients_drifts(tmp_path: Path) -> None:
         if progress.round == 1:
             raise InterruptedError
 
-    plan, material = plan_of(CORRECTED, 3, 2), material_in(tmp_path / "base")
+    plan = plan_of(CORRECTED, 3, 2)
+    material = material_in(tmp_path / "base")
     execute_run(plan, material, tmp_path / "whole")
     with pytest.raises(InterruptedError):
         execute_run(plan, material, tmp_path / "resumed", stop_after_round_one)

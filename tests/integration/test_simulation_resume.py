@@ -37,7 +37,9 @@ def kinds_in(folder: Path) -> list[tuple[int, str]]:
 
 @pytest.mark.parametrize(("method", "at_training"), [("raflora", 20), ("fedex-lora", 9), ("flexlora", 2)])
 def test_a_killed_run_ends_as_an_undisturbed_one(method: str, at_training: int, tmp_path: Path) -> None:
-    plan, whole, killed = run_plan(method={"method": method}), tmp_path / "whole", tmp_path / "killed"
+    plan = run_plan(method={"method": method})
+    whole = tmp_path / "whole"
+    killed = tmp_path / "killed"
     execute_run(plan, material_on(NumpyWork()), whole)
     kill_in_the_middle(killed, method, at_training)
     assert not (killed / "finished").exists()
@@ -46,7 +48,8 @@ def test_a_killed_run_ends_as_an_undisturbed_one(method: str, at_training: int, 
     execute_run(plan, material_on(work), killed)
 
     assert len(work.trained) == 24 - at_training // 6 * 6, "only the interrupted round is trained again"
-    one, other = read_results(whole), read_results(killed)
+    one = read_results(whole)
+    other = read_results(killed)
     assert (one.rounds, one.partitions, one.accuracy) == (other.rounds, other.partitions, other.accuracy)
     assert kinds_in(killed) == kinds_in(whole)
     blobs = [{path.name for path in (folder / "blobs").glob("??/*")} for folder in (whole, killed)]

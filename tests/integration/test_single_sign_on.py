@@ -99,12 +99,15 @@ def providing() -> Iterator[Provider]:
 def test_only_members_of_the_group_see_the_dashboard(
     balancer: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    curl, oauth2_proxy = program("curl"), program("oauth2-proxy")
+    curl = program("curl")
+    oauth2_proxy = program("oauth2-proxy")
     clear_proxy_variables(monkeypatch)
     monkeypatch.setenv("OAUTH2_PROXY_COOKIE_SECRET", "0123456789abcdef" * 2)
     certificate_for("dashboard.test", tmp_path / "certificate.pem", tmp_path / "key.pem")
     (tmp_path / "client-secret").write_text("secret")
-    public, inner, page = free_port(), free_port(), free_port()
+    public = free_port()
+    inner = free_port()
+    page = free_port()
 
     def browse(user: str, path: str, *flags: str) -> tuple[int, str]:
         command = [curl, "-q", "-sS", "--cacert", tmp_path / "certificate.pem", "-w", "%{http_code}", *flags]
@@ -120,7 +123,8 @@ def test_only_members_of_the_group_see_the_dashboard(
         return int(output.stdout[-3:]), output.stdout[:-3]
 
     with ExitStack() as stack:
-        provider, coordinator = stack.enter_context(providing()), stack.enter_context(serving(Canned()))
+        provider = stack.enter_context(providing())
+        coordinator = stack.enter_context(serving(Canned()))
         changes = {
             "https://login.example.org": provider.url,
             "https://dashboard.example.org": URL,

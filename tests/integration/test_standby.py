@@ -69,12 +69,14 @@ def start(tmp_path: Path, database: str) -> Iterator[Start]:
 @pytest.mark.search
 async def test_a_standby_takes_over_from_one_that_sleeps_and_the_sleeper_from_one_that_is_killed(start: Start) -> None:
     first = start("a")
-    address, second = first.wait_until_listening(), start("b")
+    address = first.wait_until_listening()
+    second = start("b")
     waiting = second.wait_until("on standby")["address"]
     assert await health_at(waiting) == health_pb2.HealthCheckResponse.NOT_SERVING
     async with clients_of(address, RANKS) as (ada, bob, _), observing(address) as observer:
         await somebody_waits(observer)
-        ada_task, bob_task = await ada.fetch_task(), await bob.fetch_task()
+        ada_task = await ada.fetch_task()
+        bob_task = await bob.fetch_task()
         assert await ada.do(ada_task) is Outcome.ACCEPTED
         os.kill(first.pid, signal.SIGSTOP)
 
@@ -108,7 +110,9 @@ async def test_a_client_that_knows_both_addresses_fails_over(
     waiting = (await asyncio.to_thread(start("b").wait_until, "on standby"))["address"]
     both = f"{address},{waiting}"
     async with clients_of(both, RANKS) as clients:
-        ada, others, retrier = clients[0], clients[1:], Retrier(tmp_path, Clock())
+        ada = clients[0]
+        others = clients[1:]
+        retrier = Retrier(tmp_path, Clock())
         tasks = [await client.fetch_task() for client in clients]
         assert await ada.do(tasks[0]) is Outcome.ACCEPTED
         first.kill()
@@ -182,7 +186,8 @@ async def health_at(address: str) -> int:
 
 @pytest.mark.nightly
 async def test_a_standby_is_seen_in_the_status_and_ends_at_sigterm(start: Start, tmp_path: Path, database: str) -> None:
-    address, second = start("a").wait_until_listening(), start("b")
+    address = start("a").wait_until_listening()
+    second = start("b")
     waiting = second.wait_until("on standby")["address"]
     async with observing(address) as observer:
         assert (await somebody_waits(observer)).term == 1
@@ -317,7 +322,8 @@ async def test_a_coordinator_that_loses_the_database_during_failover_must_restar
 def test_a_lost_database_gives_a_clear_error_and_no_library_logs(
     postgres: str, database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    journal, seat = SqlJournal(database), LeaderLock(database, "digits", "a")
+    journal = SqlJournal(database)
+    seat = LeaderLock(database, "digits", "a")
     place = seat.take(1.0)
     assert place is not None
     journal.serve_in(place.number)
@@ -345,7 +351,8 @@ def run(url: str, statement: str) -> None:
 
 
 def test_who_is_not_the_first_any_more_writes_nothing(database: str) -> None:
-    journals, seats = [SqlJournal(database) for _ in range(2)], [LeaderLock(database, "digits", name) for name in "ab"]
+    journals = [SqlJournal(database) for _ in range(2)]
+    seats = [LeaderLock(database, "digits", name) for name in "ab"]
     old, new = journals
     first = seats[0].take(1.0)
     assert first is not None

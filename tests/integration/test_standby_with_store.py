@@ -29,7 +29,9 @@ async def test_a_leader_that_loses_its_lock_at_startup_deletes_no_update_of_its_
     tmp_path: Path, database: str
 ) -> None:
     config = config_of(tmp_path, store__journal=database, store__blobs=URL, rounds__min_clients=2)
-    (update,), terms, methods = new_copy("ab" * 32, 1), [], []
+    (update,) = new_copy("ab" * 32, 1)
+    terms = []
+    methods = []
     server = sql.create_engine(database, isolation_level="AUTOCOMMIT", poolclass=sql.NullPool)
     with object_store() as shelf, closing(LeaderLock(database, config.name, "successor")) as successor:
 

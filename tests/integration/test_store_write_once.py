@@ -62,7 +62,8 @@ def test_a_failed_request_is_not_mistaken_for_a_store_that_overwrites(
     tmp_path: Path, shelf: Shelf, fault: str, failing: int
 ) -> None:
     for _ in ("a new prefix", "a claimed prefix"):
-        blobs, requests = blobs_of("digits", tmp_path), count()
+        blobs = blobs_of("digits", tmp_path)
+        requests = count()
         shelf.fault = lambda _method, _path, requests=requests: fault if next(requests) == failing else ""
         with pytest.raises(StoreAway):
             blobs.claim()

@@ -51,7 +51,9 @@ async def test_a_task_needs_no_written_settings(
     task: str, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    case, spec, is_secure = CASES[task], TASKS[task], mode != "default"
+    case = CASES[task]
+    spec = TASKS[task]
+    is_secure = mode != "default"
     model = str(case.save(tmp_path / "model"))
     with socket.create_server(("", 0)) as probe:
         flags = ["--name", "localhost", "--port", str(probe.getsockname()[1]), *[f"--{mode}"] * is_secure]
@@ -93,7 +95,8 @@ async def test_a_task_needs_no_written_settings(
     for folder in ("adapter", "merged"):
         report = json.loads(await run(capsys, "predict", folder, everything, *options))["report"]
         for name in {"accuracy", "f1", "r2", "rmse", "rouge_l", "wer"} & last["federated_metrics"].keys():
-            found, expected = report["metrics"][name]["value"], last["federated_metrics"][name]
+            found = report["metrics"][name]["value"]
+            expected = last["federated_metrics"][name]
             tolerance = 0.1 if is_secure else 1e-3
             assert found == pytest.approx(expected, rel=tolerance, abs=0 if name == "rmse" else tolerance), name
 

@@ -67,7 +67,8 @@ class Papers:
     """Certificates from the trusted CA and from an untrusted one."""
 
     def __init__(self, folder: Path) -> None:
-        ours, strangers = make_authority(folder / "ours"), make_authority(folder / "strangers")
+        ours = make_authority(folder / "ours")
+        strangers = make_authority(folder / "strangers")
         self.ca_file = ours / "ca.pem"
         self.coordinator = issue(ours, "coordinator", "IP:127.0.0.1,DNS:localhost")
         self.elsewhere = issue(ours, "elsewhere", "DNS:coordinator.example.org")

@@ -147,8 +147,10 @@ async def is_let_in(stub: Any) -> bool:
 
 async def test_concurrent_calls_are_limited_per_identity_across_connections(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
-    eve, oscar = identities.person("eve", Role.OBSERVER), identities.person("oscar", Role.OPERATOR)
-    most, connections = MAX_CALLS[Role.OBSERVER], MAX_CALLS[Role.OBSERVER] // MAX_CALLS_PER_CONNECTION + 1
+    eve = identities.person("eve", Role.OBSERVER)
+    oscar = identities.person("oscar", Role.OPERATOR)
+    most = MAX_CALLS[Role.OBSERVER]
+    connections = MAX_CALLS[Role.OBSERVER] // MAX_CALLS_PER_CONNECTION + 1
     config = config_of(tmp_path / "federation", server__identity=identities.settings())
     async with serving(config) as address, channels(address, eve, connections) as callers:
         stubs = [status_pb2_grpc.StatusServiceStub(channel) for channel in callers]

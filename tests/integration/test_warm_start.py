@@ -67,7 +67,8 @@ def initial_folder(tmp_path: Path, base: Path, adapter: Path, labels: str = LABE
     assert config.adapter.head == "trained"
     assert (config.training.learning_rate, config.recovery.usual_learning_rate) == (3e-4, 1e-3)
     manifest = Manifest.of(config, _spec_of(config, str(base)), BASE_MODEL)
-    start, saved = warm_adapter(read_initial_adapter(adapter), manifest)[0], config.adapter.modules_to_save
+    start = warm_adapter(read_initial_adapter(adapter), manifest)[0]
+    saved = config.adapter.modules_to_save
     write_peft_folder(tmp_path / "0", start, scaling=1.0, base_model="", task=config.model.task, modules_to_save=saved)
     return tmp_path / "0"
 
@@ -156,7 +157,8 @@ def test_a_core_federation_starts_from_the_export_of_another(tmp_path: Path) -> 
 
 
 async def test_the_digest_is_published_and_pinned_and_the_folder_is_needed_only_once(tmp_path: Path) -> None:
-    folder, task = tmp_path / "start", "sequence-classification"
+    folder = tmp_path / "start"
+    task = "sequence-classification"
     write_peft_folder(
         folder, random_adapter(SPEC, 4), scaling=1.0, base_model="tiny", task=task, modules_to_save=["classifier"]
     )
@@ -166,7 +168,8 @@ async def test_the_digest_is_published_and_pinned_and_the_folder_is_needed_only_
             pass
     config = config_of(tmp_path, adapter__initial=folder, adapter__initial_digest=digest)
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 4, "cem": 8}) as (ada, *_):
-        handshake, first = await ada.rpc.handshake(), await ada.fetch_task()
+        handshake = await ada.rpc.handshake()
+        first = await ada.fetch_task()
     policy.check_handshake(SitePolicy(allowed_initial_adapters=(digest,)), handshake)
     with pytest.raises(PolicyRefused, match=f"a warm start from adapter '{digest}'"):
         policy.check_handshake(SitePolicy(allowed_initial_adapters=()), handshake)
@@ -177,7 +180,8 @@ async def test_the_digest_is_published_and_pinned_and_the_folder_is_needed_only_
         policy.check_task(pinned, replace(first, steps_changed=True), **sizes)
     (folder / WEIGHTS_FILE).unlink()
     async with serving(config) as address, observing(address) as observer:
-        status, (header, _) = await observer.see(), await observer.fetch()
+        status = await observer.see()
+        (header, _) = await observer.fetch()
     assert (status.warm_start.digest, header.round) == (digest, 0)
     assert status.manifest_digest != Manifest.of(config, SPEC, BASE_MODEL).digest
 
@@ -212,11 +216,13 @@ def loss_of(base: Path, folder: Path, records: list[dict[str, str]]) -> float:
 def test_round_zero_equals_stock_peft_in_a_first_and_in_a_second_federation(tmp_path: Path, base: Path, capsys) -> None:
     drawn = np.random.default_rng(0).choice(WORDS, (48, 4))
     records = [{"text": " ".join(words), "label": MOODS[WORDS.index(words[0]) % 3]} for words in drawn]
-    adapter, labels = stock_adapter(base, tmp_path / "stock", use_rslora=True), ["--labels", LABELS]
+    adapter = stock_adapter(base, tmp_path / "stock", use_rslora=True)
+    labels = ["--labels", LABELS]
     for folder in (tmp_path / "first", tmp_path / "second"):
         assert main(["init", str(folder), "--from-adapter", str(adapter), "--model", str(base), *labels]) == 0
         round_zero = run_local(folder, base, records, capsys)
         assert round_zero["bob"]["eval_loss"] == pytest.approx(loss_of(base, adapter, records), rel=1e-3)
         digest = hashlib.sha256((adapter / WEIGHTS_FILE).read_bytes()).hexdigest()
         assert read_origin(folder / "export").initial_adapter_digest == digest
-        adapter, labels = folder / "export", []  # the export names its labels
+        adapter = folder / "export"
+        labels = []  # the export names its labels

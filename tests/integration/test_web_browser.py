@@ -68,7 +68,8 @@ async def test_the_dashboard_follows_a_federation_through_a_crash_of_its_coordin
 
 def test_text_from_clients_is_never_rendered_as_html(browser: Browser) -> None:
     canned = federation(sites=3, rounds=3)
-    client, status = canned.clients[0], canned.status
+    client = canned.clients[0]
+    status = canned.status
     client.client_id = client.organisation = client.device = client.last_failure = client.rank_reason = HOSTILE
     status.assignments[0].client_id = status.assignments[0].last_failure = status.assignments[0].activity = HOSTILE
     status.federation = status.base_model = status.explanation = status.security = HOSTILE

@@ -36,7 +36,8 @@ def remainder_of(task: Task) -> Blob:
 async def test_a_client_below_the_global_rank_gets_the_remainder(tmp_path: Path) -> None:
     config = config_of(tmp_path, adapter__download="whole", rounds__min_clients=2)
     async with serving(config) as address, clients_of(address, {"ada": 2, "bob": 8}) as (ada, bob):
-        small, large = await ada.fetch_task(), await bob.fetch_task()
+        small = await ada.fetch_task()
+        large = await bob.fetch_task()
         assert large.remainder is None
         blob = remainder_of(small)
         content = await fetched(ada, blob)
@@ -79,7 +80,8 @@ async def site(tmp_path: Path) -> AsyncIterator[Site]:
 def task_of(lease_token: int = 1, remainder: bytes = REMAINDER) -> pb.Task:
     task = train(lease_token, content=SLICE)
     task.lora_rank = 2
-    task.remainder.digest, task.remainder.size_bytes = hashlib.sha256(remainder).hexdigest(), len(remainder)
+    task.remainder.digest = hashlib.sha256(remainder).hexdigest()
+    task.remainder.size_bytes = len(remainder)
     return task
 
 

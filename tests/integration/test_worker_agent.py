@@ -294,7 +294,9 @@ async def test_training_that_is_finished_is_sent_after_a_restart_and_not_repeate
     site.script.tasks = [train()]
     await site.work()
     again = train(2)
-    again.round, again.attempt, again.deadline_seconds = 1, 2, 77.5  # the remaining time
+    again.round = 1
+    again.attempt = 2
+    again.deadline_seconds = 77.5  # the remaining time
     site.script.tasks = [again]
     site.mishaps("out_of_memory")
 

@@ -104,7 +104,8 @@ async def test_a_worker_killed_during_enrollment_enrolls_with_the_same_key(
 
 
 async def test_a_coordinator_that_is_not_there_yet_is_waited_for(identities: Identities, tmp_path: Path) -> None:
-    config, stepped = worker(tmp_path, join_token=token_at(identities, "127.0.0.1:1")), SteppedClock()
+    config = worker(tmp_path, join_token=token_at(identities, "127.0.0.1:1"))
+    stepped = SteppedClock()
 
     def give_up() -> None:
         if len(stepped.pauses) == 3:
@@ -220,7 +221,8 @@ async def test_with_a_token_of_another_ca_the_worker_retries_and_logs_the_cause(
     identities: Identities, address: str, tmp_path: Path
 ) -> None:
     other = Identities(tmp_path / "another-authority")
-    config, stepped = worker(tmp_path, join_token=token_at(other, address)), SteppedClock()
+    config = worker(tmp_path, join_token=token_at(other, address))
+    stepped = SteppedClock()
     config.state_dir.mkdir()
     stepped.before_sleep = lambda: os.kill(os.getpid(), signal.SIGTERM)
     with capture_logs() as logs:
@@ -229,7 +231,8 @@ async def test_with_a_token_of_another_ca_the_worker_retries_and_logs_the_cause(
 
 
 async def test_sigterm_stops_a_worker_that_is_still_waiting_to_enroll(identities: Identities, tmp_path: Path) -> None:
-    config, stepped = worker(tmp_path, join_token=token_at(identities, "127.0.0.1:1")), SteppedClock()
+    config = worker(tmp_path, join_token=token_at(identities, "127.0.0.1:1"))
+    stepped = SteppedClock()
     config.state_dir.mkdir()
     stepped.before_sleep = lambda: os.kill(os.getpid(), signal.SIGTERM)
     with capture_logs() as logs:

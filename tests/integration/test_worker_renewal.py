@@ -54,12 +54,14 @@ def renewal(admission: Admission, config: WorkerConfig, clock: Clock) -> tuple[R
 
 async def test_a_certificate_is_renewed_with_the_same_key_when_a_third_is_left(tmp_path: Path) -> None:
     wall = WallClock()
-    now, wall.at = wall.at, wall.at - 21 * DAY
+    now = wall.at
+    wall.at = wall.at - 21 * DAY
     identities = Identities(tmp_path / "by-the-wall", wall)
     async with serving(federation(tmp_path, identities), wall) as address:
         config = worker(tmp_path, join_token=token_at(identities, address, days=60))
         admission = await come_in(config, SteppedClock(at=wall.at).clock)
-        folder, stepped = identity_in(config.state_dir), SteppedClock(at=now - DAY / 4)
+        folder = identity_in(config.state_dir)
+        stepped = SteppedClock(at=now - DAY / 4)
         first = certificate_in(folder)
         wall.at = now
 
@@ -154,7 +156,8 @@ class HeldFile(io.BytesIO):
 
     def __init__(self, content: bytes) -> None:
         super().__init__(content)
-        self.is_held, self.may_go_on = threading.Event(), threading.Event()
+        self.is_held = threading.Event()
+        self.may_go_on = threading.Event()
         self.reads = 0
 
     def readinto(self, buffer: Any) -> int:
@@ -171,7 +174,8 @@ async def test_a_new_certificate_does_not_interrupt_an_upload(tmp_path: Path) ->
     where = CoordinatorAddress(address=f"127.0.0.1:{coordinator.port}", rpc_timeout_seconds=5)
     client = CoordinatorClient(where, Credentials("ada", "key", "0"))
     content = bytes(range(256)) * 10_000
-    blob, file = Blob(hashlib.sha256(content).hexdigest(), len(content)), HeldFile(content)
+    blob = Blob(hashlib.sha256(content).hexdigest(), len(content))
+    file = HeldFile(content)
     assert await client.begin_upload(1, blob) == 0
     uploading = asyncio.create_task(client.upload(blob, 0, file))
     try:

@@ -185,7 +185,9 @@ async def test_a_missing_slice_raises_the_coordinator_s_error(line: Line) -> Non
 async def test_cancelling_a_download_does_not_close_the_file_while_a_thread_writes_to_it(
     line: Line, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_held, may_go_on, is_closed = threading.Event(), threading.Event(), threading.Event()
+    is_held = threading.Event()
+    may_go_on = threading.Event()
+    is_closed = threading.Event()
 
     class SlowPart(PartFile):
         def append(self, offset: int, data: bytes | memoryview) -> None:

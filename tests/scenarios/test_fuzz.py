@@ -179,7 +179,8 @@ def test_mutants_are_reproducible() -> None:
 
 
 def test_a_leak_is_seen() -> None:
-    flat, leaking = Flatness(), Flatness()
+    flat = Flatness()
+    leaking = Flatness()
     for done in range(0, 100_000, 5_000):
         flat.note(done, (100 << 20) + done % 3 * 4096)
         leaking.note(done, (100 << 20) + 1_000 * done)

@@ -34,11 +34,9 @@ async def test_an_older_coordinator_rejects_a_newer_state_and_resumes_from_the_b
     revision: str, tmp_path: Path
 ) -> None:
     older = await asyncio.to_thread(release_of, revision, tmp_path / "older")
-    settings, file, saved = (
-        settings_of(tmp_path / "fed", rounds__num_rounds=3),
-        tmp_path / "fed.toml",
-        tmp_path / "saved",
-    )
+    settings = settings_of(tmp_path / "fed", rounds__num_rounds=3)
+    file = tmp_path / "fed.toml"
+    saved = tmp_path / "saved"
     assert await play_a_round(older, file, settings) == 1
     await asyncio.to_thread(older.run, "backup", str(file), str(saved))
     assert await play_a_round(TODAY, file, settings) == 2

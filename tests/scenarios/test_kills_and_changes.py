@@ -28,7 +28,8 @@ async def survives_kills(folder: Path, monkeypatch: pytest.MonkeyPatch, *, moves
         expected = await play(address)
     address = f"127.0.0.1:{free_port()}"
     settings = adjusted_settings(folder, server__listen=address, **changes)
-    playing, kills = asyncio.create_task(play(address)), 0
+    playing = asyncio.create_task(play(address))
+    kills = 0
     try:
         while not playing.done():
             monkeypatch.setenv(FAILPOINTS_VARIABLE, f"kill@{STEPS[kills if kills < 2 else 2 + kills % 7]}")

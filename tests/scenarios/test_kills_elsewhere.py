@@ -132,7 +132,8 @@ async def test_a_worker_killed_in_renewal_stays_enrolled_with_its_key(tmp_path: 
 
     async def scene(number: int) -> None:
         house.let_in(site := f"site-{number}")
-        key, first = house.key_of(site), identity_in(house.folder / site).tls.read().certificate
+        key = house.key_of(site)
+        first = identity_in(house.folder / site).tls.read().certificate
         await renews(site, f"kill@{number},{renewed}")
         await renews(site, renewed)
         assert identity_in(house.folder / site).tls.read().certificate != first
@@ -166,7 +167,9 @@ async def test_a_killed_init_resumes_with_if_missing(tmp_path: Path, lives: Live
 
 def check_initialised(folder: Path, *, is_whole: bool) -> None:
     """Check that everything that exists under its final name is complete."""
-    authority, operator, settings = folder / "authority", folder / "operator", folder / "federation.toml"
+    authority = folder / "authority"
+    operator = folder / "operator"
+    settings = folder / "federation.toml"
     if is_whole or authority.exists():
         load_authority(authority, lambda: 0.0)
         assert (authority / "address").read_text() == "127.0.0.1:7070\n"
@@ -316,7 +319,8 @@ async def test_a_killed_backup_is_never_treated_as_complete(tmp_path: Path, live
     steps = (await lives.command("backup", played, tmp_path / "first")).steps
 
     async def scene(number: int) -> None:
-        made, state = tmp_path / f"backup-{number}", tmp_path / f"state-{number}"
+        made = tmp_path / f"backup-{number}"
+        state = tmp_path / f"state-{number}"
         assert (await lives.command("backup", played, made, plan=f"kill@{number}")).ended.result() == -signal.SIGKILL
         restored = await lives.command("restore", made, state)
         if (made / "backup.json").exists():

@@ -60,7 +60,10 @@ class Story:
     """A federation, its journal and the model of it."""
 
     def __init__(self, stopping: StoppingRules, every: int) -> None:
-        self.state, self.model, self.journal, self.now = State(), BestModel(), list[Entry](), 0.0
+        self.state = State()
+        self.model = BestModel()
+        self.journal = list[Entry]()
+        self.now = 0.0
         rules = replace(RULES, num_rounds=6, evaluate_every=every, stopping=stopping)
         self.ask(Initialize(rules, "manifest", "adapter-0"))
         self.ask(Join(EVE, f"key-of-{EVE}", Profile(6, 100, evaluates_only=True)))

@@ -127,7 +127,8 @@ class Histories(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.state, self.now = State(), 0.0
+        self.state = State()
+        self.now = 0.0
         self.journal: list[Entry] = []
         self.snapshot: tuple[int, str] = (0, snapshot_of(State()))
         self.asked: list[Request] = []  # for repetitions
@@ -143,7 +144,8 @@ class Histories(RuleBasedStateMachine):
     def ask(self, request: Request) -> None:
         if isinstance(request, RollBack) and f"adapter-{request.number}" in self.deleted:
             return  # the service refuses it
-        before, held = snapshot_of(self.state), self.lease_of(getattr(request, "client_id", ""))
+        before = snapshot_of(self.state)
+        held = self.lease_of(getattr(request, "client_id", ""))
         try:
             transition = step(self.state, request, self.now)
         except RafloraError:
@@ -393,7 +395,8 @@ class Histories(RuleBasedStateMachine):
         assert self.state.last_lease_token >= self.highest_lease
         assert self.state.round >= self.highest_round
         assert [r.number for r in self.state.history] == list(range(1, self.state.round + 1))
-        self.highest_lease, self.highest_round = self.state.last_lease_token, self.state.round
+        self.highest_lease = self.state.last_lease_token
+        self.highest_round = self.state.round
 
     @invariant()
     def evaluators_only_evaluate_and_the_best_adapter_is_the_best(self) -> None:
@@ -521,7 +524,8 @@ class SecureHistories(Histories):
     @invariant()
     def a_closed_sum_can_be_unmasked(self) -> None:
         for command in pending(self.state):
-            parts, fewest = command.masked.assignments, threshold_of(command.masked.roster_size)
+            parts = command.masked.assignments
+            fewest = threshold_of(command.masked.roster_size)
             assert sum(bool(part.opening) for part in parts) >= fewest
             assert len(command.inputs) >= fewest
             assert all(part.keys and part.shares for part in parts if part.update)

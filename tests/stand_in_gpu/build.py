@@ -12,7 +12,8 @@ NAME = "stand_in_gpu"
 
 def main() -> None:
     """Build the library, which takes a few minutes, unless it is newer than its source."""
-    source, target = HERE / "stand_in.cpp", HERE / "site" / f"{NAME}.so"
+    source = HERE / "stand_in.cpp"
+    target = HERE / "site" / f"{NAME}.so"
     if target.exists() and target.stat().st_mtime > source.stat().st_mtime:
         return
     includes = [f"-I{path}" for path in (*include_paths(), sysconfig.get_paths()["include"])]

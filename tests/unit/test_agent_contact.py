@@ -73,7 +73,8 @@ async def test_a_coordinator_that_was_only_busy_is_not_logged_as_back(tmp_path: 
 
 
 async def test_reminders_are_also_logged_during_a_long_backoff(tmp_path: Path) -> None:
-    fake, said_at = FakeClock(), list[float]()
+    fake = FakeClock()
+    said_at = list[float]()
 
     def note(_logger: object, _method: str, line: MutableMapping[str, object]) -> MutableMapping[str, object]:
         said_at.append(fake.seconds)

@@ -183,7 +183,8 @@ def test_florist_by_hand() -> None:
 @quick
 @given(federations())
 def test_florist_without_a_threshold_is_flexlora(f: Federation) -> None:
-    merged, plain = merge(f, replace(FLORIST, energy_threshold=1.0)), merge(f, FLEXLORA)
+    merged = merge(f, replace(FLORIST, energy_threshold=1.0))
+    plain = merge(f, FLEXLORA)
     assert np.array_equal(merged.factors.lora_B, plain.factors.lora_B)
     assert np.array_equal(merged.factors.lora_A, plain.factors.lora_A)
     assert merged.energy_lost == plain.energy_lost
@@ -246,7 +247,8 @@ def test_the_error_of_a_factor_mean_equals_the_cross_terms(f: Federation) -> Non
 @quick
 @given(federations())
 def test_replication_with_two_levels_is_the_factor_mean_of_every_partition_above_the_lower(f: Federation) -> None:
-    low, high = min(f.ranks), max(f.ranks)
+    low = min(f.ranks)
+    high = max(f.ranks)
     f = replace(f, clients=tuple(c for c in f.clients if c.rank in (low, high)))
     B, A = rb_lora(f.clients, f.rank)
     factors = merge(f, REPLICATION).factors

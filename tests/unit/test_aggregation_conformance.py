@@ -90,7 +90,8 @@ def test_every_direction_can_still_be_trained(options: MethodOptions, f: Federat
 @given(f=federations())
 def test_the_same_input_gives_the_same_bytes(options: MethodOptions, f: Federation) -> None:
     f = fitting(f, options)
-    first, second = merge(f, options), merge(f, options)
+    first = merge(f, options)
+    second = merge(f, options)
     assert bytes_of(first.factors) == bytes_of(second.factors)
     assert first.singular_values.tobytes() == second.singular_values.tobytes()
     assert (first.base_change is None) == (second.base_change is None)

@@ -18,9 +18,11 @@ from raflora.coordinator.aggregation.svd import subspace
 def hidden(values: Matrix, *, lora_A_scale: float, has_opposite: bool) -> Cohort:
     """Return clients that share a row space, plus one whose row space is (almost) absent from the mean lora_A."""
     rank = len(values)
-    U, V = orthonormal_columns(400, 2 * rank, seed=0), orthonormal_columns(360, 2 * rank, seed=1)
+    U = orthonormal_columns(400, 2 * rank, seed=0)
+    V = orthonormal_columns(360, 2 * rank, seed=1)
     ordinary = Client(single(U[:, :rank] * np.linspace(1.0, 0.5, rank)), single(V[:, :rank].T), 10)
-    B, A = single(U[:, rank:] * values / lora_A_scale), single(V[:, rank:].T * lora_A_scale)
+    B = single(U[:, rank:] * values / lora_A_scale)
+    A = single(V[:, rank:].T * lora_A_scale)
     pair = [Client(B, A, 10), Client(-B, -A, 10)] if has_opposite else [Client(B, A, 10)]
     return Cohort(Factors(single(V[:, :rank].T), single(0.0 * U[:, :rank])), (*[ordinary] * (5 - len(pair)), *pair))
 
@@ -71,10 +73,12 @@ def test_a_large_residual_prevents_convergence(monkeypatch: pytest.MonkeyPatch) 
 def test_updates_of_nearly_one_direction_that_cancel_leave_zero() -> None:
     # Rounding errors then add up within a client, so the noise estimate must sum the norms of its directions.
     rng = np.random.default_rng(0)
-    a, b = rng.standard_normal((1, 97)), rng.standard_normal((150, 1))
+    a = rng.standard_normal((1, 97))
+    b = rng.standard_normal((150, 1))
     made = []
     for _ in range(50):
-        A, B = a + 0.05 * rng.standard_normal((RANK, 97)), b + 0.05 * rng.standard_normal((150, RANK))
+        A = a + 0.05 * rng.standard_normal((RANK, 97))
+        B = b + 0.05 * rng.standard_normal((150, RANK))
         made += [Client(single(B), single(A), 100), Client(single(-B[:, ::-1]), single(A[::-1]), 100)]
     order = rng.permutation(len(made))
     merged = merge(replace(cohort("real"), clients=tuple(made[k] for k in order)), FLEXLORA)
@@ -83,8 +87,10 @@ def test_updates_of_nearly_one_direction_that_cancel_leave_zero() -> None:
 
 def test_small_directions_of_a_single_owner_are_kept_and_accurate() -> None:
     # Eight clients of rank 16 have values of 10. A ninth is the only owner of 16 more directions of 1e-4.
-    U, V = orthonormal_columns(400, 32, seed=0), orthonormal_columns(360, 32, seed=1)
-    small, large = np.full(16, 10.0), np.repeat([10.0, 1e-4], 16)
+    U = orthonormal_columns(400, 32, seed=0)
+    V = orthonormal_columns(360, 32, seed=1)
+    small = np.full(16, 10.0)
+    large = np.repeat([10.0, 1e-4], 16)
     clients = [Client(single(U[:, :16] * small), single(V[:, :16].T), 10)] * 8
     clients.append(Client(single(U * large), single(V.T), 10))
     merged = merge(Cohort(Factors(single(V.T), single(0.0 * U)), tuple(clients)))

@@ -73,13 +73,16 @@ class _Mistaken:
     """An operator whose transpose comes from a different stack."""
 
     def __init__(self, right: Stack, wrong: Stack) -> None:
-        self.shape, self.forward, self.backward = right.shape, right.forward, wrong.backward
+        self.shape = right.shape
+        self.forward = right.forward
+        self.backward = wrong.backward
 
 
 def test_the_error_measure_detects_an_injected_bug() -> None:
     c = cohort("real")
     W = flexlora(c.clients)
-    right, wrong = stack_of(c), stack_of(replace(c, clients=c.clients[::-1]), weights_of=c.clients)
+    right = stack_of(c)
+    wrong = stack_of(replace(c, clients=c.clients[::-1]), weights_of=c.clients)
     assert excess(triplets(right, right), W) <= PROMISED
     assert excess(triplets(_Mistaken(right, wrong), right), W) > 10 * PROMISED
 
@@ -106,7 +109,8 @@ class _Recorded:
     """An operator that records the number of columns in each multiplication."""
 
     def __init__(self, stack: Stack) -> None:
-        self.shape, self._stack = stack.shape, stack
+        self.shape = stack.shape
+        self._stack = stack
         self.widths: list[int] = []
 
     def forward(self, columns: Array) -> Array:
@@ -122,7 +126,8 @@ def test_the_final_half_pass_covers_only_the_triplets_and_iteration_continues_if
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     c = cohort("real")
-    W, stack = flexlora(c.clients), stack_of(c)
+    W = flexlora(c.clients)
+    stack = stack_of(c)
     recorded = _Recorded(stack)
     assert excess(triplets(recorded, stack), W) <= PROMISED
     *blocks, last = recorded.widths
@@ -140,11 +145,13 @@ def agreeing(seed: int, directions: int) -> list[Factors]:
     """Return thirty updates that agree on the leading directions of a 1/i spectrum and split the rest."""
     rng = np.random.default_rng(seed)
     (U, _), (V, _) = (np.linalg.qr(rng.standard_normal((side, directions))) for side in (150, 97))
-    values, clients = 1.0 / np.arange(1, directions + 1), 30
+    values = 1.0 / np.arange(1, directions + 1)
+    clients = 30
     made = []
     for k in range(clients):
         rank = RANKS[k % len(RANKS)]
-        A, B = V[:, :rank].T.copy(), U[:, :rank] * values[:rank] / clients
+        A = V[:, :rank].T.copy()
+        B = U[:, :rank] * values[:rank] / clients
         for j in range(RANK + k, len(values), clients):
             i = rng.integers(rank)
             A[i] += 0.2 * rng.standard_normal() * V[:, j]
@@ -224,7 +231,8 @@ def test_the_certificate_bounds_the_residual_and_estimates_the_energy(kind: str)
     merged = merge(c)
     W = raflora(c.clients, c.PB, c.PA)
     values = np.linalg.svd(W, compute_uv=False)
-    rows, S = merged.factors.lora_A.astype(float), merged.singular_values
+    rows = merged.factors.lora_A.astype(float)
+    S = merged.singular_values
     U = merged.factors.lora_B / S
     residual = np.linalg.norm(W.T @ U - rows.T * S) / S[-1]
     assert residual <= merged.certificate.residual + 2e-5  # float32 rounding
@@ -238,7 +246,8 @@ def test_the_certificate_bounds_the_residual_and_estimates_the_energy(kind: str)
 def test_an_iteration_that_does_not_converge_falls_back_to_a_dense_svd(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subspace, "MAX_HALF_PASSES", 3)
     c = cohort("flat")
-    updates, examples = [factors_of(x) for x in c.clients], [x.num_examples for x in c.clients]
+    updates = [factors_of(x) for x in c.clients]
+    examples = [x.num_examples for x in c.clients]
     merged = make_method(RAFLORA).merge(c.previous, updates, examples)
     assert merged.certificate.way == "dense"
     assert excess(product(merged.factors), raflora(c.clients, c.PB, c.PA)) <= 1e-8
@@ -261,7 +270,8 @@ def stored(
     inputs = []
     for k in range(clients):
         factors = {name: factors_of(c.clients[k]) for name, c in made.items()}
-        path, rank = folder / f"client-{k:03}", RANKS[k % len(RANKS)]
+        path = folder / f"client-{k:03}"
+        rank = RANKS[k % len(RANKS)]
         path.write_bytes(encode(Adapter(factors, {}), dtype))
         inputs.append(AggregationInput(path.name, path, rank, scaling, made["q"].clients[k].num_examples))
     return AggregationJob(SPEC, dtype, RANK, folder / "previous", tuple(inputs), RAFLORA, RANKS)
@@ -300,7 +310,8 @@ def test_files_memory_shuffling_and_threads_give_the_same_bytes(
 @pytest.mark.parametrize("kept_bytes", [0, 600_000])
 def test_reloaded_blocks_give_the_same_bits_as_cached_blocks(kept_bytes: int) -> None:
     c = cohort("real", clients=100)
-    kept, again = stack_of(c), stack_of(c, kept_bytes=kept_bytes)
+    kept = stack_of(c)
+    again = stack_of(c, kept_bytes=kept_bytes)
     assert kept.directions > 2 * BLOCK_ROWS
     columns = np.random.default_rng(0).standard_normal((97, 5)).astype(np.float32)
     for _ in range(2):
@@ -311,7 +322,8 @@ def test_reloaded_blocks_give_the_same_bits_as_cached_blocks(kept_bytes: int) ->
 
 def test_the_stack_is_the_weighted_sum_of_the_products() -> None:
     c = cohort("real")
-    W, stack = flexlora(c.clients), stack_of(c)
+    W = flexlora(c.clients)
+    stack = stack_of(c)
     columns = np.eye(97, dtype=np.float32)
     np.testing.assert_allclose(stack.forward(columns), W, atol=1e-6)
     np.testing.assert_allclose(stack.backward(np.eye(150, dtype=np.float32)), W.T, atol=1e-6)

@@ -54,7 +54,8 @@ def test_all_lora_B_zero_keeps_every_direction_of_the_previous_adapter_alive(opt
 def test_updates_that_cancel_leave_zero_and_not_noise() -> None:
     rng = np.random.default_rng(2)
     previous = global_module(rng, 12, 9, 4)
-    A, B = rng.standard_normal((4, 9)).astype(np.float32), rng.standard_normal((12, 4)).astype(np.float32)
+    A = rng.standard_normal((4, 9)).astype(np.float32)
+    B = rng.standard_normal((12, 4)).astype(np.float32)
     mixed = Factors(A[::-1], -B[:, ::-1])
     merged = make_method(RAFLORA).merge(previous, [Factors(A, B), mixed], [7, 7])
     assert not merged.factors.lora_B.any()

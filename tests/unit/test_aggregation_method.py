@@ -53,7 +53,8 @@ def test_flexlora_is_the_truncated_average_of_products(f: Federation) -> None:
 @given(federations(), floors, st.sampled_from(["flexlora", "florist", "raflora", "rb-lora"]))
 def test_factors_are_in_canonical_form(f: Federation, floor: float, name: str) -> None:
     merged = merge(f, MethodOptions(name, weight_floor=floor if name == "raflora" else 0.0))
-    A, B = merged.factors.lora_A.astype(np.float64), merged.factors.lora_B.astype(np.float64)
+    A = merged.factors.lora_A.astype(np.float64)
+    B = merged.factors.lora_B.astype(np.float64)
     norms = np.linalg.norm(B, axis=0)
     assert A.shape == f.PA.shape
     assert B.shape == f.PB.shape
@@ -211,7 +212,8 @@ def test_a_client_has_no_influence_above_its_rank(f: Federation, num_examples: i
 def test_a_partition_is_no_larger_than_its_largest_owner_makes_it(f: Federation, data: st.DataObject) -> None:  # I17
     bounds = sorted(set(f.ranks))
     h = data.draw(st.integers(0, len(bounds) - 1))
-    low, high = [0, *bounds][h], bounds[h]
+    low = [0, *bounds][h]
+    high = bounds[h]
     only_h = []
     for c in f.clients:
         B = np.zeros_like(c.B)

@@ -27,7 +27,8 @@ def test_a_basis_stays_orthonormal_where_little_of_a_panel_is_outside(least: flo
     rest = orthonormal(random(8, 1), 0.0)[0] * np.geomspace(1.0, least, 8, dtype=np.float32)
     mixed = rest @ np.linalg.qr(np.random.default_rng(2).standard_normal((8, 8)))[0].astype(np.float32)
     panel = 10.0 * basis.columns @ random(20, 3)[:8].T + mixed
-    known, whole = basis.columns.copy(), panel.copy()
+    known = basis.columns.copy()
+    whole = panel.copy()
     found = basis.extend(panel, 0.0)
     assert basis.width == 28
     assert skew(basis.columns) <= 1e-6

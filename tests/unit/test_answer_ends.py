@@ -28,7 +28,8 @@ from raflora.worker.trainer_protocol import EXACT, GENERATION, EvaluationPlan
 
 pytestmark = pytest.mark.torch
 
-QUESTION, ANSWER = "Which city?", "Rome"
+QUESTION = "Which city?"
+ANSWER = "Rome"
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,8 @@ def test_the_end_tokens_are_available_by_name_for_export(taught: Taught, tmp_pat
 
 
 def merged(taught: Taught, around: Path) -> Path:
-    adapter, folder = around / "adapter", around / "merged"
+    adapter = around / "adapter"
+    folder = around / "merged"
     folder.mkdir()
     write_peft_folder(
         adapter, read_adapter(taught.model), scaling=1.0, base_model="b", task="causal-lm", modules_to_save=[]

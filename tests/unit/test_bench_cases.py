@@ -55,7 +55,8 @@ def test_a_size_counts_its_bytes() -> None:
 
 
 def test_a_skipped_size_is_reported() -> None:
-    small, large = FederationSize(clients=10), FederationSize(clients=10_000)
+    small = FederationSize(clients=10)
+    large = FederationSize(clients=10_000)
     cost = SizeCost(small, 3, 0.5, 0.25, 0.4, 0.1, 130.0, 120.0, 165.0, 90.0, 1.0)
     assert cells_of(cost) == ["10", "16", "4", "2.2", "0.50", "0.25", "0.40", "40.0", "130", "120", "0.10"]
     table = markdown_of({"clients": (small, large), "modules": (small,)}, {small: cost})

@@ -23,7 +23,9 @@ async def doubler() -> AsyncIterator[str]:
 
 
 async def test_the_relay_counts_both_directions_and_closes_open_connections_on_exit(doubler: str) -> None:
-    there, back, callers = Way(), Way(), []
+    there = Way()
+    back = Way()
+    callers = []
     async with asyncio.timeout(30):
         async with relayed(doubler, there=there, back=back, but_from=b"other") as address:
             for said in (b"ours\n", b"another's\n"):

@@ -148,7 +148,8 @@ def test_recording_one_part_keeps_the_figures_of_the_others(tmp_path: Path) -> N
 
 
 def test_recording_one_part_keeps_the_date_and_machine_of_the_others(tmp_path: Path) -> None:
-    path, elsewhere = tmp_path / "recorded.json", {"date": "2026-12-24", "cores": "64"}
+    path = tmp_path / "recorded.json"
+    elsewhere = {"date": "2026-12-24", "cores": "64"}
     alone = Figure("transfer", "upload", Median(0.7, 0.6, 0.8), "of raw TCP")
     recorded.write([FASTER, alone], SETTING, path)
     recorded.write([alone, ABSENT], elsewhere, path)

@@ -83,7 +83,8 @@ async def test_a_slice_of_the_best_adapter_is_served_after_a_sweep_and_stays(tmp
         service = ada.service
         for accuracy in SCORES:
             await play(ada, accuracy)
-        best, newest = await service.published_slice(2, best=True), await service.published_slice(2)
+        best = await service.published_slice(2, best=True)
+        newest = await service.published_slice(2)
         assert (best.rank, best.round, newest.round) == (2, 1, 3)
         await service._publisher.sweep()
         assert best.reference.digest in service.blobs.digests()
@@ -92,7 +93,9 @@ async def test_a_slice_of_the_best_adapter_is_served_after_a_sweep_and_stays(tmp
 
 
 async def test_the_best_adapter_is_exported_when_it_becomes_the_best_and_once_after_a_start(tmp_path: Path) -> None:
-    config, journal, exports = scored(tmp_path), MemoryJournal(), Exports(asyncio.Queue())
+    config = scored(tmp_path)
+    journal = MemoryJournal()
+    exports = Exports(asyncio.Queue())
     async with running(CoordinatorService(config, journal, blobs_of(config), on_best=exports.take)) as ada:
         for accuracy in (0.25, 0.5):
             await play(ada, accuracy)
@@ -104,7 +107,8 @@ async def test_the_best_adapter_is_exported_when_it_becomes_the_best_and_once_af
 
 
 async def test_an_adapter_being_exported_survives_a_new_best_and_a_sweep(tmp_path: Path) -> None:
-    begun, may_go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    may_go_on = threading.Event()
 
     def export(published: PublishedAdapter) -> None:
         if published.round == 1:

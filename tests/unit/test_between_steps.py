@@ -39,7 +39,8 @@ class FullJournal(MemoryJournal):
 
 async def test_the_slices_of_an_open_round_survive_a_restart_and_a_sweep(tmp_path: Path) -> None:
     """With a frozen lora_A, an update is compared with its slice, and that slice is not computed again."""
-    config, journal = lonely(tmp_path, aggregation__method="ffa-lora"), MemoryJournal()
+    config = lonely(tmp_path, aggregation__method="ffa-lora")
+    journal = MemoryJournal()
     async with running(CoordinatorService(config, journal, blobs_of(config))) as ada:
         task = await ada.fetch()
     service = CoordinatorService(config, journal, blobs_of(config))
@@ -54,7 +55,8 @@ async def test_a_blob_pinned_twice_is_kept_until_both_pins_are_released(tmp_path
     config = lonely(tmp_path)
     service = CoordinatorService(config, MemoryJournal(), blobs_of(config))
     async with running(service):
-        digest, context = service.blobs.put(b"needed twice"), service.context
+        digest = service.blobs.put(b"needed twice")
+        context = service.context
         with context.pinned(digest):
             with context.pinned(digest):
                 pass
@@ -75,7 +77,8 @@ async def test_an_update_need_not_be_uploaded_again_after_a_full_journal(tmp_pat
 
 
 async def test_a_submission_completes_after_the_client_disconnects(tmp_path: Path) -> None:
-    is_linked, may_go_on = threading.Event(), threading.Event()
+    is_linked = threading.Event()
+    may_go_on = threading.Event()
 
     def hold(step: str) -> None:
         if step == "blob.linked":
@@ -97,7 +100,9 @@ async def test_a_submission_completes_after_the_client_disconnects(tmp_path: Pat
 
 
 async def test_a_repeated_join_waits_for_the_initial_adapter_that_is_being_stored(tmp_path: Path) -> None:
-    is_storing, may_go_on, threads = threading.Event(), threading.Event(), set()
+    is_storing = threading.Event()
+    may_go_on = threading.Event()
+    threads = set()
 
     def hold(step: str) -> None:
         if step.startswith("blob."):
@@ -134,7 +139,8 @@ async def test_an_adapter_corrupted_during_a_round_is_not_aggregated(tmp_path: P
         content[-1] ^= 1
         rotten.write_bytes(content)
         assert await ada.submit(task) is Outcome.ACCEPTED
-        engine, version = service.engine, -1
+        engine = service.engine
+        version = -1
         async with asyncio.timeout(60):
             while not engine.state.round and "its bytes changed on disk" not in service.explanation():
                 version = await engine.wait_for_change(version, 30.0)

@@ -101,7 +101,9 @@ def test_an_existing_blob_is_synced_before_its_digest_is_returned_again(
     blobs: FileBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The earlier writer may have died before the folder was synced."""
-    folder, synced, real = blobs.open(blobs.put(ADA)).parent, list[str](), os.fsync
+    folder = blobs.open(blobs.put(ADA)).parent
+    synced = list[str]()
+    real = os.fsync
 
     def spy(descriptor: int) -> None:
         synced.append(os.readlink(f"/proc/self/fd/{descriptor}"))
@@ -144,7 +146,8 @@ def test_an_unrelated_folder_is_not_scanned_for_blobs(blobs: FileBlobs, tmp_path
 
 
 def test_a_blob_set_aside_disappears_at_once_and_its_space_is_freed_later(blobs: FileBlobs) -> None:
-    kept, dropped = blobs.put(ADA), blobs.put(BOB)
+    kept = blobs.put(ADA)
+    dropped = blobs.put(BOB)
     (aside,) = blobs.set_aside([dropped, digest_of(b"never stored")])
     assert blobs.digests() == {kept}
     with pytest.raises(UnknownBlob):
@@ -164,7 +167,8 @@ def test_a_blob_set_aside_before_a_crash_is_swept(blobs: FileBlobs) -> None:
 
 
 def test_bytes_in_pieces_give_the_same_blob_and_repair_a_corrupt_one(tmp_path: Path) -> None:
-    blobs, content = FileBlobs(tmp_path / "blobs"), bytes(range(256)) * 9000
+    blobs = FileBlobs(tmp_path / "blobs")
+    content = bytes(range(256)) * 9000
     digest = blobs.put_pieces([content[:10], memoryview(content)[10:], b""])
     assert digest == digest_of(content)
     assert blobs.open(digest).read_bytes() == content
@@ -177,10 +181,8 @@ def test_bytes_in_pieces_give_the_same_blob_and_repair_a_corrupt_one(tmp_path: P
 def test_pieces_are_synced_before_the_rename_and_the_folder_before_returning(tmp_path: Path) -> None:
     synced = ["bytes.syncing", "bytes.synced"]
     folder = ["folder.syncing", *synced, "folder.synced"]
-    written, named = (
-        ["file.writing", "file.written", *synced],
-        ["file.renaming", "file.renamed", *folder, "blob.stored"],
-    )
+    written = ["file.writing", "file.written", *synced]
+    named = ["file.renaming", "file.renamed", *folder, "blob.stored"]
     blobs = FileBlobs(tmp_path / "blobs")
     assert reached(blobs) == [*written, "shard.making", "shard.made", *folder, *named]
     assert reached(blobs) == [*written, *named]  # the shard's directory entry is already durable
@@ -202,7 +204,8 @@ def reached(blobs: FileBlobs) -> list[str]:
 def test_a_ctime_change_alters_the_fingerprint_and_reading_does_not(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_bytes(ADA)
-    before, times = fingerprint_of(path), (path.stat().st_atime_ns, path.stat().st_mtime_ns)
+    before = fingerprint_of(path)
+    times = (path.stat().st_atime_ns, path.stat().st_mtime_ns)
 
     def put_back() -> bool:
         """Restore the timestamps as if hiding a change. Older kernels update ctime in millisecond ticks."""

@@ -102,7 +102,8 @@ def test_a_malformed_chunk_is_rejected_with_the_reason(encoded: bytes, why: str)
 
 def test_a_corrupt_chunk_is_rejected_or_decodes_to_a_bounded_size() -> None:
     """The blob's digest detects wrong bytes later. Decoding must raise no error other than BadPlanes."""
-    encoded, chance = in_planes(BF16[:2000]), np.random.default_rng(5)
+    encoded = in_planes(BF16[:2000])
+    chance = np.random.default_rng(5)
     for _ in range(2000):
         damaged = bytearray(encoded)
         for _ in range(int(chance.integers(1, 4))):

@@ -99,7 +99,8 @@ def test_an_eos_token_added_by_the_tokenizer_is_not_duplicated_or_put_before_the
         "special_tokens": {EOS: {"id": EOS, "ids": [1], "tokens": [EOS]}},
     }
     (folder / "tokenizer.json").write_text(json.dumps(settings))
-    plain, eager = prepared(llama, base), prepared(folder, base)
+    plain = prepared(llama, base)
+    eager = prepared(folder, base)
     assert eager.tokenizer("2 + 3?")["input_ids"][-1] == eager.tokenizer.eos_token_id, "the test needs an added EOS"
     question = row(prompt="2 + 3?", response="5")
     assert list(eager.prompt(question)) == list(plain.prompt(question))
@@ -229,7 +230,8 @@ def loaded(folder: Path, tmp_path: Path, base: Any, rows: list[Any], **settings:
     return load_data(config, CausalLanguageModel().prepare(folder, base, (), config), seed=1, offline=True)
 
 
-SHORT, LONG = {"prompt": "2 + 3?", "response": "5"}, {"prompt": "Ada " * 20, "response": "5"}
+SHORT = {"prompt": "2 + 3?", "response": "5"}
+LONG = {"prompt": "Ada " * 20, "response": "5"}
 CUT = {"prompt": "2 + 3?", "response": "Ada " * 20}
 
 
@@ -305,7 +307,8 @@ def test_a_packed_batch_has_the_same_loss_as_its_separate_examples(llama: Path, 
         )
         return float(found), int(batch["labels"][:, 1:].ne(-100).sum())
 
-    (packed_loss, packed_tokens), (loss, tokens) = losses(packed), losses(alone)
+    (packed_loss, packed_tokens) = losses(packed)
+    (loss, tokens) = losses(alone)
     assert packed_tokens == tokens
     assert packed_loss == pytest.approx(loss, rel=1e-5)
 

@@ -170,7 +170,8 @@ def mean_loss(site: Site, examples: Any) -> float:
     """Compute the reference loss with the plain model, one example at a time."""
     losses = []
     for example in examples:
-        ids, labels = torch.tensor([example["input_ids"]]), torch.tensor(example["labels"])
+        ids = torch.tensor([example["input_ids"]])
+        labels = torch.tensor(example["labels"])
         with torch.no_grad():
             site.model.live.eval()
             scores = torch.log_softmax(site.model.live(input_ids=ids).logits[0, :-1], dim=-1)

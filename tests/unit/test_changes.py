@@ -23,7 +23,9 @@ async def settled() -> None:
 
 async def test_a_change_for_one_client_wakes_only_its_polls_and_the_observers() -> None:
     changes = ChangeNotifier()
-    ada, ada_again, bob = waiter(changes, ADA), waiter(changes, ADA), waiter(changes, BOB)
+    ada = waiter(changes, ADA)
+    ada_again = waiter(changes, ADA)
+    bob = waiter(changes, BOB)
     observer = asyncio.create_task(changes.wait(changes.version, LONG_SECONDS))
     await settled()
     changes.announce([ADA], is_for_all=False)
@@ -36,7 +38,8 @@ async def test_a_change_for_one_client_wakes_only_its_polls_and_the_observers() 
 
 @pytest.mark.parametrize("is_for_all", [True, False])
 async def test_clients_are_woken_before_observers(is_for_all: bool) -> None:
-    changes, heard = ChangeNotifier(), list[str]()
+    changes = ChangeNotifier()
+    heard = list[str]()
 
     async def listen(name: str, wait: Awaitable[None]) -> None:
         await wait

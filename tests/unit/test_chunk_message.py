@@ -103,7 +103,8 @@ def test_a_chunk_is_not_copied_out_of_its_message() -> None:
 def test_chunks_are_larger_with_few_downloads_except_for_byte_planes(
     tmp_path: Path, num_downloads: int, most: int
 ) -> None:
-    path, content = tmp_path / "blob", b"\x00\x00\x80\x3f" * 1_200_000
+    path = tmp_path / "blob"
+    content = b"\x00\x00\x80\x3f" * 1_200_000
     path.write_bytes(content)
     offset = 4 << 18
     plain = list(chunks_of_download(DownloadRequest(path, offset, []), 4, num_downloads))

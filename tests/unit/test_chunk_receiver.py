@@ -10,7 +10,8 @@ from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.uploads import UploadSpool
 
 CONTENT = bytes(range(256)) * 40
-DIGEST, SIZE = digest_of(CONTENT), len(CONTENT)
+DIGEST = digest_of(CONTENT)
+SIZE = len(CONTENT)
 
 
 @pytest.fixture

@@ -49,7 +49,8 @@ def test_summed_counts_give_the_metrics_of_the_pooled_predictions(
     model: str, num_classes: int, num_records: int
 ) -> None:
     probabilities, labels = predictions(model, num_classes, num_records)
-    report, guesses = pooled(probabilities, labels), probabilities.argmax(axis=1)
+    report = pooled(probabilities, labels)
+    guesses = probabilities.argmax(axis=1)
     matrix = reference.confusion_matrix(labels, guesses)
     assert all(matrix[true, guess] == count for true, guess, count in report.confusion)
     assert [one.support for one in report.classes] == matrix.sum(axis=1).tolist()

@@ -19,7 +19,8 @@ def _rows(path: Path) -> list[dict[str, object]]:
 def test_a_worker_gets_its_own_data_the_common_test_and_the_base_model(tmp_path: Path) -> None:
     for name in ("ada", "bob"):
         digits(tmp_path / name, sample_for=name)
-    ada, bob = _rows(tmp_path / "ada/train.jsonl"), _rows(tmp_path / "bob/train.jsonl")
+    ada = _rows(tmp_path / "ada/train.jsonl")
+    bob = _rows(tmp_path / "bob/train.jsonl")
     assert ada != bob
     assert {row["label"] for row in ada} <= set(range(len(LABELS)))
     assert (tmp_path / "ada/test.jsonl").read_bytes() == (tmp_path / "bob/test.jsonl").read_bytes()

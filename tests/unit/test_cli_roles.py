@@ -35,7 +35,8 @@ def test_a_file_of_the_other_role_is_named_in_one_sentence(
 
 
 def test_a_missing_state_folder_is_not_treated_as_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    site, elsewhere = tmp_path / "site", tmp_path / "elsewhere"
+    site = tmp_path / "site"
+    elsewhere = tmp_path / "elsewhere"
     for folder in (site, elsewhere):
         folder.mkdir()
     (site / "worker.toml").write_text(WORKER)

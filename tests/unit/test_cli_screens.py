@@ -49,7 +49,8 @@ def test_the_status_screen_shows_round_clients_energies_and_forecast() -> None:
 
 def test_a_site_waiting_for_a_shared_gpu_shows_the_waiting_time() -> None:
     status = training()
-    status.assignments[0].activity, status.assignments[0].waiting_seconds = "waiting for the GPU", 75
+    status.assignments[0].activity = "waiting for the GPU"
+    status.assignments[0].waiting_seconds = 75
     assert any("waiting for the GPU, 1 min 15 s" in line for line in lines_of(status_screen(status)))
 
 
@@ -112,7 +113,8 @@ def test_a_bar_has_the_requested_width(share: float, cells: str) -> None:
 
 def test_bars_are_aligned_and_show_their_contributors() -> None:
     bars = partitions(0.75, 0.25, 0.0, 0.0)
-    bars[3].contributors, bars[3].rounds_uncovered = 0, 3
+    bars[3].contributors = 0
+    bars[3].rounds_uncovered = 3
     assert drawn(energy_bars(bars, width=4)).splitlines() == [
         " 1-2  ███    75.0 %  2 clients",
         " 3-4  █      25.0 %  2 clients",
@@ -170,7 +172,8 @@ def test_the_table_of_rounds_names_what_was_measured() -> None:
         heading, *rows = lines_of(rounds_table(rounds))
         return [heading.partition(" rho ")[0], *(row.partition(" 0.000 ")[0] for row in rows)]
 
-    exact, right = {"exact_match": 0.25, "eval_loss": 2.5}, {"accuracy": 0.5, "eval_loss": 0.75}
+    exact = {"exact_match": 0.25, "eval_loss": 2.5}
+    right = {"accuracy": 0.5, "eval_loss": 0.75}
     assert headings(exact) == ["round exact_match loss", "1 25.0 % 2.500"]
     assert headings({"eval_loss": 2.5}) == ["round loss", "1 2.500"]
     assert headings(right, exact) == ["round accuracy exact_match loss", "1 50.0 % - 0.750", "1 - 25.0 % 2.500"]
@@ -188,9 +191,11 @@ def test_the_state_is_one_line() -> None:
 
 def test_the_state_line_shows_the_phase_once() -> None:
     status = training()
-    status.phase, status.explanation = status_pb2.PHASE_WAITING_FOR_CLIENTS, "waiting for clients: 1 of 3 are here"
+    status.phase = status_pb2.PHASE_WAITING_FOR_CLIENTS
+    status.explanation = "waiting for clients: 1 of 3 are here"
     assert str(state_line(status)) == "round 2/20  waiting for clients: 1 of 3 are here"
-    status.paused, status.explanation = True, "paused before round 3; `raflora resume` goes on"
+    status.paused = True
+    status.explanation = "paused before round 3; `raflora resume` goes on"
     assert str(state_line(status)) == f"round 2/20  waiting for clients  {status.explanation}"
 
 

@@ -143,7 +143,9 @@ def test_aggregation_with_clipping_matches_the_reference(sites: list[Site]) -> N
     assert told == pytest.approx({key: value for key, value in times.items() if value > RULE.times}, rel=1e-4)
 
     def taken(update: EffectiveUpdate) -> EffectiveUpdate:
-        adapter, modules, kept = update.adapter, {}, np.ones(GLOBAL_RANK)
+        adapter = update.adapter
+        modules = {}
+        kept = np.ones(GLOBAL_RANK)
         shares = {
             key[1:]: 1.0 / found if found > RULE.times else 1.0
             for key, found in times.items()
@@ -154,7 +156,8 @@ def test_aggregation_with_clipping_matches_the_reference(sites: list[Site]) -> N
             kept[low:high] = share
         kept = kept[: adapter.rank]
         for name, f in adapter.modules.items():
-            A, B = PREVIOUS.modules[name].lora_A[: f.rank], PREVIOUS.modules[name].lora_B[:, : f.rank]
+            A = PREVIOUS.modules[name].lora_A[: f.rank]
+            B = PREVIOUS.modules[name].lora_B[:, : f.rank]
             modules[name] = Factors(A + (f.lora_A - A) * kept[:, None], B + (f.lora_B - B) * kept)
         tensors = {name: was + head * (adapter.tensors[name] - was) for name, was in PREVIOUS.tensors.items()}
         return replace(update, adapter=Adapter(modules, tensors))
@@ -170,7 +173,8 @@ def test_aggregation_with_clipping_matches_the_reference(sites: list[Site]) -> N
 
 
 def test_clipping_leaves_an_honest_round_bitwise_unchanged() -> None:
-    with_rule, without = merged(HONEST), merged(HONEST, rule=None)
+    with_rule = merged(HONEST)
+    without = merged(HONEST, rule=None)
     assert encode(with_rule.adapter) == encode(without.adapter)
     assert with_rule.report.clipping.clipped == ()
     assert 0.3 < with_rule.report.clipping.pace < 0.7
@@ -180,7 +184,8 @@ def test_clipping_leaves_an_honest_round_bitwise_unchanged() -> None:
 def test_a_thousandfold_update_of_a_small_site_barely_moves_the_adapter(rank: int) -> None:
     broken = Site("eve", rank=rank, pace=500.0, num_examples=2)
     alone = merged(HONEST)
-    ruined, guarded = merged((*HONEST, broken), rule=None), merged((*HONEST, broken))
+    ruined = merged((*HONEST, broken), rule=None)
+    guarded = merged((*HONEST, broken))
     honest_step = distance(alone.adapter, PREVIOUS)
     assert distance(ruined.adapter, alone.adapter) > 100 * honest_step
     assert distance(guarded.adapter, alone.adapter) < honest_step
@@ -222,7 +227,8 @@ def test_the_previous_round_sets_the_usual_change() -> None:
 
 
 def test_consistently_larger_steps_are_accepted_after_a_few_rounds() -> None:
-    rule, clipped = RULE, []
+    rule = RULE
+    clipped = []
     for _ in range(5):
         clipping = merged([Site("ada", pace=40.0)], rule).report.clipping
         clipped.append(bool(clipping.clipped))
@@ -251,10 +257,12 @@ def test_core_matrices_are_clipped_as_non_lora_tensors() -> None:
 @pytest.mark.parametrize("dtype", [WireDtype.FLOAT32, WireDtype.BFLOAT16])
 @pytest.mark.parametrize("name", sorted(METHODS.keys() - {"core"}))
 def test_files_and_memory_give_the_same_bytes(tmp_path: Path, name: str, dtype: WireDtype) -> None:
-    options, sites = MethodOptions(name), (*HONEST, Site("eve", rank=8, pace=500.0, scaling=0.5))
+    options = MethodOptions(name)
+    sites = (*HONEST, Site("eve", rank=8, pace=500.0, scaling=0.5))
     begun = initial_adapter(SPEC, GLOBAL_RANK, seed=9)
     (tmp_path / "previous").write_bytes(encode(begun))
-    inputs, updates = [], []
+    inputs = []
+    updates = []
     for site in sites:
         update = site.update(begun, freezes_lora_A=make_method(options).freezes_lora_A)
         assert isinstance(update.adapter, Adapter)
@@ -265,7 +273,8 @@ def test_files_and_memory_give_the_same_bytes(tmp_path: Path, name: str, dtype: 
         received = decode(content, Layout(SPEC, site.rank, dtype), site.name)
         updates.append(replace(update, adapter=effective(received, scaling=site.scaling)))
     job = AggregationJob(SPEC, dtype, GLOBAL_RANK, tmp_path / "previous", tuple(inputs), options, (2, 4, 8), RULE)
-    stored, held = aggregate(job), aggregate_adapters(begun, updates, options, (2, 4, 8), RULE)
+    stored = aggregate(job)
+    held = aggregate_adapters(begun, updates, options, (2, 4, 8), RULE)
     assert names_in(stored.report.clipping) == {"eve"}
     assert stored.report == held.report
     assert digest_of(encode(stored.adapter)) == digest_of(encode(held.adapter))

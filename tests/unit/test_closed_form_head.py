@@ -15,14 +15,17 @@ from raflora.coordinator.aggregation.closed_form_head import (
     with_identity_hidden_layers,
 )
 
-WIDTH, SHARES = 24, (0.6, 0.35, 0.05)
+WIDTH = 24
+SHARES = (0.6, 0.35, 0.05)
 HEADLESS = Adapter(initial_adapter(SPEC, 1, seed=0).modules, {})
 
 
 def sample(count, distance, seed):
     """Return correlated Gaussian features far from the origin, and their labels."""
-    fixed, drawn = np.random.default_rng(0), np.random.default_rng(seed)
-    means, mixing = distance * fixed.standard_normal((3, WIDTH)), fixed.standard_normal((WIDTH, WIDTH)) / WIDTH**0.5
+    fixed = np.random.default_rng(0)
+    drawn = np.random.default_rng(seed)
+    means = distance * fixed.standard_normal((3, WIDTH))
+    mixing = fixed.standard_normal((WIDTH, WIDTH)) / WIDTH**0.5
     labels = drawn.choice(3, count, p=SHARES)
     return 5.0 + (means[labels] + drawn.standard_normal((count, WIDTH))) @ mixing, labels
 
@@ -46,7 +49,8 @@ def loss_of(logits, labels):
 
 @pytest.mark.parametrize("has_bias", [True, False])
 def test_it_is_as_accurate_as_a_linear_discriminant_on_the_pooled_records(has_bias):
-    train, (features, labels) = sample(2000, 0.4, seed=1), sample(4000, 0.4, seed=2)
+    train = sample(2000, 0.4, seed=1)
+    (features, labels) = sample(4000, 0.4, seed=2)
     reference = LinearDiscriminantAnalysis(solver="lsqr", shrinkage=0.5).fit(*train).score(features, labels)
     found = logits_of(solved(statistics_of(*train), has_bias), features).argmax(axis=1)
     assert reference > max(SHARES) + 0.1
@@ -73,9 +77,11 @@ def test_separable_classes_get_a_small_margin_and_the_rare_one_is_still_found():
     ("classes", "of_tokens", "margin"), [(30, False, 2.0), (60, False, 1.5), (60, True, FIRST.token_margin)]
 )
 def test_the_margin_follows_the_number_of_classes_and_the_task(classes, of_tokens, margin):
-    drawn, labels = np.random.default_rng(0), np.arange(3000) % classes
+    drawn = np.random.default_rng(0)
+    labels = np.arange(3000) % classes
     features = 3 * drawn.standard_normal((classes, WIDTH))[labels] + drawn.standard_normal((3000, WIDTH))
-    layer, statistics = OutputLayer("head", classes, WIDTH, has_bias=True), statistics_of(features, labels, classes)
+    layer = OutputLayer("head", classes, WIDTH, has_bias=True)
+    statistics = statistics_of(features, labels, classes)
     logits = logits_of(with_closed_form_head(HEADLESS, layer, statistics, of_tokens=of_tokens), features)
     assert np.mean(logits[np.arange(3000), labels] - logits.mean(axis=1)) == pytest.approx(margin, rel=0.05)
 
@@ -91,7 +97,8 @@ def test_hidden_and_normalization_layers_pass_the_features_on():
 
 
 def test_under_strong_label_skew_the_head_keeps_its_confidence():
-    statistics, layer = statistics_of(*sample(2000, 3.0, seed=1)), OutputLayer("head", 3, WIDTH, has_bias=True)
+    statistics = statistics_of(*sample(2000, 3.0, seed=1))
+    layer = OutputLayer("head", 3, WIDTH, has_bias=True)
     usual, skewed = (with_closed_form_head(HEADLESS, layer, statistics, skew).tensors for skew in (1.0, 0.25))
     np.testing.assert_allclose(skewed["head.weight"], 2 * usual["head.weight"], rtol=1e-5)
 

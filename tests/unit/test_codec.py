@@ -81,7 +81,8 @@ def assert_same(left: Adapter, right: Adapter) -> None:
 def test_an_adapter_survives_a_round_trip_and_has_the_predicted_size(
     spec: AdapterSpec, rank: int, dtype: WireDtype, seed: int
 ) -> None:
-    adapter, layout = filled(spec, rank, dtype, seed), Layout(spec, rank, dtype)
+    adapter = filled(spec, rank, dtype, seed)
+    layout = Layout(spec, rank, dtype)
     content = encode(adapter, dtype)
     assert len(content) == layout.size_bytes
     assert_same(decode(content, layout, "ada"), adapter)
@@ -167,7 +168,8 @@ def test_any_json_from_a_peer_raises_a_short_typed_error(header: object) -> None
 
 
 def safetensors_of(entries: dict[str, tuple[str, list[int]]], ending: bytes = b"") -> bytes:
-    offset, header = 0, {}
+    offset = 0
+    header = {}
     for name, (dtype, shape) in entries.items():
         end = offset + 4 * int(np.prod(shape))
         header[name] = {"dtype": dtype, "shape": shape, "data_offsets": [offset, end]}
@@ -274,7 +276,8 @@ def test_nested_json_is_refused() -> None:
 
 @pytest.mark.parametrize("dtype", WireDtype)
 def test_one_module_or_tensor_can_be_read_alone(dtype: WireDtype, tmp_path: Path) -> None:
-    adapter, layout = filled(SPEC, 3, dtype), Layout(SPEC, 3, dtype)
+    adapter = filled(SPEC, 3, dtype)
+    layout = Layout(SPEC, 3, dtype)
     file = tmp_path / "update"
     file.write_bytes(encode(adapter, dtype))
     check_file(file, layout, "ada")
@@ -288,7 +291,8 @@ def test_one_module_or_tensor_can_be_read_alone(dtype: WireDtype, tmp_path: Path
 
 @pytest.mark.parametrize("dtype", list(WireDtype))
 def test_a_tensor_is_read_into_the_buffer_of_the_caller(tmp_path: Path, dtype: WireDtype) -> None:
-    adapter, layout = filled(SPEC, 3, dtype), Layout(SPEC, 3, dtype)
+    adapter = filled(SPEC, 3, dtype)
+    layout = Layout(SPEC, 3, dtype)
     file = tmp_path / "adapter"
     file.write_bytes(encode(adapter, dtype))
     target = np.zeros((5, 4), np.float32)
@@ -306,7 +310,9 @@ def test_a_part_of_a_matrix_is_read_and_a_truncated_file_is_reported(
     tmp_path: Path, dtype: WireDtype, columns: tuple[int, int]
 ) -> None:
     spec = AdapterSpec((ModuleShape("q", out_features=4, in_features=6),))
-    adapter, layout, name = filled(spec, 3, dtype), Layout(spec, 3, dtype), name_of_lora_A("q")
+    adapter = filled(spec, 3, dtype)
+    layout = Layout(spec, 3, dtype)
+    name = name_of_lora_A("q")
     path = tmp_path / "adapter"
     path.write_bytes(encode(adapter, dtype))
     with path.open("rb") as file:

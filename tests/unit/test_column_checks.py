@@ -18,7 +18,8 @@ from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, dete
 from raflora.worker.trainer.tasks.data import PreparedExamples, load_data
 from raflora.worker.trainer.tasks.labels import LabelColumn
 
-TEXTS, LANGUAGE = "sequence-classification", "causal-lm"
+TEXTS = "sequence-classification"
+LANGUAGE = "causal-lm"
 ORGANS = ("lung", "skin")
 NOTES = ("a cough since last week", "a rash on the arm")
 

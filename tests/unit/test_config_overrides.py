@@ -57,7 +57,8 @@ def test_settings_from_an_earlier_task_change_nothing(tmp_path: Path, settings: 
 def test_the_logits_of_a_text_do_not_depend_on_padding(tmp_path: Path, padding: int | None) -> None:
     order = dataclasses.replace(LLAMA_ORDER, task="sequence-classification", labels=MOODS, modules_to_save=("score",))
     said_of = loaded(tiny_llama(tmp_path), order, pad_token_id=padding)
-    alone, beside = said_of(["a film"]), said_of(["a film", "a book " * 9])
+    alone = said_of(["a film"])
+    beside = said_of(["a film", "a book " * 9])
     torch.testing.assert_close(alone.logits[0], beside.logits[0])
 
 
@@ -65,7 +66,8 @@ def test_padding_does_not_shift_a_text_in_a_model_with_learned_positions(tmp_pat
     settings = save_bert(tmp_path, dropout=0.0) / "tokenizer_config.json"
     settings.write_text(json.dumps({**json.loads(settings.read_text()), "padding_side": "left"}))
     said_of = loaded(tmp_path, BERT_ORDER)
-    alone, beside = said_of(["a film"]), said_of(["a film", "a very very good book"])
+    alone = said_of(["a film"])
+    beside = said_of(["a film", "a very very good book"])
     torch.testing.assert_close(alone.logits[0], beside.logits[0])
 
 

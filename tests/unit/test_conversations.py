@@ -24,7 +24,8 @@ from raflora.worker.trainer.tasks.language.conversations import (
 )
 from raflora.worker.trainer.tasks.language.turns import Message
 
-ASKED, TOLD = Message("user", "2 + 3?"), Message("assistant", "5")
+ASKED = Message("user", "2 + 3?")
+TOLD = Message("assistant", "5")
 CALL = {"role": "assistant", "tool_calls": [{"function": {"name": "add", "arguments": '{"to": 2, "of": null}'}}]}
 
 
@@ -88,7 +89,8 @@ def test_the_context_of_a_prompt_can_be_in_a_separate_column(context: dict[str, 
 
 
 def test_a_context_column_that_no_record_has_is_reported() -> None:
-    without, having = row(prompt="a", response="c"), row(prompt="a", input="b", response="c")
+    without = row(prompt="a", response="c")
+    having = row(prompt="a", input="b", response="c")
     check_columns([without, having], config(context_column="input"), "prompt-response")
     with pytest.raises(DataError, match="column 'inptu' does not exist; the columns are prompt, input, response"):
         check_columns([having, without], config(context_column="inptu"), "prompt-response")
@@ -191,7 +193,8 @@ def test_an_answer_marked_as_excluded_is_not_trained_on(mark: dict[str, Any], an
 
 
 def test_a_tool_call_and_its_result_may_have_no_content() -> None:
-    (ask, tell), empty = turns(ASKED, TOLD), {"role": "tool", "content": None, "tool_call_id": "c1"}
+    (ask, tell) = turns(ASKED, TOLD)
+    empty = {"role": "tool", "content": None, "tool_call_id": "c1"}
     for content in ({}, {"content": None}, {"content": ""}):
         called, gave = read(ask, {**CALL, **content}, empty, tell).messages[1:3]
         assert (called.content, gave.content, gave.for_template()["tool_call_id"]) == ("", "", "c1")
@@ -212,7 +215,8 @@ def test_optional_fields_of_a_turn_may_be_missing_null_or_empty() -> None:
 
 def test_aliases_of_roles_and_tool_calls_are_accepted() -> None:
     ask, tell = turns(ASKED, TOLD)
-    called, gave = {"role": "assistant", "function_call": CALL["tool_calls"][0]["function"]}, {"role": "function"}
+    called = {"role": "assistant", "function_call": CALL["tool_calls"][0]["function"]}
+    gave = {"role": "function"}
     found = read({"role": "developer", "content": "Add."}, ask, called, gave, tell)
     assert [message.role for message in found.messages] == ["system", "user", "assistant", "tool", "assistant"]
     assert found.messages[2].more["tool_calls"][0]["function"] == {"name": "add", "arguments": {"to": 2, "of": None}}

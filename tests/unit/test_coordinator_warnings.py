@@ -227,7 +227,8 @@ def test_a_federation_without_rounds_has_no_warnings() -> None:
 
 
 def test_a_warning_keeps_its_key_while_its_numbers_change() -> None:
-    (one,), (other,) = training_warnings(diverging(21), PAPER), training_warnings(diverging(22), PAPER)
+    (one,) = training_warnings(diverging(21), PAPER)
+    (other,) = training_warnings(diverging(22), PAPER)
     assert one.about == other.about
     assert one.sentence != other.sentence
 

@@ -40,7 +40,8 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> AdaptedModel:
 
 def drawn(spec: AdapterSpec, seed: int) -> Adapter:
     """Return an adapter with random nonzero core matrices."""
-    draw, first = np.random.default_rng(seed), initial_cores(spec, RANK, seed=1)
+    draw = np.random.default_rng(seed)
+    first = initial_cores(spec, RANK, seed=1)
     return Adapter(
         {}, {n: t + 0.1 * draw.standard_normal(t.shape).astype(np.float32) for n, t in first.tensors.items()}
     )
@@ -48,9 +49,11 @@ def drawn(spec: AdapterSpec, seed: int) -> Adapter:
 
 def as_factors(spec: AdapterSpec, adapter: Adapter) -> Adapter:
     """Convert core matrices to the equivalent LoRA factors."""
-    modules, tensors = {}, dict(adapter.tensors)
+    modules = {}
+    tensors = dict(adapter.tensors)
     for module in spec.modules:
-        fixed, core = directions(module, RANK), tensors.pop(name_of_core(module.name))
+        fixed = directions(module, RANK)
+        core = tensors.pop(name_of_core(module.name))
         modules[module.name] = Factors(fixed.lora_A, fixed.lora_B @ core)
     return Adapter(modules, tensors)
 
@@ -62,7 +65,8 @@ def logits(model: AdaptedModel) -> torch.Tensor:
 
 
 def test_directions_are_orthonormal_and_differ_by_layer() -> None:
-    wide, narrow = directions(ModuleShape("query", 40, 24), RANK), directions(ModuleShape("value", 40, 24), RANK)
+    wide = directions(ModuleShape("query", 40, 24), RANK)
+    narrow = directions(ModuleShape("value", 40, 24), RANK)
     np.testing.assert_allclose(wide.lora_A @ wide.lora_A.T, np.eye(RANK), atol=1e-6)
     np.testing.assert_allclose(wide.lora_B.T @ wide.lora_B, np.eye(RANK), atol=1e-6)
     assert np.abs(wide.lora_A - narrow.lora_A).max() > 0.1
@@ -90,7 +94,8 @@ def test_what_the_model_saves_between_two_rounds_loads_in_stock_peft(model: Adap
 
 
 def test_the_mean_of_core_matrices_equals_the_mean_of_the_updates(model: AdaptedModel) -> None:
-    spec, clients = model.spec, [drawn(model.spec, seed) for seed in (3, 4)]
+    spec = model.spec
+    clients = [drawn(model.spec, seed) for seed in (3, 4)]
     updates = [
         EffectiveUpdate(f"client-{n}", cores, examples)
         for n, (cores, examples) in enumerate(zip(clients, (30, 10), strict=True))

@@ -67,7 +67,8 @@ def losses_by_count(outputs: Any, labels: torch.Tensor, num_items_in_batch: Any 
 def test_a_step_sums_the_clipped_per_record_gradients(make: Make, own_loss: dict[str, Any]) -> None:
     """This covers every trainable parameter, here including embeddings and norms."""
     trainer = make(**own_loss)
-    model, records = trainer.model, trainer.train_dataset
+    model = trainer.model
+    records = trainer.train_dataset
     alone = []
     for record in records:
         model.zero_grad()

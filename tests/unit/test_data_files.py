@@ -56,7 +56,8 @@ def test_a_windows_file_is_decoded_by_its_byte_order_mark(
 
 
 def test_the_error_for_another_encoding_gives_a_working_conversion_command(tmp_path: Path) -> None:
-    path, content = tmp_path / "a b.csv", "text,label\ngood,1\nfür,1\n"
+    path = tmp_path / "a b.csv"
+    content = "text,label\ngood,1\nfür,1\n"
     path.write_text(content, encoding="latin-1")
     with pytest.raises(DataError, match=r"a b\.csv: line 3: not UTF-8: 'für,1' in WINDOWS-1252, ") as complaint:
         list(read_rows(path))

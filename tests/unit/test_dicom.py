@@ -32,7 +32,8 @@ WINDOWED = [0, 0, 128, 255, 255]
 def saved(path, pixels=CT, kind="MONOCHROME2", syntax=None, **fields):
     data = Dataset()
     data.set_pixel_data(pixels, kind, 8 * pixels.itemsize)
-    data.SOPClassUID, data.PatientName = uid.CTImageStorage, PATIENT
+    data.SOPClassUID = uid.CTImageStorage
+    data.PatientName = PATIENT
     data.update(fields)
     if syntax == uid.RLELossless:
         data.compress(syntax)
@@ -73,7 +74,8 @@ def test_an_enhanced_image_has_its_rescale_and_window_in_functional_groups(tmp_p
         found.update(fields)
         return [found]
 
-    shared, own = item(PixelValueTransformationSequence=item(**RESCALE)), item(FrameVOILUTSequence=item(**WINDOW))
+    shared = item(PixelValueTransformationSequence=item(**RESCALE))
+    own = item(FrameVOILUTSequence=item(**WINDOW))
     name = saved(tmp_path / "a.dcm", SharedFunctionalGroupsSequence=shared, PerFrameFunctionalGroupsSequence=own)
     assert seen(name) == WINDOWED
 
@@ -143,7 +145,9 @@ def test_a_report_beside_the_images_of_a_study_is_no_image(tmp_path):
 
 def test_no_header_value_reaches_an_error_a_warning_or_the_log(tmp_path, caplog, recwarn):
     path = Path(saved(tmp_path / "a.dcm", **RESCALE, WindowCenter="12345678", WindowWidth=400))
-    content, draw, errors = path.read_bytes(), np.random.default_rng(0), []
+    content = path.read_bytes()
+    draw = np.random.default_rng(0)
+    errors = []
     damaged = [content.replace(b"12345678", PATIENT.encode()), content[:-4]]
     places = (draw.integers(132, len(content)) for _ in range(200))
     damaged += [content[:place] + draw.bytes(1) + content[place + 1 :] for place in places]
@@ -175,7 +179,8 @@ def test_a_narrow_window_keeps_its_gray_levels(tmp_path, width):
 def test_floating_point_pixels_are_read(tmp_path):
     data = dcmread(saved(tmp_path / "a.dcm", np.zeros((1, 3), np.uint16), WindowCenter=1, WindowWidth=2))
     del data.PixelData, data.BitsStored, data.HighBit, data.PixelRepresentation
-    data.BitsAllocated, data.FloatPixelData = 32, np.array([0, 0.4, 2], "<f4").tobytes()
+    data.BitsAllocated = 32
+    data.FloatPixelData = np.array([0, 0.4, 2], "<f4").tobytes()
     data.save_as(tmp_path / "a.dcm")
     assert seen(str(tmp_path / "a.dcm")) == [0, 51, 255]
 

@@ -144,7 +144,10 @@ def test_the_folder_is_scanned_periodically_and_not_for_each_upload(tmp_path: Pa
 
 
 def test_uploads_continue_during_a_scan_and_their_bytes_are_counted(tmp_path: Path) -> None:
-    clock, walks, is_walking, may_end = Clock(), [], Event(), Event()
+    clock = Clock()
+    walks = []
+    is_walking = Event()
+    may_end = Event()
 
     def large_folder(_: Path) -> int:
         walks.append(clock.seconds)

@@ -280,7 +280,8 @@ def test_a_layer_that_is_used_twice_has_one_gradient_for_each_example(width: int
     layer = nn.Linear(width, width)
     inputs = torch.randn(2, 4, width)
     layer(layer(inputs)).square()[1].sum().backward()  # type: ignore[no-untyped-call]
-    weight, bias = layer.weight.grad, layer.bias.grad
+    weight = layer.weight.grad
+    bias = layer.bias.grad
     layer.zero_grad(set_to_none=True)
     with example_gradients(layer) as collected:
         collected.expect(2)
@@ -291,7 +292,8 @@ def test_a_layer_that_is_used_twice_has_one_gradient_for_each_example(width: int
 
 
 def test_an_example_without_a_finite_gradient_does_not_spoil_the_others() -> None:
-    back, into = torch.ones(2, 1, 3), torch.ones(2, 1, 4)
+    back = torch.ones(2, 1, 3)
+    into = torch.ones(2, 1, 4)
     back[0] = torch.nan
     gradient = ExampleGradient(back, into, torch.Size((3, 4)))
     torch.testing.assert_close(gradient.total(torch.tensor([0.0, 0.5])), torch.full((3, 4), 0.5))
@@ -340,7 +342,8 @@ def measured_epsilon(site: Site, noise: float, delta: float, runs: int = 80) -> 
 
     Every other run includes a canary record. The score is how far the update moved along the canary's gradient.
     """
-    canary, others = site.examples[0], site.examples[1:]
+    canary = site.examples[0]
+    others = site.examples[1:]
     write_adapter(site.model, site.start(), scaling=0.1)
     direction = own_gradients(site, canary)
     seen: dict[bool, list[float]] = {True: [], False: []}
@@ -361,13 +364,15 @@ def measured_epsilon(site: Site, noise: float, delta: float, runs: int = 80) -> 
         seen[has_it].append(moved)
     threshold = np.median(seen[True] + seen[False])
     found, mistaken = (sum(moved > threshold for moved in seen[has_it]) for has_it in (True, False))
-    at_least, at_most = 1 - most_likely(runs - found, runs), most_likely(mistaken, runs)
+    at_least = 1 - most_likely(runs - found, runs)
+    at_most = most_likely(mistaken, runs)
     return float(np.log((at_least - delta) / at_most))
 
 
 def most_likely(hits: int, runs: int) -> float:
     """Return the one-sided 97.5 % Clopper-Pearson upper bound on the probability of a hit."""
-    low, high = 0.0, 1.0
+    low = 0.0
+    high = 1.0
     for _ in range(40):
         chance = (low + high) / 2
         so_few = sum(math.comb(runs, n) * chance**n * (1 - chance) ** (runs - n) for n in range(hits + 1))

@@ -51,7 +51,8 @@ def test_the_drift_is_the_projected_difference_between_the_global_adapter_and_th
         rest = {"q": Factors(whole.lora_A[1:], whole.lora_B[:, 1:])}
         return received_factors(slice_adapter(adapter, 1, scaling=2.0), rest, scaling=2.0)
 
-    (u0, s0, v0, before), (u1, s1, v1, after) = directions(0), directions(1)
+    (u0, s0, v0, before) = directions(0)
+    (u1, s1, v1, after) = directions(1)
     difference = u1 @ np.diag(s1) @ v1 - u0 @ (np.diag(s0) + core(0)["q.core"]) @ v0
     found = drift_of(received(after), local_result(received(before), core(0)))
     np.testing.assert_allclose(found["q.core"], FIRST.drift_share * u1.T @ difference @ v1.T, atol=1e-5)
@@ -59,7 +60,8 @@ def test_the_drift_is_the_projected_difference_between_the_global_adapter_and_th
 
 def run_round(folder, number, terms=TERMS, **changes):
     """Do what an assignment does around training, and return the drift that the trainer reads."""
-    task, adapter = replace(task_of(train()), round=number, **changes), directions(number)[3]
+    task = replace(task_of(train()), round=number, **changes)
+    adapter = directions(number)[3]
     (folder / "slice").write_bytes(encode(adapter))
     request = Train(
         str(folder / "slice"), str(folder / "update"), RANK, 1.0, "float32", task.plan, extra_core_rank=RANK
@@ -95,7 +97,8 @@ def test_a_result_and_a_remainder_are_never_in_memory_as_a_whole(tmp_path):
     # "q1.lora_A" sorts after "q1.a.lora_A", so the file's order is not that of the modules.
     spec = AdapterSpec(tuple(ModuleShape(f"q{n}{part}", 2048, 1024) for n in range(20) for part in ("", ".a")))
     whole = Adapter({name: balanced(name, f) for name, f in initial_adapter(spec, 16, seed=0).modules.items()}, {})
-    own, terms = slice_adapter(whole, 2, scaling=2.0), replace(TERMS, spec=spec, global_rank=16, extra_core_rank=16)
+    own = slice_adapter(whole, 2, scaling=2.0)
+    terms = replace(TERMS, spec=spec, global_rank=16, extra_core_rank=16)
     cores = {f"{name}.core": np.full((16, 16), number, np.float32) for number, name in enumerate(own.modules)}
     rest = b"".join(quantize_adapter(whole, "fine").remainder(2))
     files = {"slice": encode(own), "rest": rest, "update": encode(Adapter(own.modules, cores))}

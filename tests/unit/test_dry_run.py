@@ -102,7 +102,8 @@ def test_features_are_pooled_or_per_token(wide: DryRunSetup, tmp_path: Path) -> 
 def test_memory_grows_with_the_rank_by_the_size_of_factors_gradients_and_optimizer_state(tmp_path: Path) -> None:
     # malloc reuses resident heap pages that earlier tests have left, so only blocks above its largest mmap threshold,
     # 32 MiB, show reliably in the resident memory. One factor of this rank is such a block.
-    width, rank = 4096, 2056
+    width = 4096
+    rank = 2056
     bench = bench_of(save_wide_features(tmp_path, width=width), FEATURES_ORDER)
     ranks = (8, rank, 8)
     small, large, small_again = (

@@ -54,7 +54,8 @@ def test_after_a_failed_fsync_of_a_folder_every_later_sync_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The kernel reports a failed write only once, so a second thread's fsync would succeed.
-    first_asks, may_fail = threading.Event(), threading.Event()
+    first_asks = threading.Event()
+    may_fail = threading.Event()
     told: list[str] = []
 
     def fsync(_descriptor: int) -> None:

@@ -102,7 +102,9 @@ async def test_a_snapshot_bounds_what_a_restart_reads(monkeypatch: pytest.Monkey
 
 async def test_snapshots_of_a_large_state_cost_no_more_for_each_event(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raflora.coordinator.engine, "SNAPSHOT_EVERY", 1)
-    bench, snapshots, clients = Bench(MemoryJournal()), set(), 300
+    bench = Bench(MemoryJournal())
+    snapshots = set()
+    clients = 300
     async with bench.running() as engine:
         await engine.submit(FOUND)
         for number in range(clients):
@@ -252,7 +254,8 @@ async def test_a_full_disk_refuses_the_request_and_the_engine_continues() -> Non
     journal = WatchedJournal()
     async with Bench(journal).running() as engine:
         await engine.submit(FOUND)
-        before, journal.failure = engine.state, TooBusy("the disk is full")
+        before = engine.state
+        journal.failure = TooBusy("the disk is full")
         with pytest.raises(TooBusy):
             await engine.submit(joins(ADA))
         assert engine.state == before

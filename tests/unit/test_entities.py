@@ -108,7 +108,8 @@ def test_other_schemes_are_read(tags: list[str]) -> None:
 
 
 def test_a_long_text_becomes_several_examples_of_one_record(tmp_path: Path, model: AdaptedModel) -> None:
-    tokens, tags = SENTENCES[0][0] * 5, SENTENCES[0][1] * 5
+    tokens = SENTENCES[0][0] * 5
+    tags = SENTENCES[0][1] * 5
     (tmp_path / "long.jsonl").write_text(f"{json.dumps({'tokens': tokens, 'tags': tags})}\n" * 2)
     config = DataConfig(train=str(tmp_path / "long.jsonl"), test=str(tmp_path / "long.jsonl"))
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)

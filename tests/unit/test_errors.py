@@ -70,7 +70,8 @@ def test_the_protocol_page_lists_the_reason_with_its_status(kind: type[RafloraEr
 
 def test_every_subclass_overrides_the_default_reason() -> None:
     """This includes errors that are never sent over gRPC, which `by_reason` would otherwise map to RafloraError."""
-    pending, seen = list(RafloraError.__subclasses__()), []
+    pending = list(RafloraError.__subclasses__())
+    seen = []
     while pending:
         kind = pending.pop()
         pending += kind.__subclasses__()

@@ -22,7 +22,8 @@ from raflora.worker.distributed.launch import check_launch
 yaml = pytest.importorskip("yaml")
 
 EXAMPLES = Path(__file__).resolve().parent.parent.parent / "examples"
-SLURM, KUBERNETES = EXAMPLES / "slurm", EXAMPLES / "kubernetes"
+SLURM = EXAMPLES / "slurm"
+KUBERNETES = EXAMPLES / "kubernetes"
 SCRIPTS = sorted(SLURM.glob("*.sbatch"))
 MANIFESTS = sorted(KUBERNETES.glob("*.yaml"))
 
@@ -128,7 +129,8 @@ def test_no_pod_runs_as_root_or_may_become_it(manifest: Path) -> None:
 
 def test_the_service_reaches_the_port_on_which_the_coordinator_listens() -> None:
     path = KUBERNETES / "coordinator.yaml"
-    service, stateful = of_kind(path, "Service"), of_kind(path, "StatefulSet")
+    service = of_kind(path, "Service")
+    stateful = of_kind(path, "StatefulSet")
     labels = stateful["spec"]["template"]["metadata"]["labels"]
     assert service["spec"]["selector"].items() <= labels.items()
     assert stateful["spec"]["selector"]["matchLabels"].items() <= labels.items()
@@ -153,7 +155,8 @@ def test_the_coordinator_probes_query_its_own_pod_and_not_the_service() -> None:
 
 def test_a_worker_has_no_ingress_and_its_token_is_a_secret() -> None:
     path = KUBERNETES / "worker.yaml"
-    job, policy = of_kind(path, "Job"), of_kind(path, "NetworkPolicy")
+    job = of_kind(path, "Job")
+    policy = of_kind(path, "NetworkPolicy")
     assert {each["kind"] for each in objects(path)}.isdisjoint({"Service", "Ingress"})
     assert policy["spec"]["ingress"] == []
     assert policy["spec"]["podSelector"]["matchLabels"].items() <= job["spec"]["template"]["metadata"]["labels"].items()

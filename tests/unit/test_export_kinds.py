@@ -159,7 +159,8 @@ def test_a_request_uses_the_prompt_format_of_the_training(
 def test_the_prompt_format_is_read_from_the_settings_and_data_of_a_site(
     data: str, record: dict[str, object], asked: PromptFormat, tmp_path: Path
 ) -> None:
-    train, worker = tmp_path / "train.jsonl", tmp_path / "worker.toml"
+    train = tmp_path / "train.jsonl"
+    worker = tmp_path / "worker.toml"
     train.write_text(json.dumps(record))
     worker.write_text(f'[model]\npath = "m"\n[data]\ntrain = "{train}"\n{data}\n')
     assert read_prompt_format(worker) == asked

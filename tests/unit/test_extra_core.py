@@ -69,7 +69,8 @@ from raflora.worker.trainer.modes import adapters_off
 
 pytestmark = pytest.mark.torch
 
-RANK, OWN = 6, 2
+RANK = 6
+OWN = 2
 SQRT_SHARE = MethodOptions("raflora", shrinkage="sqrt-share")
 
 
@@ -98,7 +99,8 @@ def with_cores(federation: Federation, cores: list[np.ndarray]) -> list[Effectiv
 @quick
 @given(federation=federations(), options=st.sampled_from([MethodOptions("raflora"), SQRT_SHARE]))
 def test_the_mean_core_matrix_is_added_to_the_aggregated_slices(federation: Federation, options: MethodOptions) -> None:
-    rank, draw = federation.rank, np.random.default_rng(federation.seed)
+    rank = federation.rank
+    draw = np.random.default_rng(federation.seed)
     cores = [draw.standard_normal((rank, rank)).astype(np.float32) for _ in federation.clients]
     merged = aggregate_adapters(Adapter({"q": federation.previous}, {}), with_cores(federation, cores), options)
     shrink = lam_of(options.shrinkage, options.kappa)
@@ -171,11 +173,15 @@ def trained_from(started: Adapter, rank: int, reach: float, seed: int) -> Adapte
 
 def test_files_and_memory_give_the_same_bytes_and_clip_alike(tmp_path: Path) -> None:
     spec = AdapterSpec((ModuleShape("q", 30, 20), ModuleShape("v", 12, 20)), (TensorShape("head", (3, 4)),))
-    previous, rule = initial_adapter(spec, RANK, seed=1), ChangeRule(times=3.0, learning_rate=0.01)
+    previous = initial_adapter(spec, RANK, seed=1)
+    rule = ChangeRule(times=3.0, learning_rate=0.01)
     reaches = {"ada": 0.01, "bob": 0.012, "cyd": 0.011, "mad": 5.0}
-    started, updates, inputs = prepare_for_core_training(previous), [], []
+    started = prepare_for_core_training(previous)
+    updates = []
+    inputs = []
     for number, (client_id, reach) in enumerate(reaches.items()):
-        adapter, path = trained_from(started, 1 + number, reach, number), tmp_path / client_id
+        adapter = trained_from(started, 1 + number, reach, number)
+        path = tmp_path / client_id
         path.write_bytes(encode(adapter))
         updates.append(EffectiveUpdate(client_id, adapter, 10 + number, core_steps=1.0 + number))
         inputs.append(AggregationInput(client_id, path, adapter.rank, 1.0, 10 + number, core_steps=1.0 + number))
@@ -190,7 +196,8 @@ def test_files_and_memory_give_the_same_bytes_and_clip_alike(tmp_path: Path) -> 
         levels=(1, 2, 3, 4),
         rule=rule,
     )
-    from_files, in_memory = aggregate(job), aggregate_adapters(previous, updates, SQRT_SHARE, job.levels, rule)
+    from_files = aggregate(job)
+    in_memory = aggregate_adapters(previous, updates, SQRT_SHARE, job.levels, rule)
     assert from_files.adapter.spec == spec
     assert encode(from_files.adapter) == encode(in_memory.adapter)
     assert {part.client_id for part in from_files.report.clipping.clipped} == {"mad"}
@@ -222,7 +229,8 @@ def whole(model: AdaptedModel) -> Adapter:
 
 
 def write_beside(model: AdaptedModel, adapter: Adapter) -> None:
-    own, above = slice_adapter(adapter, OWN, scaling=2.0), remainder_above(adapter, OWN)
+    own = slice_adapter(adapter, OWN, scaling=2.0)
+    above = remainder_above(adapter, OWN)
     write_adapter(model, own, scaling=2.0, remainder=above, has_extra_core=True)
 
 
@@ -233,7 +241,8 @@ def test_a_layer_computes_the_full_adapter_and_its_core_matrix(model: AdaptedMod
     write_beside(model, adapter)
     torch.testing.assert_close(logits(model), without, rtol=1e-4, atol=1e-5)
 
-    draw, modules = np.random.default_rng(5), {}
+    draw = np.random.default_rng(5)
+    modules = {}
     for name, factors in adapter.modules.items():
         core = 0.2 * draw.standard_normal((RANK, RANK)).astype(np.float32)
         with torch.no_grad():
@@ -280,7 +289,8 @@ def test_a_custom_optimizer_can_be_created_before_the_first_round(model: Adapted
     known = {id(parameter) for parameter in adapted.live.parameters() if parameter.requires_grad}
     adapter = whole(model)
     for trains_core in (True, False, True):
-        own_slice, above = slice_adapter(adapter, OWN, scaling=1.0), remainder_above(adapter, OWN)
+        own_slice = slice_adapter(adapter, OWN, scaling=1.0)
+        above = remainder_above(adapter, OWN)
         write_adapter(adapted, own_slice, scaling=1.0, remainder=above, has_extra_core=trains_core)
         cores = [layer.beside.weight for layer in lora_layers(adapted.live).values()]
         assert {id(core) for core in cores} <= known

@@ -62,7 +62,8 @@ def test_the_head_embeds_the_class_names_with_spaces_for_underscores(splitted: S
 
 def test_other_examples_in_a_batch_do_not_change_the_output(splitted: Split) -> None:
     # The second text has one token and the fourth thirteen, so the full batch is packed; similar lengths are not.
-    model, examples = base_of(splitted), splitted.examples()
+    model = base_of(splitted)
+    examples = splitted.examples()
     together = logits_of(model, examples)
     alone = np.concatenate([logits_of(model, [example]) for example in examples])
     np.testing.assert_allclose(together, alone, atol=1e-5)

@@ -41,7 +41,9 @@ from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.step import SumStatistics, pending
 from raflora.coordinator.stores.event_codec import entry_of, snapshot_of, state_of
 
-DAN, EVE, FAY = "dan", "eve", "fay"
+DAN = "dan"
+EVE = "eve"
+FAY = "fay"
 MASKED = {"masks_updates": True, "min_organisations": 3, "quorum": 3}
 
 

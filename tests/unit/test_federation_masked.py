@@ -49,7 +49,8 @@ from raflora.coordinator.federation.step import pending
 TRAINING = Training(
     learning_rate=0.1, decay="constant", final_fraction=1.0, local_steps=1, local_epochs=1.0, batch_size=1
 )
-DAN, EVE = "dan", "eve"
+DAN = "dan"
+EVE = "eve"
 FIVE = (*EVERYBODY, DAN, EVE)
 
 

@@ -32,7 +32,8 @@ from raflora.coordinator.federation.state import Phase, Recovery, State, Stoppin
 from raflora.coordinator.federation.step import SumReports, pending
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
-DAN, EVE = "dan", "eve"
+DAN = "dan"
+EVE = "eve"
 FIVE = (*EVERYBODY, DAN, EVE)
 BY_LOSS = StoppingRules("eval_loss", is_larger_better=False, patience=1)
 TRAINING = Training(
@@ -120,7 +121,8 @@ def test_early_stopping_and_recovery_work_from_the_pooled_loss() -> None:
 
 def test_the_loss_selects_the_best_adapter_once_class_counts_stay_withheld() -> None:
     state = five(stopping=StoppingRules("macro_f1", fallback_metric="eval_loss"))
-    state, missing = summed(trained(state), macro_f1=0.6, eval_loss=0.5), SecureSum("a site is missing")
+    state = summed(trained(state), macro_f1=0.6, eval_loss=0.5)
+    missing = SecureSum("a site is missing")
     state = summed(trained(state), missing, eval_loss=0.4)
     assert (state.best.round, state.best.metric) == (1, "macro_f1")
     state = summed(trained(state), missing, eval_loss=0.3)

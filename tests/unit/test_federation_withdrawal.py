@@ -39,7 +39,8 @@ def evaluated() -> State:
 
 def test_withdrawal_erases_the_details_of_a_site_and_keeps_its_published_contributions() -> None:
     before = evaluated()
-    profile, gain = Profile(8, 10, "H100", 1 << 36, 7.0, "0.2"), Gain(0.5, 0.6, 0.7, 0.1, "home")
+    profile = Profile(8, 10, "H100", 1 << 36, 7.0, "0.2")
+    gain = Gain(0.5, 0.6, 0.7, 0.1, "home")
     detailed = replace(before.clients[CEM], profile=profile, rank_reason="declared", gain=gain)
     state = after(Withdraw(CEM), start=before.with_client(detailed))
     known = state.clients[CEM]

@@ -185,7 +185,8 @@ def test_trained_parameters_below_the_first_lora_layer_are_refused(tmp_path: Pat
 
 def test_a_model_whose_layers_need_more_than_the_previous_output_is_refused(tmp_path: Path) -> None:
     given = texts(tmp_path)
-    first, top = layers_of(given.model).frozen[0], layers_of(given.model).first
+    first = layers_of(given.model).frozen[0]
+    top = layers_of(given.model).first
     for parameter in first.parameters():
         torch.nn.init.normal_(parameter)  # makes the layer's output differ clearly from its input
     recalling(given)
@@ -223,7 +224,8 @@ def test_caching_replaces_the_inputs_with_placeholders(tmp_path: Path) -> None:
 
 def test_another_image_size_is_applied_or_refused_depending_on_the_model(tmp_path: Path) -> None:
     folder = save_dinov2(tmp_path / "any")
-    model, processor = Dinov2ForImageClassification.from_pretrained(folder), image_processor_in(folder)
+    model = Dinov2ForImageClassification.from_pretrained(folder)
+    processor = image_processor_in(folder)
     scale_to(56, processor, model)
     picture = Image.new("RGB", (20, 30))
     assert processor(images=picture, return_tensors="pt")["pixel_values"].shape == (1, 3, 56, 56)

@@ -100,7 +100,8 @@ def test_screens_and_metrics_show_the_gains() -> None:
     }
     assert build_overview(pb.FederationStatus(), ())["gains"] is None
 
-    told, silent = pb.ClientSummary(client_id="ada", gain=pb.Gain(**asdict(GAIN))), pb.ClientSummary(client_id="bob")
+    told = pb.ClientSummary(client_id="ada", gain=pb.Gain(**asdict(GAIN)))
+    silent = pb.ClientSummary(client_id="bob")
     assert (gain_of(told), gain_of(silent)) == ("+10.0 ± 5.0", "-")
     assert "+10.0 ± 5.0" in shown(clients_table([told, silent]))
     assert "gain" not in shown(clients_table([silent]))

@@ -169,7 +169,8 @@ def test_the_likelihood_of_an_answer_is_that_of_its_tokens_one_by_one(model: Ada
 
 
 def test_truncating_a_long_text_keeps_the_answer(model: AdaptedModel) -> None:
-    prompt, answer = [0, *range(60, 160)], [7, 8]
+    prompt = [0, *range(60, 160)]
+    answer = [7, 8]
     (found,) = log_likelihoods(model, [PromptedAnswer(prompt, answer)], batch=1, report=lambda *_: None)
     scores = next_scores(model, [*prompt, *answer][-64:])
     assert found == pytest.approx(float(scores[-3, 7] + scores[-2, 8]), rel=1e-4)

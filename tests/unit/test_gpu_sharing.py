@@ -22,28 +22,34 @@ def claim(worker: str, since: float, deadline_at: float = 0.0, needs_seconds: fl
 
 
 def test_the_longest_waiting_claim_goes_first() -> None:
-    ada, bob = claim("ada", since=1), claim("bob", since=2, deadline_at=1000)
+    ada = claim("ada", since=1)
+    bob = claim("bob", since=2, deadline_at=1000)
     assert next_claim([bob, ada], now=5) == ada
 
 
 def test_a_near_deadline_goes_first_where_it_would_be_missed() -> None:
-    ada, bob, cyd = claim("ada", since=1), claim("bob", since=2, deadline_at=30), claim("cyd", since=3, deadline_at=18)
+    ada = claim("ada", since=1)
+    bob = claim("bob", since=2, deadline_at=30)
+    cyd = claim("cyd", since=3, deadline_at=18)
     assert next_claim([ada, bob], now=5) == ada  # ada finishes at 15, and bob at 25
     assert next_claim([ada, bob, cyd], now=5) == cyd
 
 
 def test_a_task_of_unknown_length_is_assumed_to_be_long() -> None:
-    ada, bob = claim("ada", since=1, needs_seconds=0), claim("bob", since=2, deadline_at=300)
+    ada = claim("ada", since=1, needs_seconds=0)
+    bob = claim("bob", since=2, deadline_at=300)
     assert next_claim([ada, bob], now=5) == bob
 
 
 def test_a_claim_that_cannot_meet_its_deadline_gets_no_priority() -> None:
-    ada, bob = claim("ada", since=1), claim("bob", since=2, deadline_at=14)
+    ada = claim("ada", since=1)
+    bob = claim("bob", since=2, deadline_at=14)
     assert next_claim([ada, bob], now=5) == ada
 
 
 def test_no_claim_is_overtaken_forever() -> None:
-    ada, now = claim("ada", since=0), LONGEST_OVERTAKEN_SECONDS + 1
+    ada = claim("ada", since=0)
+    now = LONGEST_OVERTAKEN_SECONDS + 1
     bob = claim("bob", since=2, deadline_at=now + 12)
     assert next_claim([ada, bob], now=now - 2) == bob
     assert next_claim([ada, bob], now=now) == ada
@@ -51,7 +57,8 @@ def test_no_claim_is_overtaken_forever() -> None:
 
 def test_a_worker_holds_the_device_until_it_releases_it(tmp_path: Path) -> None:
     queue = Queue(tmp_path / "gpu")
-    first, second = Ticket(queue, claim("ada", since=1)), Ticket(queue, claim("bob", since=2))
+    first = Ticket(queue, claim("ada", since=1))
+    second = Ticket(queue, claim("bob", since=2))
     assert not second.is_called(now=3)  # although the device is free
     assert first.is_called(now=3)
     assert not second.is_called(now=4)
@@ -74,7 +81,8 @@ def test_a_worker_that_stops_waiting_leaves_the_queue(tmp_path: Path) -> None:
 
 
 def test_a_stopped_waiter_is_passed_over_and_keeps_its_place(tmp_path: Path) -> None:
-    queue, late = Queue(tmp_path / "gpu"), 2 + SILENT_SECONDS
+    queue = Queue(tmp_path / "gpu")
+    late = 2 + SILENT_SECONDS
     ada, bob, cyd = (Ticket(queue, claim(name, since)) for since, name in enumerate(("ada", "bob", "cyd"), 1))
     assert not bob.is_called(now=SILENT_SECONDS)
     assert bob.is_called(now=late)
@@ -106,7 +114,8 @@ async def test_a_released_device_is_free_until_another_worker_acquires_it(tmp_pa
     async def nothing_to_free() -> None:
         """There is no trainer."""
 
-    ada, bob = turns_of("ada"), turns_of("bob")
+    ada = turns_of("ada")
+    bob = turns_of("bob")
     async with ada.acquire(DeviceRequest("train"), lambda *_: None, nothing_to_free):
         assert ada.is_free
     ada.give_back()

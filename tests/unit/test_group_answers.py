@@ -36,7 +36,8 @@ def test_processes_that_loaded_different_models_or_data_fail() -> None:
 
 
 def test_the_original_failure_is_reported_and_not_its_consequences() -> None:
-    hearsay, cause = Failed("elsewhere", "another process failed"), Failed("data_error", "no such file")
+    hearsay = Failed("elsewhere", "another process failed")
+    cause = Failed("data_error", "no such file")
     assert concluded(hearsay, cause) == Failed("data_error", "process 1 of 2: no such file")
 
 

@@ -35,5 +35,6 @@ def test_the_group_runs_one_all_reduce_before_activations_fill_the_memory(monkey
             return torch.tensor(1.0)
 
     for_group(Trainer, Group(size=2))().training_step(torch.nn.Linear(2, 1), {})
-    agreement, gradients_and_loss = 5, 2 + 1 + 1
+    agreement = 5
+    gradients_and_loss = 2 + 1 + 1
     assert done == [agreement, gradients_and_loss, "step", agreement, gradients_and_loss]

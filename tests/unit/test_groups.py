@@ -56,9 +56,11 @@ def test_a_path_in_a_table_names_its_patient(path):
 @pytest.mark.parametrize(("layout", "by"), [("{p}_Doe/series/{n}.IMA", "path"), ("{p}-{n}.dcm", "dicom")])
 def test_no_patient_of_a_class_folder_is_in_both_splits(tmp_path, layout, by):
     for n in range(40):
-        data, path = Dataset(), tmp_path / ("ill", "well")[n // 20] / layout.format(p=n // 4, n=n)
+        data = Dataset()
+        path = tmp_path / ("ill", "well")[n // 20] / layout.format(p=n // 4, n=n)
         data.set_pixel_data(np.full((1, 1), n, np.uint8), "MONOCHROME2", 8)
-        data.SOPClassUID, data.PatientID = uid.CTImageStorage, f"secret{n // 4}" if by == "dicom" else "anonymous"
+        data.SOPClassUID = uid.CTImageStorage
+        data.PatientID = f"secret{n // 4}" if by == "dicom" else "anonymous"
         path.parent.mkdir(parents=True, exist_ok=True)
         data.save_as(path, enforce_file_format=True)
     assert likely_grouping(read_source(str(tmp_path), None, "train", offline=True), DataConfig()).value == by

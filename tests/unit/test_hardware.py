@@ -108,7 +108,9 @@ def test_an_output_that_is_not_finite_is_an_overflow(tmp_path: Path) -> None:
 
 
 def test_a_digest_is_remembered_until_the_weights_change(tmp_path: Path) -> None:
-    weights, cache, later = tmp_path / "model.safetensors", tmp_path / "digest.json", time.time() + 3600
+    weights = tmp_path / "model.safetensors"
+    cache = tmp_path / "digest.json"
+    later = time.time() + 3600
     weights.write_bytes(b"first")
     first = remembered_digest(tmp_path, cache, now=weights.stat().st_ctime)
     assert not cache.exists(), "the file is too new"

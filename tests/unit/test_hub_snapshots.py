@@ -18,7 +18,8 @@ from raflora.worker.trainer.tasks.task import ModelError
 
 pytestmark = pytest.mark.torch
 
-COMMIT, OLDER = "a" * 40, "b" * 40
+COMMIT = "a" * 40
+OLDER = "b" * 40
 
 
 @pytest.fixture

@@ -47,7 +47,8 @@ def issued(subject: Subject = ADA, names: tuple[str, ...] = (), seconds: float =
 
 
 def test_a_certificate_holds_its_subject_validity_and_key() -> None:
-    authority, key = new_one(), new_key()
+    authority = new_one()
+    key = new_key()
     found = read_certificate(authority.issue(ADA, private_key(key).public_key(), 3000.0))
     expected = Certificate(
         ADA,
@@ -60,7 +61,8 @@ def test_a_certificate_holds_its_subject_validity_and_key() -> None:
 
 
 def test_every_certificate_of_a_key_has_the_same_digest_and_another_serial() -> None:
-    authority, key = new_one(), private_key(new_key()).public_key()
+    authority = new_one()
+    key = private_key(new_key()).public_key()
     one, two = (read_certificate(authority.issue(ADA, key, 3000.0)) for _ in range(2))
     assert one.key_digest == two.key_digest
     assert one.serial != two.serial
@@ -108,7 +110,8 @@ def test_a_malformed_certificate_request_or_key_is_refused(pem: bytes) -> None:
 
 
 def test_a_certificate_must_match_its_key() -> None:
-    authority, key = new_one(), new_key()
+    authority = new_one()
+    key = new_key()
     certificate = authority.issue(ADA, private_key(key).public_key(), 3000.0)
     check_pair(certificate, key)
     with pytest.raises(NotAuthenticated, match="does not match this key"):

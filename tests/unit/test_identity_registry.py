@@ -172,7 +172,8 @@ def test_no_key_of_a_revoked_site_returns_with_a_new_token(identities: Identitie
 
 
 def test_a_revoked_key_is_forgotten_when_all_its_certificates_have_expired(tmp_path: Path) -> None:
-    identities, at = Identities(tmp_path / "authority"), [1000.0]
+    identities = Identities(tmp_path / "authority")
+    at = [1000.0]
     registry = Registry(identities.folder, lambda: at[0])
     token = Token("1", 2, is_for_one_name=False, expires_at=2e9)
     registry.add_site("clinic-a", replace(token, keys={"clinic-a.x": "k1"}), again=False)

@@ -66,7 +66,8 @@ def test_tls_without_client_certificates_counts_as_unauthenticated(tmp_path: Pat
 
 def test_settings_that_contradict_each_other_are_refused(tmp_path: Path) -> None:
     identities = Identities(tmp_path / "authority")
-    tls, ca_file = written(tmp_path, identities), str(identities.folder / "ca.pem")
+    tls = written(tmp_path, identities)
+    ca_file = str(identities.folder / "ca.pem")
     with pytest.raises(ConfigError, match="mutually exclusive"):
         security_of(server(identity=identities.settings(), tls=tls))
     with pytest.raises(ConfigError, match="insecure contradicts"):
@@ -100,7 +101,8 @@ def test_a_refusal_names_the_caller_the_method_and_the_allowed_roles() -> None:
 def test_validity_dates_are_checked_on_every_call(tmp_path: Path) -> None:
     clock = WallClock()
     identities = Identities(tmp_path / "authority")
-    eve, token = identities.person("eve", Role.OBSERVER).certificate, identities.joining("clinic-a").certificate
+    eve = identities.person("eve", Role.OBSERVER).certificate
+    token = identities.joining("clinic-a").certificate
     assert eve is not None
     assert token is not None
     gate = Gate(identities.registry, clock)

@@ -17,8 +17,11 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.images.reading import check_image, read_image
 
-RED, WHITE = (255, 0, 0), (255, 255, 255)
-ORIENTATION, RESOLUTION_UNIT, MAKER = 0x0112, 0x0128, 0x927C
+RED = (255, 0, 0)
+WHITE = (255, 255, 255)
+ORIENTATION = 0x0112
+RESOLUTION_UNIT = 0x0128
+MAKER = 0x927C
 
 
 def saved(image: Image.Image, kind: str = "PNG", **how: Any) -> bytes:
@@ -80,7 +83,9 @@ def test_exif_orientation_is_applied_despite_malformed_tags(kind: str, tags: dic
 
 def exif(tags: dict[int, Any]) -> bytes:
     """Build EXIF data by hand, because Pillow does not write malformed tags."""
-    entries, values, after = b"", b"", 8 + 2 + 12 * len(tags) + 4
+    entries = b""
+    values = b""
+    after = 8 + 2 + 12 * len(tags) + 4
     for tag, value in sorted(tags.items()):
         if isinstance(value, int):
             entries += struct.pack("<HHIHH", tag, 3, 1, value, 0)
@@ -109,7 +114,8 @@ def test_every_color_mode_is_converted_to_rgb(mode: str, kind: str) -> None:
 
 
 def test_a_multi_picture_jpeg_gives_its_first_image() -> None:
-    first, second = Image.new("RGB", (16, 16), WHITE), Image.new("RGB", (16, 16))
+    first = Image.new("RGB", (16, 16), WHITE)
+    second = Image.new("RGB", (16, 16))
     assert seen(saved(first, "MPO", save_all=True, append_images=[second])).getpixel((8, 8)) == WHITE
 
 

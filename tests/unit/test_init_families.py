@@ -145,7 +145,8 @@ def test_every_family_gets_layers_that_exist_and_a_rank_that_fits(
 @pytest.mark.nightly
 def test_init_refuses_the_language_models_that_a_worker_refuses(tmp_path: Path) -> None:
     save_bpe(tmp_path)
-    wrong, tried = [], 0
+    wrong = []
+    tried = 0
     for family in MAPPED["causal-lm"]:
         if (model := runnable(family)) is None:
             continue

@@ -168,7 +168,8 @@ async def test_the_smallest_memory_limit_is_enough_for_a_larger_file(tmp_path: P
 def test_the_norms_are_those_of_the_products(  # noqa: PLR0917 - hypothesis passes the arguments
     tmp_path_factory: pytest.TempPathFactory, rank: int, cuts: set[int], scaling: float, dtype: WireDtype, seed: int
 ) -> None:
-    adapter, bounds = filled(rank, seed), tuple(sorted({min(cut, rank) for cut in cuts} | {rank}))
+    adapter = filled(rank, seed)
+    bounds = tuple(sorted({min(cut, rank) for cut in cuts} | {rank}))
     found = inspection_of(tmp_path_factory.mktemp("norms"), encode(adapter, dtype), Layout(SPEC, rank, dtype))
     norms = inspect_file(replace(found, bounds=bounds, scaling=scaling))
     for low, high, norm in zip((0, *bounds), bounds, norms, strict=False):

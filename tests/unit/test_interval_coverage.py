@@ -48,7 +48,8 @@ def estimates(counts):
 def test_the_intervals_of_a_report_cover_the_true_values(draw, count, shares, signal, size):
     generator = np.random.default_rng(0)
     true = estimates(count(*draw(generator, shares, signal, 100_000), LIMITS))
-    covered, tried = Counter(), Counter()
+    covered = Counter()
+    tried = Counter()
     for _ in range(TRIALS):
         for name, each in estimates(count(*draw(generator, shares, signal, size), LIMITS)).items():
             tried[name] += 1
@@ -61,7 +62,8 @@ def test_the_intervals_of_a_report_cover_the_true_values(draw, count, shares, si
     ("num_classes", "accuracy"), [(3, 0.7), *(pytest.param(77, each, marks=pytest.mark.nightly) for each in (0.6, 0.9))]
 )
 def test_macro_averages_cover_the_true_value_with_ten_records_per_class(num_classes, accuracy):
-    generator, covered = np.random.default_rng(0), Counter()
+    generator = np.random.default_rng(0)
+    covered = Counter()
     for _ in range(TRIALS):
         labels = generator.integers(num_classes, size=10 * num_classes)
         shifts = generator.integers(1, num_classes, len(labels)) * (generator.random(len(labels)) > accuracy)
@@ -84,5 +86,6 @@ def test_the_interval_of_a_site_s_gain_covers_the_true_gain(metric, size):
             return difference_of_counts(one.scores.tolist(), other.scores.tolist())
         return difference(one.scores.tolist(), other.scores.tolist(), one.record_weight)
 
-    true, found = gain(100_000).mean, [gain(size) for _ in range(TRIALS)]
+    true = gain(100_000).mean
+    found = [gain(size) for _ in range(TRIALS)]
     assert np.mean([abs(each.mean - true) <= each.give_or_take for each in found]) >= LEAST

@@ -66,7 +66,8 @@ def test_a_restart_finds_entries_and_snapshot(tmp_path: Path) -> None:
 
 
 def test_a_second_coordinator_on_the_same_database_is_found_out_at_its_first_entry(tmp_path: Path) -> None:
-    first, second = SqlJournal(url(tmp_path)), SqlJournal(url(tmp_path))
+    first = SqlJournal(url(tmp_path))
+    second = SqlJournal(url(tmp_path))
     first.append("digits", entries(1, 2))
     second.append("digits", [entry(3)])
     with pytest.raises(JournalConflict):

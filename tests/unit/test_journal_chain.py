@@ -159,7 +159,8 @@ def test_a_crash_between_a_commit_and_its_head_loses_nothing(tmp_path: Path) -> 
 
 
 def test_the_first_head_is_durable_before_the_first_commit_and_private_to_its_owner(tmp_path: Path) -> None:
-    journal, seen = SqlJournal(url(tmp_path)), list[str]()
+    journal = SqlJournal(url(tmp_path))
+    seen = list[str]()
     failpoints.arm(seen.append)
     try:
         journal.append("digits", entries(1, 1))

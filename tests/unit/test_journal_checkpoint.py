@@ -19,7 +19,8 @@ from raflora.coordinator.stores.journal import SqlJournal, head_file
 
 pytestmark = pytest.mark.search
 
-REAL_EVERY, EVERY = journal_module.CHECKPOINT_EVERY, 8
+REAL_EVERY = journal_module.CHECKPOINT_EVERY
+EVERY = 8
 BODY = '"' + "x" * 20_000 + '"'
 # Fails every fsync of the database file (not of its log) once the file "broken" exists.
 SHIM = r"""
@@ -147,7 +148,8 @@ def test_a_failed_fsync_of_the_database_is_reported(tmp_path: Path) -> None:
     if compiler is None or not Path("/proc/self/fd").is_dir():
         pytest.skip("needs a C compiler and Linux")
     (tmp_path / "shim.c").write_text(SHIM)
-    shim, broken = tmp_path / "shim.so", tmp_path / "broken"
+    shim = tmp_path / "shim.so"
+    broken = tmp_path / "broken"
     command = [compiler, "-shared", "-fPIC", "-o", str(shim), str(tmp_path / "shim.c"), "-ldl"]
     subprocess.run(command, check=True, timeout=60)
     program = (

@@ -34,7 +34,8 @@ def counts(generator, shift=0.0, sizes=(900, 300), center=0.0):
 def test_the_auc_and_the_true_positive_rate_are_those_of_sacro_ml(shift):
     metrics = pytest.importorskip("sacroml.metrics", reason="pip install --no-deps sacroml")
     generator = np.random.default_rng(0)
-    train, test = generator.normal(shift, 1, 2000), generator.normal(0, 1, 1000)
+    train = generator.normal(shift, 1, 2000)
+    test = generator.normal(0, 1, 1000)
     member = 1 / (1 + np.exp(-np.concatenate([train, test])))
     theirs = metrics.get_metrics(np.column_stack([1 - member, member]), np.repeat([1, 0], [2000, 1000]), False)
     ours = attack_of(counts_by_score(train, test))
@@ -58,7 +59,8 @@ def test_the_intervals_cover_the_true_values():
 
 
 def test_alike_records_of_one_person_do_not_narrow_the_interval():
-    generator, covered = np.random.default_rng(3), []
+    generator = np.random.default_rng(3)
+    covered = []
     for _ in range(100):
         train, test = (
             tuple(Measured("", n, score, 0.0) for n, score in enumerate(generator.normal(size=size)) for _ in range(10))
@@ -91,7 +93,8 @@ def test_the_verdict(shift, sizes, rare, verdict):
 
 def test_a_few_exposed_records_are_found_although_the_auc_is_that_of_guessing():
     generator = np.random.default_rng(5)
-    train, test = np.concatenate([generator.normal(-0.07, 1, 1920), np.full(80, 9.0)]), generator.normal(size=1000)
+    train = np.concatenate([generator.normal(-0.07, 1, 1920), np.full(80, 9.0)])
+    test = generator.normal(size=1000)
     found = findings_of({"loss": counts_by_score(train, test)}, None)
     assert (found.verdict, found.attacks["loss"].auc.low < 0.5) == (Verdict.LEAKS, True)
 
@@ -111,10 +114,12 @@ def test_a_planted_secret_is_found_and_a_sentence_that_all_records_share_is_not(
     case = CASES["causal-lm"]
     order = replace(case.order("causal-lm"), lora_rank=8, modules_to_save=("lm_head",))
     model = load_model(ModelConfig(path=str(case.save(tmp_path / "model"))), order)
-    generator, tokenizer = np.random.default_rng(7), tokenizer_in(model.folder)
+    generator = np.random.default_rng(7)
+    tokenizer = tokenizer_in(model.folder)
     shared, secret = (generator.integers(10, 200, 12).tolist() for _ in range(2))
     texts = [[5, *secret], *([6, *shared, *generator.integers(10, 200, 2).tolist()] for _ in range(15))]
-    examples, collator = [{"input_ids": text, "labels": text} for text in texts], LanguageCollator(tokenizer)
+    examples = [{"input_ids": text, "labels": text} for text in texts]
+    collator = LanguageCollator(tokenizer)
     data = LocalData(examples[:12], examples[12:])
 
     def verbatim():

@@ -21,7 +21,9 @@ from raflora.coordinator.incoming.limits import (
     partition_bounds,
 )
 
-A, B, C = "a" * 64, "b" * 64, "c" * 64
+A = "a" * 64
+B = "b" * 64
+C = "c" * 64
 
 
 def limits(**changes: Any) -> LimitsConfig:

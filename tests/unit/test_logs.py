@@ -13,7 +13,8 @@ from raflora.common.telemetry.logs import LogFormat, set_up_logs
 @pytest.fixture(autouse=True)
 def _logging_as_it_was() -> Iterator[None]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     root.handlers.clear()  # so that set_up_logs does not close pytest's own
     yield
     root.handlers[:] = handlers

@@ -68,6 +68,8 @@ def test_truncate_by_squares_is_accurate_or_returns_none(spread: float, is_told:
 
 def test_truncate_by_squares_returns_none_if_terms_cancel() -> None:
     rng = np.random.default_rng(6)
-    left, right = rng.standard_normal((200, 8)), rng.standard_normal((8, 300))
-    left, right = np.hstack([left, -left]), np.vstack([right, right + 1e-9 * rng.standard_normal((8, 300))])
+    left = rng.standard_normal((200, 8))
+    right = rng.standard_normal((8, 300))
+    left = np.hstack([left, -left])
+    right = np.vstack([right, right + 1e-9 * rng.standard_normal((8, 300))])
     assert truncate_by_squares(left, right, rows_of(300, 4)) is None

@@ -21,7 +21,8 @@ def test_a_site_clips_its_own_oversized_update(tmp_path: Path) -> None:
     sites = sites_of((GLOBAL_RANK,) * 4)
     roster, kept = roster_of(sites)
     _, trained = trained_at(tmp_path, SPEC, sites, GLOBAL_RANK)
-    broken, size = "site-02", LIMIT / 4 / np.sqrt(3)  # the root mean square of each site's change
+    broken = "site-02"
+    size = LIMIT / 4 / np.sqrt(3)  # the root mean square of each site's change
     trained = {name: replace(each, usual=2 * size, max_change=4.0) for name, each in trained.items()}
     began, ended = (decode(path.read_bytes(), trained[broken].layout, "") for path in paths_of(trained[broken]))
     expected = {}

@@ -21,7 +21,8 @@ from raflora.v1 import federation_pb2 as pb
 
 @pytest.mark.parametrize("num_ranks", [1, 6, 64])
 def test_the_messages_of_the_largest_cohort_fit_into_one_grpc_message(tmp_path: Path, num_ranks: int) -> None:
-    name, members = "c" * 50, largest_roster(num_ranks)
+    name = "c" * 50
+    members = largest_roster(num_ranks)
     tls_credentials = Identities(tmp_path / "authority").worker(name)
     assert tls_credentials.certificate is not None
     assert tls_credentials.key is not None

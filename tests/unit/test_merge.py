@@ -21,7 +21,8 @@ from raflora.coordinator.aggregation.methods import METHODS
 from raflora.merging import Method
 
 LAYER = "model.layers.0.q_proj"
-OUT, IN = 12, 10
+OUT = 12
+IN = 10
 
 
 def trained(seed: int, rank: int, num_examples: int = 1) -> Client:
@@ -51,7 +52,8 @@ def update_in(folder: Path) -> np.ndarray[Any, Any]:
 
 
 def test_folders_with_different_ranks_and_scalings_are_merged(tmp_path: Path) -> None:
-    large, small = trained(1, 6, 300), trained(2, 2, 1200)
+    large = trained(1, 6, 300)
+    small = trained(2, 2, 1200)
     one = save_adapter(tmp_path / "a", large, lora_alpha=12)
     other = save_adapter(tmp_path / "b", small, lora_alpha=3, use_rslora=True)
     scaled = [Client(large.B, large.A, 300, scaling=2.0), Client(small.B, small.A, 1200, scaling=3 / sqrt(2))]
@@ -71,7 +73,8 @@ def test_folders_with_different_ranks_and_scalings_are_merged(tmp_path: Path) ->
 
 
 def test_the_result_can_be_saved_at_any_rank_and_lora_alpha(tmp_path: Path) -> None:
-    one, other = trained(1, 6, 1), trained(2, 2, 1)
+    one = trained(1, 6, 1)
+    other = trained(2, 2, 1)
     adapters = {
         raflora.AdapterState(state_of(one), {"lora_alpha": 6}): 1,
         raflora.AdapterState(state_of(other), {"lora_alpha": 2}): 1,
@@ -90,8 +93,11 @@ def test_the_result_can_be_saved_at_any_rank_and_lora_alpha(tmp_path: Path) -> N
 
 
 def test_rank_and_alpha_patterns_are_applied_per_layer(tmp_path: Path) -> None:
-    up, down = "model.layers.0.up_proj", "model.layers.1.up_proj"
-    client, wide, narrow = trained(1, 4), trained(2, 8), trained(3, 2)
+    up = "model.layers.0.up_proj"
+    down = "model.layers.1.up_proj"
+    client = trained(1, 4)
+    wide = trained(2, 8)
+    narrow = trained(3, 2)
     state = state_of(client) | state_of(wide, up) | state_of(narrow, down)
     patterns = {"rank_pattern": {"layers.0.up_proj": 8, "up_proj": 2}, "alpha_pattern": {"up_proj": 16}}
     folder = save_adapter(tmp_path / "a", client, state, lora_alpha=4, **patterns)

@@ -17,7 +17,8 @@ class Base(torch.nn.Module):
     def __init__(self) -> None:
         super().__init__()
         torch.manual_seed(0)
-        self.up_proj, self.head = torch.nn.Linear(10, 12, bias=False), torch.nn.Linear(12, 3)
+        self.up_proj = torch.nn.Linear(10, 12, bias=False)
+        self.head = torch.nn.Linear(12, 3)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.head(self.up_proj(x))
@@ -34,7 +35,8 @@ def site(seed: int, **config: Any) -> Any:
 
 
 def test_adapters_from_stock_peft_are_merged_and_the_result_loads_in_peft(tmp_path: Path) -> None:
-    one, other = site(1, r=4, lora_alpha=8, alpha_pattern={"up_proj": 20}), site(2, r=2, lora_alpha=8, use_rslora=True)
+    one = site(1, r=4, lora_alpha=8, alpha_pattern={"up_proj": 20})
+    other = site(2, r=2, lora_alpha=8, use_rslora=True)
     one.save_pretrained(tmp_path / "one")
     state = raflora.AdapterState(get_peft_model_state_dict(other), other.peft_config["default"], name="other")
     merged = raflora.merge({tmp_path / "one": 1, state: 3}, method="flexlora", rank=6)

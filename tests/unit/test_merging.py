@@ -22,7 +22,8 @@ RANK = 8
 def test_a_corrupted_blob_is_reported_whatever_the_aggregation_result(
     tmp_path: Path, which: int, changed_bytes: int
 ) -> None:
-    manifest, blobs = Manifest.of(config_of(tmp_path), SPEC, BASE_MODEL), FileBlobs(tmp_path / "blobs")
+    manifest = Manifest.of(config_of(tmp_path), SPEC, BASE_MODEL)
+    blobs = FileBlobs(tmp_path / "blobs")
     contents = [encode(initial_adapter(SPEC, RANK, seed), WireDtype.FLOAT32) for seed in range(3)]
     previous, *updates = digests = [blobs.put(content) for content in contents]
     inputs = tuple(Contribution(digest[:4], RANK, Update(digest, 1, num_examples=1)) for digest in updates)

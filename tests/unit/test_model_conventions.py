@@ -61,12 +61,15 @@ def save_translator(kind: str, folder: Path) -> Any:
     folder.mkdir()
     pieces = ["<s>", "<pad>", "</s>", "<unk>", "\u2581", *"abcdefghijklmnopqrstuvwxyz"]
     if kind == "Nllb":
-        vocabulary, codes = {p: n for n, p in enumerate(pieces)}, ["eng_Latn", "deu_Latn", "fra_Latn"]
+        vocabulary = {p: n for n, p in enumerate(pieces)}
+        codes = ["eng_Latn", "deu_Latn", "fra_Latn"]
         tokenizer: Any = transformers.NllbTokenizer(vocab=vocabulary, merges=[], additional_special_tokens=codes)
     elif kind.startswith("MBart"):
         tokenizer = getattr(transformers, f"{kind}Tokenizer")(vocab=[(piece, 0.0) for piece in pieces])
     else:
-        spm, vocab, content = str(folder / "given"), folder / "given.json", io.BytesIO()
+        spm = str(folder / "given")
+        vocab = folder / "given.json"
+        content = io.BytesIO()
         sentencepiece.SentencePieceTrainer.train(
             sentence_iterator=iter(pieces[5:]), model_writer=content, model_type="char", vocab_size=30, minloglevel=2
         )
@@ -106,7 +109,8 @@ def test_a_multilingual_model_gets_its_language_tokens(
     assert main([*init, "--source-language", languages[0], "--target-language", languages[1]]) == 0
     assert tomllib.loads((tmp_path / "fed/federation.toml").read_text())["model"]["labels"] == list(languages)
 
-    model, texts = loaded("seq2seq", tmp_path / "model", languages), {"fr": "oui", "de": "ja"}
+    model = loaded("seq2seq", tmp_path / "model", languages)
+    texts = {"fr": "oui", "de": "ja"}
     preparation, (example,) = prepared(model, {"id": 1, "translation": texts})
     assert [example] == prepared(model, texts)[1] == prepared(model, {"source": "ja", "target": "oui"})[1]
     assert source_token in tokenizer.convert_ids_to_tokens(example["input_ids"])
@@ -201,7 +205,8 @@ def turns(*texts: str) -> list[dict[str, str]]:
 
 
 def test_the_usual_forms_of_a_preference_give_the_same_tokens(tmp_path: Path) -> None:
-    model, asked = loaded("dpo", tiny_llama(tmp_path)), "How many apples has Ada?"
+    model = loaded("dpo", tiny_llama(tmp_path))
+    asked = "How many apples has Ada?"
     answers = {"chosen": "Ada has 12 apples", "rejected": "Ada had none"}
     said = {key: [{"role": "assistant", "content": text}] for key, text in answers.items()}
     whole = {key: turns(asked, text) for key, text in answers.items()}
@@ -240,7 +245,8 @@ def test_the_usual_forms_of_a_preference_give_the_same_tokens(tmp_path: Path) ->
 
 
 def test_only_the_completion_of_a_conversational_prompt_is_learnt(tmp_path: Path) -> None:
-    model, chat = loaded("causal-lm", tiny_llama(tmp_path)), turns("Hi", "Hello", "How many?", "12")
+    model = loaded("causal-lm", tiny_llama(tmp_path))
+    chat = turns("Hi", "Hello", "How many?", "12")
     marked = [{**turn, "weight": int(turn is chat[-1])} for turn in chat]
     assert prepared(model, {"prompt": chat[:3], "completion": chat[3:]})[1] == prepared(model, {"messages": marked})[1]
 
@@ -254,7 +260,8 @@ def test_dpos_reference_stays_the_initial_adapter(tmp_path: Path) -> None:
         write_adapter(model, adapter, scaling=1.0)
         return float(task_named("dpo").trainer_class.losses(model.live, preparation.collator(examples))[1].detach())
 
-    before, after = margin_of(initial), margin_of(later)
+    before = margin_of(initial)
+    after = margin_of(later)
     add_reference(model, slice_adapter(initial, 2, scaling=2.0), scaling=2.0, remainder=remainder_above(initial, 2))
     assert abs(before) > 1e-3
     assert (margin_of(initial), margin_of(later)) == pytest.approx((0, after - before), abs=1e-4)

@@ -203,7 +203,8 @@ def test_slices_of_any_rank_round_trip_through_the_model(loaded: Loaded) -> None
 def assert_each_layer_adds(loaded: Loaded, adapter: Adapter, *, scaling: float) -> None:
     def see(name: str, layer: Any, into: torch.Tensor, out: torch.Tensor) -> None:
         factors = adapter.modules[name]
-        lora_A, lora_B = torch.tensor(np.array(factors.lora_A)), torch.tensor(np.array(factors.lora_B))
+        lora_A = torch.tensor(np.array(factors.lora_A))
+        lora_B = torch.tensor(np.array(factors.lora_B))
         expected = layer.base_layer.forward(into) + scaling * into @ lora_A.T @ lora_B.T
         torch.testing.assert_close(out, expected, atol=1e-3, rtol=1e-3)
 
@@ -302,7 +303,8 @@ def test_a_step_through_trl_starts_at_the_models_own_loss_and_lowers_it(name: st
 
 
 def test_a_mixture_of_experts_trains_without_the_auxiliary_router_loss(tmp_path: Path) -> None:
-    family, ids = FAMILIES["qwen2-moe"], TOKENS["input_ids"]
+    family = FAMILIES["qwen2-moe"]
+    ids = TOKENS["input_ids"]
     found = load(family.save(tmp_path), family.order()).base(input_ids=ids, labels=ids)
     own = nn.functional.cross_entropy(found.logits[:, :-1].flatten(0, 1), ids[:, 1:].flatten())
     torch.testing.assert_close(found.loss, own, msg="the load-balancing loss would depend on the micro-batch size")
@@ -344,7 +346,8 @@ def test_weights_in_many_files_are_the_same_model(tmp_path: Path) -> None:
     one = tmp_path / "one"
     transformers.AutoModelForCausalLM.from_pretrained(many).save_pretrained(one)
     assert (one / "model.safetensors").is_file()
-    first, second = load(many, family.order()), load(one, family.order())
+    first = load(many, family.order())
+    second = load(one, family.order())
     assert first.spec == second.spec
     assert digest_of_weights(many) != digest_of_weights(one), "the digest covers the files"
     for model in (first, second):

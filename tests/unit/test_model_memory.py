@@ -124,7 +124,8 @@ def test_a_prequantized_checkpoint_is_loaded_onto_the_training_device(
 ) -> None:
     bits: Any = BitsAndBytesConfig(load_in_4bit=True)  # type: ignore[no-untyped-call]
     AutoModelForCausalLM.from_pretrained(llama, quantization_config=bits, device_map="cpu").save_pretrained(tmp_path)
-    plain, maps = AutoModelForCausalLM.from_pretrained, []
+    plain = AutoModelForCausalLM.from_pretrained
+    maps = []
 
     def noted(*path: Any, **how: Any) -> Any:
         maps.append(how.get("device_map"))  # without one the library takes the first GPU, or the CPU
@@ -142,7 +143,8 @@ def test_a_prequantized_checkpoint_is_loaded_onto_the_training_device(
 @needs_bitsandbytes
 @pytest.mark.parametrize(("bits", "kind"), [("4bit", "Linear4bit"), ("8bit", "Linear8bitLt")])
 def test_a_quantized_base_model_has_the_same_layers_and_digest(llama: Path, bits: str, kind: str) -> None:
-    plain, model = load(llama, ALL), load(llama, ALL, quantization=bits)
+    plain = load(llama, ALL)
+    model = load(llama, ALL, quantization=bits)
     assert model.spec == plain.spec
     assert model.base_model_digest == plain.base_model_digest == digest_of_weights(llama)
     layers = [model.base.get_submodule(m.name).base_layer for m in model.spec.modules]
@@ -159,12 +161,14 @@ def test_a_quantized_base_model_has_the_same_layers_and_digest(llama: Path, bits
 @needs_bitsandbytes
 @pytest.mark.parametrize("bits", ["4bit", "8bit"])
 def test_a_quantized_base_model_gives_nearly_the_same_logits(llama: Path, bits: str) -> None:
-    plain, model = load(llama, ALL), load(llama, ALL, quantization=bits)
+    plain = load(llama, ALL)
+    model = load(llama, ALL, quantization=bits)
     adapter = random_adapter(plain.spec, 2)
     for each in (plain, model):
         write_adapter(each, adapter, scaling=0.02)
     assert same(read_adapter(model), adapter)
-    one, other = logits(plain), logits(model)
+    one = logits(plain)
+    other = logits(model)
     assert torch.nn.functional.cosine_similarity(one, other, dim=-1).min() > 0.9
     assert not torch.equal(one, other)
 
@@ -270,7 +274,8 @@ def test_a_slice_with_a_frozen_remainder_gets_the_same_gradients_as_in_the_full_
     llama: Path, bits: str, checkpointing: bool
 ) -> None:
     model = load(llama, ALL, quantization=bits, gradient_checkpointing=checkpointing)
-    whole, found = effective(random_adapter(model.spec, 4), scaling=0.02), []
+    whole = effective(random_adapter(model.spec, 4), scaling=0.02)
+    found = []
     for own, rest in ((whole, NO_REMAINDER), (slice_adapter(whole, 2, scaling=1.0), remainder_above(whole, 2))):
         write_adapter(model, own, scaling=1.0, remainder=rest)
         model.live.train()
@@ -285,9 +290,11 @@ def test_a_slice_with_a_frozen_remainder_gets_the_same_gradients_as_in_the_full_
 
 
 def test_a_round_with_checkpointing_gives_the_same_factors(vit: Path) -> None:
-    plain, model = load(vit, VIT_ORDER), load(vit, VIT_ORDER, gradient_checkpointing=True)
+    plain = load(vit, VIT_ORDER)
+    model = load(vit, VIT_ORDER, gradient_checkpointing=True)
     start = random_adapter(plain.spec, 4)
-    one, other = trained(plain, start, vit), trained(model, start, vit)
+    one = trained(plain, start, vit)
+    other = trained(model, start, vit)
     for name in one.modules:
         np.testing.assert_allclose(other.modules[name].lora_A, one.modules[name].lora_A, atol=1e-5)
         np.testing.assert_allclose(other.modules[name].lora_B, one.modules[name].lora_B, atol=1e-5)

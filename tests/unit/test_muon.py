@@ -93,14 +93,16 @@ def test_a_site_whose_only_class_is_already_predicted_hardly_moves_the_adapter(m
         model.heads["classifier"].bias.data[0] = 8.0
         examples = [{**example, "labels": label} for example in EXAMPLES]
         train(model, examples, FROZEN, collator=default_data_collator, memory_batch=4, report=lambda *_: None)
-        found, name = read_adapter(model), model.spec.modules[0].name
+        found = read_adapter(model)
+        name = model.spec.modules[0].name
         return np.abs(cores_of(found)).max(), np.abs(found.modules[name].lora_B - given.modules[name].lora_B).max()
 
     np.testing.assert_array_less(100 * np.array(changes(0)), changes(1))
 
 
 def test_a_long_round_takes_smaller_steps(model):
-    usual, long = cores_of(trained(model, FROZEN)), replace(FROZEN, recipe_name=f"{FROZEN.recipe_name} full_steps=0.25")
+    usual = cores_of(trained(model, FROZEN))
+    long = replace(FROZEN, recipe_name=f"{FROZEN.recipe_name} full_steps=0.25")
     np.testing.assert_allclose(cores_of(trained(model, long)), usual / 2, atol=1e-6)
 
 
@@ -109,20 +111,23 @@ def test_the_drift_is_added_step_by_step_and_is_not_uploaded(model, tmp_path):
         def on_step_end(self, *_, **__):
             seen.append(cores_of(read_adapter(model)))
 
-    generator, seen = np.random.default_rng(0), []
+    generator = np.random.default_rng(0)
+    seen = []
     drift = {f"{m.name}{CORE}": generator.standard_normal((6, 6), np.float32) for m in model.spec.modules}
     start(model, drift=drift)
     arguments = TrainingArguments(str(tmp_path), use_cpu=True, report_to="none", disable_tqdm=True)
     trainer = Trainer(model.live, arguments, train_dataset=EXAMPLES, callbacks=[Watcher()])
     with applying_plan(trainer, replace(PLAN, corrects_drift=True, local_steps=2, muon_step=1e-3), at_most=4):
         trainer.train()
-    whole, uploaded = np.stack(list(drift.values())), cores_of(read_adapter(model))
+    whole = np.stack(list(drift.values()))
+    uploaded = cores_of(read_adapter(model))
     np.testing.assert_allclose(seen, [whole / 2, whole], atol=0.01)
     assert 1e-4 < np.abs(uploaded).max() < 0.01
 
 
 def test_with_drift_correction_a_short_round_moves_the_cores_further_and_the_slice_less(model):
-    given, name = start(model), model.spec.modules[0].name
+    given = start(model)
+    name = model.spec.modules[0].name
     plain, corrected = (trained(model, replace(FROZEN, corrects_drift=is_on)) for is_on in (False, True))
     np.testing.assert_allclose(cores_of(corrected), 2 * cores_of(plain), atol=1e-6)
     full, shortened = (

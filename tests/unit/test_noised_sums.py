@@ -54,7 +54,8 @@ def pay(folder, query, share, key="", **settings):
 
 
 def test_the_samples_have_the_probabilities_of_a_discrete_gaussian():
-    drawn, values = discrete_gaussian(100_000, 1.5, b"seed"), np.arange(-8, 9)
+    drawn = discrete_gaussian(100_000, 1.5, b"seed")
+    values = np.arange(-8, 9)
     exact = np.exp(-(values**2) / 4.5) / np.exp(-(values**2) / 4.5).sum()
     assert np.equal.outer(values, drawn).mean(axis=1) == pytest.approx(exact, abs=0.005)
 
@@ -162,7 +163,8 @@ def test_a_unit_holds_the_parts_of_a_record_and_the_records_of_a_person():
 
 @pytest.mark.parametrize("records", [30, 600])
 def test_the_interval_of_a_noised_score_covers_the_true_score(records):
-    drawn, covered = np.random.default_rng(0), 0
+    drawn = np.random.default_rng(0)
+    covered = 0
     for _ in range(400):
         right = drawn.binomial(records, [0.9, 0.6])
         counts = np.stack([right, records - right], axis=1).ravel() + 4 * drawn.standard_normal(4)
@@ -179,7 +181,9 @@ def test_a_malformed_whitening_is_rejected(content):
 
 @pytest.mark.parametrize("has_bias", [True, False])
 def test_sums_of_pure_noise_never_give_a_head_that_counts_as_diverged(has_bias):
-    layer, recipe, largest = OutputLayer("head", 2, 16, has_bias), recipe_named(LATEST), []
+    layer = OutputLayer("head", 2, 16, has_bias)
+    recipe = recipe_named(LATEST)
+    largest = []
 
     def noise(query):
         return private_head.read_sum(generator.normal(0, 30, head_size(query, layer)), 900, query, layer)

@@ -52,8 +52,10 @@ def test_a_released_signature_is_still_accepted(line: str) -> None:
         return
     [function] = ast.parse(f"def released({rest}: ...").body
     assert isinstance(function, ast.FunctionDef)
-    old, today = function.args, inspect.signature(found)
-    positional, keywords = [each.arg for each in old.args], [each.arg for each in old.kwonlyargs]
+    old = function.args
+    today = inspect.signature(found)
+    positional = [each.arg for each in old.args]
+    keywords = [each.arg for each in old.kwonlyargs]
     required = positional[: len(positional) - len(old.defaults)]
     required += [keyword for keyword, default in zip(keywords, old.kw_defaults, strict=True) if default is None]
 
@@ -117,7 +119,8 @@ def test_renamed_arguments_keep_their_meaning() -> None:
 
 @pytest.mark.parametrize("name", ["evict", "revoke", "withdraw"])
 def test_the_time_of_a_removal_is_accepted_under_its_old_name(name: str) -> None:
-    remove, state = released(f"coordinator.federation.operating:{name}"), started()
+    remove = released(f"coordinator.federation.operating:{name}")
+    state = started()
     request = released(f"coordinator.federation.requests:{name.title()}")(ADA, *([] if name == "withdraw" else ["why"]))
     _, events = decision = remove(state, request, _now=7.0)
     assert events[0].client_id == ADA

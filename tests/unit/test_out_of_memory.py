@@ -131,7 +131,8 @@ class TooManyAtOnce:
     """A collator that runs out of memory above `fits` examples, as a much larger model would."""
 
     def __init__(self, collator: Any, fits: int) -> None:
-        self.collator, self.fits = collator, fits
+        self.collator = collator
+        self.fits = fits
 
     def __call__(self, examples: list[Any]) -> Any:
         allocate(len(examples), fits=self.fits)
@@ -156,7 +157,8 @@ def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooMan
 def trained_with(folder: Path, *, fits: int) -> tuple[list[Trained], list[Adapter]]:
     """Train two rounds, and return the results and adapters of both."""
     trainer, session, _ = trainer_with(folder, fits=fits)
-    answers, factors = [], []
+    answers = []
+    factors = []
     for _ in range(2):
         answer = trainer.answer(to_line(train_order(folder)))
         assert isinstance(answer, Trained), answer

@@ -107,7 +107,8 @@ class WithOutputLayer(NumpyWork):
 
 
 def test_simulated_clients_try_the_class_prior_and_keep_a_closed_form_head_frozen() -> None:
-    work, run = WithOutputLayer(), run_plan(clients__count=4, clients__per_round=4, clients__alpha=0.3)
+    work = WithOutputLayer()
+    run = run_plan(clients__count=4, clients__per_round=4, clients__alpha=0.3)
     clients = make_population(work.train_labels, None, run.experiment.clients, validation=0.3, test=0.3, seed=0)
     config = coordinator_config(run, material_on(work), clients)
     setup = Setup(Manifest.of(config, work.spec, work.base_model_digest), clients, work)
@@ -141,7 +142,9 @@ def test_the_files_of_release_0_3_0_still_load(tmp_path: Path) -> None:
     ):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(content)
-    past, gain, (row,) = read_history(tmp_path), last_gain(tmp_path), read_rows(tmp_path / "gains.csv", GainRow)
+    past = read_history(tmp_path)
+    gain = last_gain(tmp_path)
+    (row,) = read_rows(tmp_path / "gains.csv", GainRow)
     assert past is not None
     assert (past.rounds, past.freezes_head) == ([PLAN], False)
     assert gain is not None

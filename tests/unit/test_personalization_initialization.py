@@ -20,7 +20,8 @@ def update_of(adapter: Adapter) -> np.ndarray:
 
 
 def test_the_result_is_the_nearest_update_of_the_same_rank() -> None:
-    alone, together = adapter_of(1, 2), adapter_of(2, 2)
+    alone = adapter_of(1, 2)
+    together = adapter_of(2, 2)
     begun = from_both(alone, together)
     both = 0.7 * (update_of(alone) + update_of(together))
     left, sizes, right = np.linalg.svd(both)
@@ -30,13 +31,15 @@ def test_the_result_is_the_nearest_update_of_the_same_rank() -> None:
 
 
 def test_an_untrained_adapter_adds_nothing() -> None:
-    alone, untouched = adapter_of(1, 3), adapter_of(2, 3, size=0.0)
+    alone = adapter_of(1, 3)
+    untouched = adapter_of(2, 3, size=0.0)
     assert update_of(from_both(alone, untouched)) == pytest.approx(0.7 * update_of(alone), abs=1e-5)
     assert not np.any(update_of(from_both(untouched, untouched)))
 
 
 def test_nothing_is_lost_at_full_rank() -> None:
-    alone, together = adapter_of(1, 5), adapter_of(2, 5)
+    alone = adapter_of(1, 5)
+    together = adapter_of(2, 5)
     assert update_of(from_both(alone, together)) == pytest.approx(
         0.7 * (update_of(alone) + update_of(together)), abs=1e-5
     )

@@ -39,7 +39,8 @@ def test_record_scores_average_to_scikit_learns_metrics() -> None:
 
 @pytest.mark.parametrize("metric", ["balanced_accuracy", "macro_f1"])
 def test_the_interval_covers_the_true_difference_with_a_rare_class(metric: str) -> None:
-    generator, covered = np.random.default_rng(0), 0
+    generator = np.random.default_rng(0)
+    covered = 0
     for _ in range(300):
         labels = generator.choice(3, 300, p=[0.8, 0.15, 0.05])
         one, other = (class_scores(guesses(generator, labels, 0.6), labels, metric).scores.tolist() for _ in range(2))
@@ -75,7 +76,8 @@ def test_a_model_that_finds_no_rare_case_is_not_reported_as_a_success() -> None:
 @pytest.mark.parametrize("per_class", [1, 2])
 def test_the_own_head_learns_from_one_or_two_records_per_class(per_class: int, has_bias: bool) -> None:
     generator = np.random.default_rng(0)
-    means, labels = generator.normal(3, 1, (77, 32)), np.repeat(np.arange(70), per_class)
+    means = generator.normal(3, 1, (77, 32))
+    labels = np.repeat(np.arange(70), per_class)
     train, test = (means[labels] + generator.normal(0, 0.3, (len(labels), 32)) for _ in range(2))
     marks = np.eye(77)[labels]
     statistics = HeadStatistics(marks.sum(axis=0), marks.T @ train, train.T @ train)
@@ -90,7 +92,9 @@ def test_the_own_head_learns_from_one_or_two_records_per_class(per_class: int, h
 
 
 def test_a_stored_result_follows_the_content_of_the_files(tmp_path: Path) -> None:
-    train, test, run = tmp_path / "train.csv", tmp_path / "test.csv", tmp_path / "work" / "alone-4"
+    train = tmp_path / "train.csv"
+    test = tmp_path / "test.csv"
+    run = tmp_path / "work" / "alone-4"
     data = DataConfig(train=str(train), test=str(test))
     for path in (train, test):
         path.write_text("a,0")

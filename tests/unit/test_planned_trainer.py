@@ -92,7 +92,8 @@ def test_a_custom_optimizer_uses_the_learning_rate_of_the_plan(base: Path, tmp_p
 
 def test_the_model_that_was_joined_is_trained_whatever_model_init_makes(base: Path, tmp_path: Path) -> None:
     trainer = Weighted(model_init=lambda: model_in(base), args=arguments(tmp_path), train_dataset=examples(24, 1))
-    joined, before = trainer.model, trainer.model.classifier.weight.detach().clone()
+    joined = trainer.model
+    before = trainer.model.classifier.weight.detach().clone()
     with applying_plan(trainer, PLAN, 4):
         trainer.train()
     assert trainer.model is joined
@@ -106,7 +107,8 @@ def test_settings_that_would_end_a_round_early_are_overridden_and_reported(base:
     args = arguments(tmp_path, metric_for_best_model="eval_loss", num_train_epochs=9, **best)
     data = {"train_dataset": examples(24, 1), "eval_dataset": examples(10, 2)}
     trainer = Weighted(model=model_in(base), args=args, callbacks=[EarlyStoppingCallback(1)], **data)
-    before, callbacks = args.to_dict(), list(trainer.callback_handler.callbacks)
+    before = args.to_dict()
+    callbacks = list(trainer.callback_handler.callbacks)
     assert overridden_settings(trainer, PLAN) == [
         "num_train_epochs=9",
         "save_strategy='epoch'",

@@ -37,7 +37,8 @@ from raflora.coordinator.aggregation.forecast import energy_factor, forecast_col
 from raflora.coordinator.federation.state import MeasuredMemory
 
 GIB = 1 << 30
-KEY_VALUE, INNER = 1024, 8192
+KEY_VALUE = 1024
+INNER = 8192
 SIDES = {  # out_features, in_features
     "q": (HIDDEN, HIDDEN),
     "k": (KEY_VALUE, HIDDEN),
@@ -239,7 +240,8 @@ def test_what_checkpointing_keeps_is_counted_by_hand() -> None:
 
 def test_a_vision_transformer_has_a_fixed_sequence_length() -> None:
     vit = replace(LLAMA, tokens=197, vocabulary=0)
-    short, long = replace(STEP, tokens=16), replace(STEP, tokens=4096)
+    short = replace(STEP, tokens=16)
+    long = replace(STEP, tokens=4096)
     assert footprint_of(SMALL, 4, vit, short) == footprint_of(SMALL, 4, vit, long)
 
 
@@ -253,7 +255,8 @@ def test_training_time_is_work_over_the_speed_that_was_measured() -> None:
 
 
 def test_a_round_waits_for_its_slowest_level_and_is_unknown_if_one_is() -> None:
-    slow, fast = site("ada", 2, examples_per_second=2.0), site("bob", 8, examples_per_second=200.0)
+    slow = site("ada", 2, examples_per_second=2.0)
+    fast = site("bob", 8, examples_per_second=200.0)
     plan = planned([slow, fast, fast], rounds__min_clients=2)
     assert plan.round_seconds == pytest.approx(100.0 + plan.levels[0].transfer_seconds + plan.aggregation_seconds)
     assert planned([slow, fast, site("cem", 4)]).round_seconds == 0.0
@@ -269,7 +272,8 @@ def test_the_coordinator_s_link_is_shared() -> None:
 
 
 def test_more_processes_and_fewer_sites_aggregate_sooner() -> None:
-    spec, changes = llama("q", "v"), {"adapter__global_rank": 64}
+    spec = llama("q", "v")
+    changes = {"adapter__global_rank": 64}
     sites = [site(f"s{i}", 64) for i in range(4)]
     alone = planned(sites, spec, **changes).aggregation_seconds
     assert planned(sites, spec, aggregation__processes=4, **changes).aggregation_seconds == pytest.approx(alone / 4)
@@ -287,7 +291,8 @@ def test_the_work_of_an_aggregation_is_counted_by_hand() -> None:
 
 
 def test_a_large_stack_is_multiplied_and_not_decomposed() -> None:
-    spec, changes = llama("q"), {"adapter__global_rank": 64}
+    spec = llama("q")
+    changes = {"adapter__global_rank": 64}
     plan = planned([site(f"s{i}", 64) for i in range(50)], spec, **changes)
     # Four half passes with a rank-sized block over (m + n) x 3200 values, at one multiply and one add each.
     sides = sum(module.out_features + module.in_features for module in spec.modules)

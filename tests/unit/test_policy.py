@@ -103,7 +103,8 @@ def test_the_policy_bounds_what_is_generated(policy: SitePolicy, plan: Evaluatio
     if is_allowed:
         check_task(policy, task, max_rank=8, num_examples=20, num_test_examples=20)
     else:
-        asked, most = plan.max_new_tokens, policy.max_new_tokens
+        asked = plan.max_new_tokens
+        most = policy.max_new_tokens
         with pytest.raises(PolicyRefused, match=f"asks for new tokens {asked}; at most {most} is allowed here"):
             check_task(policy, task, max_rank=8, num_examples=20, num_test_examples=20)
 
@@ -123,7 +124,8 @@ def test_the_policy_bounds_what_is_generated(policy: SitePolicy, plan: Evaluatio
 )
 def test_metrics_over_too_few_records_are_refused(most: int, there_are: int, sentence: str) -> None:
     task = replace(TASK, kind=TaskKind.EVALUATE, evaluation=EvaluationPlan(LOSS, max_examples=most))
-    few, many = SitePolicy(), SitePolicy(min_examples=500)
+    few = SitePolicy()
+    many = SitePolicy(min_examples=500)
     for is_evaluator in (False, True):
         bounds: dict[str, Any] = {"max_rank": 8, "num_examples": 9_999, "evaluates_only": is_evaluator}
         if there_are:
@@ -167,7 +169,9 @@ def test_infinite_steps_do_not_overflow() -> None:
 
 # --- two policies
 
-A, B, C = "a" * 64, "b" * 64, "c" * 64
+A = "a" * 64
+B = "b" * 64
+C = "c" * 64
 LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the stricter combination
     "allowed_federations": (("x", "y"), ("y", "z"), ("y",)),
     "allowed_manifests": ((A, B), (B, C), (B,)),

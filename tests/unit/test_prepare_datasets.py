@@ -165,7 +165,8 @@ def test_cifar10_keeps_a_fixed_sample_of_each_class_or_all_images(
 @pytest.mark.parametrize("dataset", prepare_datasets.DATASETS)
 def test_the_output_credits_the_authors(tmp_path: Path, dataset: str) -> None:
     assert prepare(tmp_path, dataset) == 0
-    source, credit = prepare_datasets.DATASETS[dataset], (tmp_path / "data" / dataset / "README.md").read_text()
+    source = prepare_datasets.DATASETS[dataset]
+    credit = (tmp_path / "data" / dataset / "README.md").read_text()
     assert all(fact in credit for fact in (source.authors, source.repository, source.license))
 
 

@@ -17,7 +17,8 @@ def dense_epsilon(steps: Sequence[Steps], delta: float, width: float = 2e-3, siz
     grid = (np.arange(size) - size // 2) * width
     found = 0.0
     for sign in (1, -1):
-        together, infinite = np.ones(size, dtype=complex), 0.0
+        together = np.ones(size, dtype=complex)
+        infinite = 0.0
         for step in steps:
             # The output at which the loss takes each grid value, and its probability with and without the record.
             with np.errstate(over="ignore", divide="ignore"):
@@ -32,7 +33,8 @@ def dense_epsilon(steps: Sequence[Steps], delta: float, width: float = 2e-3, siz
             infinite += step.count * max(0.0, 1 - losses.sum())
             together *= np.fft.fft(np.roll(losses, -(size // 2))) ** step.count
         sums = np.roll(np.fft.ifft(together).real, size // 2).clip(min=0)
-        low, high = 0.0, 20.0
+        low = 0.0
+        high = 20.0
         while high - low > 1e-4:
             middle = (low + high) / 2
             lost = infinite - np.expm1(middle - grid[grid > middle]) @ sums[grid > middle]
@@ -110,7 +112,8 @@ def test_the_sparse_grid_agrees_with_the_full_grid(steps: list[Steps]) -> None:
 
 
 def test_an_epsilon_whose_exponential_overflows_is_still_computed() -> None:
-    found, mean = compute_epsilon([Steps(0.5, 1.0, 292)], 1e-6), math.sqrt(292) / 0.5
+    found = compute_epsilon([Steps(0.5, 1.0, 292)], 1e-6)
+    mean = math.sqrt(292) / 0.5
     distance = found / mean - mean / 2
     assert 0.5 * math.erfc(distance / math.sqrt(2)) * mean / (distance + mean) == pytest.approx(1e-6, rel=0.05)
 

@@ -29,8 +29,11 @@ from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
-CLAIM, DELTA, TRIALS = 3.0, 1e-5, 400
-OTHERS, CANARY = [[n] for n in range(4)], [5, 5, 5, 5]  # a person with four records, all alike
+CLAIM = 3.0
+DELTA = 1e-5
+TRIALS = 400
+OTHERS = [[n] for n in range(4)]
+CANARY = [5, 5, 5, 5]  # a person with four records, all alike
 
 
 def site_of(task, folder):
@@ -75,7 +78,8 @@ def audited_epsilon(without, with_canary, variances):
 def test_the_audit_stays_below_the_claim_and_finds_each_planted_bug(site, query, monkeypatch):
     needed = sum_noise(CLAIM, DELTA, (), 1.0)
     members = [Member(f"{n}", f"{n}", 1, 9, 1.0, b"", b"", True, needed, True) for n in range(10)]
-    without, with_canary = exact(site, query, OTHERS), exact(site, query, [*OTHERS, CANARY])
+    without = exact(site, query, OTHERS)
+    with_canary = exact(site, query, [*OTHERS, CANARY])
 
     def shared():
         return [noise.noise_part(members, each) for each in members[:4]]  # three dropped out, and three collude

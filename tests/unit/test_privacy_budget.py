@@ -97,7 +97,8 @@ def test_an_unreadable_ledger_is_not_treated_as_empty(tmp_path: Path, content: s
 def left(folder: Path, *, masked: bool = False, marked: bool = True) -> None:
     """Record the latest training's update as sent; with `marked`, in this version's format."""
     newest = trainings_in(folder)[-1]
-    words, digest = egress.MASKED_PRIVATE if masked else egress.PRIVATE, sha256(newest.mark.encode()).hexdigest()
+    words = egress.MASKED_PRIVATE if masked else egress.PRIVATE
+    digest = sha256(newest.mark.encode()).hexdigest()
     update = egress.EgressEntry("update", newest.round, newest.attempt, digest, words=words)
     egress.record(folder, replace(update, training=newest.mark if marked else ""), time=newest.time)
 
@@ -125,7 +126,8 @@ def test_a_missing_or_outdated_ledger_does_not_restore_the_budget(tmp_path: Path
 
 
 def test_the_ledger_of_another_worker_is_rejected(tmp_path: Path) -> None:
-    mine, other = tmp_path / "mine", tmp_path / "other"
+    mine = tmp_path / "mine"
+    other = tmp_path / "other"
     for folder in (mine, other):
         folder.mkdir()
     trained(mine, 1)

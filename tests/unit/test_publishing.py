@@ -51,7 +51,8 @@ class SlowBlobs(FileBlobs):
 
 
 async def test_an_update_that_is_not_recorded_yet_outlives_a_sweep(tmp_path: Path) -> None:
-    config, journal = lonely(tmp_path), HeldJournal("UpdateAccepted")
+    config = lonely(tmp_path)
+    journal = HeldJournal("UpdateAccepted")
     service = CoordinatorService(config, journal, blobs_of(config))
     async with running(service) as ada:
         task = await ada.fetch()
@@ -65,7 +66,8 @@ async def test_an_update_that_is_not_recorded_yet_outlives_a_sweep(tmp_path: Pat
 
 
 async def test_an_adapter_that_is_not_published_yet_outlives_a_sweep(tmp_path: Path) -> None:
-    config, journal = lonely(tmp_path), HeldJournal("AdapterPublished")
+    config = lonely(tmp_path)
+    journal = HeldJournal("AdapterPublished")
     service = CoordinatorService(config, journal, blobs_of(config))
     async with running(service) as ada:
         await ada.work()
@@ -158,7 +160,9 @@ async def test_a_failed_export_is_not_fatal_and_the_next_round_is_exported(tmp_p
 
 
 async def test_an_adapter_that_was_published_and_not_exported_is_exported_at_the_next_start(tmp_path: Path) -> None:
-    config, journal, exported = lonely(tmp_path), MemoryJournal(), []
+    config = lonely(tmp_path)
+    journal = MemoryJournal()
+    exported = []
     async with running(CoordinatorService(config, journal, blobs_of(config))) as ada:
         await ada.work()
         digest = await ada.published()
@@ -173,7 +177,8 @@ async def test_an_adapter_that_was_published_and_not_exported_is_exported_at_the
 
 
 async def test_the_same_submission_twice_at_once_is_accepted_once(tmp_path: Path) -> None:
-    config, journal = lonely(tmp_path), HeldJournal("UpdateAccepted")
+    config = lonely(tmp_path)
+    journal = HeldJournal("UpdateAccepted")
     async with running(CoordinatorService(config, journal, blobs_of(config))) as ada:
         task = await ada.fetch()
         await ada.upload()
@@ -187,7 +192,8 @@ async def test_the_same_submission_twice_at_once_is_accepted_once(tmp_path: Path
 
 
 async def test_a_retry_waits_for_the_canceled_submission_to_be_recorded(tmp_path: Path) -> None:
-    config, journal = lonely(tmp_path), HeldJournal("UpdateAccepted")
+    config = lonely(tmp_path)
+    journal = HeldJournal("UpdateAccepted")
     async with running(CoordinatorService(config, journal, blobs_of(config))) as ada:
         task = await ada.fetch()
         await ada.upload()
@@ -211,7 +217,8 @@ async def test_an_idle_upload_releases_its_slot_and_can_be_resumed(
     config = lonely(tmp_path, server__max_uploads=1)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
         await ada.fetch()
-        intake, reference = ada.service.intake, BlobReference(DIGEST, len(CONTENT))
+        intake = ada.service.intake
+        reference = BlobReference(DIGEST, len(CONTENT))
         await intake.begin_upload("ada", KEY, ada.lease_token, reference)
         with pytest.raises(TooBusy, match=r"'ada': the upload was idle .* its slot was released"):
             await intake.receive("ada", KEY, DIGEST, 0, silent())
@@ -231,7 +238,8 @@ def has_room(intake: Intake, client_id: str) -> bool:
 async def test_a_canceled_upload_keeps_its_slot_until_its_writes_finish(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_held, may_go_on = threading.Event(), threading.Event()
+    is_held = threading.Event()
+    may_go_on = threading.Event()
 
     class SlowArrival(ChunkReceiver):
         def take(self, offset: int, data: bytes | memoryview) -> None:
@@ -272,7 +280,8 @@ async def test_an_upload_must_be_announced_under_the_current_lease(
 ) -> None:
     config = lonely(tmp_path)
     async with running(CoordinatorService(config, MemoryJournal(), blobs_of(config))) as ada:
-        intake, reference = ada.service.intake, BlobReference(DIGEST, len(CONTENT))
+        intake = ada.service.intake
+        reference = BlobReference(DIGEST, len(CONTENT))
         older = await ada.fetch()
         with pytest.raises(UnknownBlob, match="announce it first"):
             await intake.receive("ada", KEY, DIGEST, 0, stream(CONTENT))
@@ -292,7 +301,8 @@ async def test_an_empty_chunk_is_refused(tmp_path: Path) -> None:
 
 
 async def test_a_disk_failure_stops_the_coordinator_even_if_the_caller_was_canceled(tmp_path: Path) -> None:
-    begun, may_go_on = threading.Event(), threading.Event()
+    begun = threading.Event()
+    may_go_on = threading.Event()
 
     def fail() -> None:
         begun.set()

@@ -34,7 +34,8 @@ def change(path: Path, **settings: Any) -> None:
 
 
 def test_a_tokenizer_with_different_casing_has_a_different_digest(tmp_path: Path) -> None:
-    same, other = save_bert(tmp_path / "same"), save_bert(tmp_path / "other")
+    same = save_bert(tmp_path / "same")
+    other = save_bert(tmp_path / "other")
     usual = reading(same, BERT_ORDER)
     change(same / "tokenizer.json", version="1.0")
     assert reading(same, BERT_ORDER) == usual
@@ -78,7 +79,8 @@ def told(**digests: str) -> PreprocessingDigests:
 
 
 def test_a_client_that_differs_from_the_majority_is_named() -> None:
-    readings, members = told(ada="1", bob="2", cleo="1", dan=""), ("ada", "bob", "cleo", "dan")
+    readings = told(ada="1", bob="2", cleo="1", dan="")
+    members = ("ada", "bob", "cleo", "dan")
     (warning,) = readings.warnings(members)
     assert warning.startswith("the tokenizer of bob differs from that of ada, cleo: ")
     (to_bob,) = readings.warnings_to("bob", members)

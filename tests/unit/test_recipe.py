@@ -19,7 +19,9 @@ from raflora.coordinator.aggregation.momentum import coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.manifest import Manifest
 
-RANK, RATE, STEPS = 8, 1e-3, 10
+RANK = 8
+RATE = 1e-3
+STEPS = 10
 T5 = "decoder.block.0.layer.2.DenseReluDense.wo"
 
 
@@ -54,10 +56,12 @@ def clipped(sites, layer, *, corrects_drift):
     begun = slice_adapter(prepare_for_core_training(previous), 4, scaling=1.0).modules[layer]
     updates = []
     for number, (optimizer, of_slice, of_core) in enumerate(sites):
-        rate, core = RATE, np.full((RANK, RANK), FIRST.core_step * RATE * STEPS / 3)
+        rate = RATE
+        core = np.full((RANK, RANK), FIRST.core_step * RATE * STEPS / 3)
         if optimizer == "muon":  # the furthest that it can go
             distance = plan.muon_step * full_steps(FIRST, STEPS, corrects_drift=corrects_drift)
-            rate, core = RATE * (0.22 if corrects_drift else 1), 1.2 * layer_factor(layer) * distance * np.eye(RANK)
+            rate = RATE * (0.22 if corrects_drift else 1)
+            core = 1.2 * layer_factor(layer) * distance * np.eye(RANK)
         moved = np.float32(of_slice * rate * STEPS / 3)
         factors = {layer: Factors(begun.lora_A + moved, begun.lora_B + moved)}
         update = Adapter(factors, {f"{layer}.core": np.float32(of_core * core)})

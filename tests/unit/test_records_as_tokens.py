@@ -53,7 +53,8 @@ def beginning_by_itself(folder: Path) -> Tokens:
 
 def learnt(made: Tokens, **record: Any) -> tuple[str, str]:
     """Return the decoded example and its labeled part."""
-    row, config = Row("line 7", Path(), record), DataConfig(train="train.jsonl")
+    row = Row("line 7", Path(), record)
+    config = DataConfig(train="train.jsonl")
     ids, labels = made.of_record(read_record(row, config, format_of(row, config)), row.where)
     return made.tokenizer.decode(ids), made.tokenizer.decode([label for label in labels if label != -100])
 
@@ -107,7 +108,8 @@ def test_special_tokens_inside_messages_are_stripped(folder: Path) -> None:
 
 @pytest.mark.parametrize("template", [CHAT_TEMPLATE, qwen3_chat_template], ids=["plain", "Qwen 3's"])
 def test_a_prompt_that_was_rendered_before_is_not_rendered_twice(folder: Path, template: str) -> None:
-    made, config = tokens(folder, template), DataConfig(train="train.jsonl", chat=True)
+    made = tokens(folder, template)
+    config = DataConfig(train="train.jsonl", chat=True)
 
     def whole(prompt: str, response: str) -> str:
         row = Row("line 7", Path(), {"prompt": prompt, "response": response})

@@ -40,7 +40,8 @@ def test_rounding_keeps_the_misses() -> None:
 
 
 def test_rounding_at_most_doubles_the_total() -> None:
-    labels, guesses = np.repeat(np.arange(6), 6), np.tile(np.arange(6), 6)
+    labels = np.repeat(np.arange(6), 6)
+    guesses = np.tile(np.arange(6), 6)
     counts = count_predictions(np.eye(6)[guesses], labels, CountLimits(min_cell_size=5))
     assert counts.total == 30, "all 30 errors remain"
 
@@ -69,7 +70,8 @@ def test_the_loss_selects_if_classes_are_withheld() -> None:
 
 
 def test_a_site_without_a_summary_does_not_suppress_the_baseline_warning() -> None:
-    state, result = started(), Evaluation(100, {"accuracy": 0.9})
+    state = started()
+    result = Evaluation(100, {"accuracy": 0.9})
     ada = state.clients[ADA]
     ada = replace(ada, profile=replace(ada.profile, data=DataSummary(100, (90, 10))))
     state = replace(state, clients={**state.clients, ADA: ada})

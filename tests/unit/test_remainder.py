@@ -120,7 +120,8 @@ def test_a_damaged_file_raises_a_raflora_error_or_decodes_to_finite_values(place
 def test_a_fine_remainder_is_recognized_by_its_size_and_loses_under_one_percent() -> None:
     adapter = adapter_of()
     content = b"".join(quantize_adapter(adapter, "fine").remainder(2))
-    found, exact = decode_remainder(content, layout_of(2), "fine")["q"], adapter.modules["q"]
+    found = decode_remainder(content, layout_of(2), "fine")["q"]
+    exact = adapter.modules["q"]
     assert lost(found.lora_A, exact.lora_A[2:]) < 0.01
     assert lost(found.lora_B, exact.lora_B[:, 2:]) < 0.01
     with pytest.raises(AdapterMismatch):
@@ -131,7 +132,8 @@ def test_a_fine_remainder_is_recognized_by_its_size_and_loses_under_one_percent(
 def test_a_ternary_remainder_is_recognized_by_its_size_and_its_error_is_unbiased(scale: float) -> None:
     adapter = adapter_of(scale=scale)
     content = b"".join(quantize_adapter(adapter, "ternary").remainder(2))
-    found, exact = decode_remainder(content, layout_of(2), "ternary")["v"], adapter.modules["v"]
+    found = decode_remainder(content, layout_of(2), "ternary")["v"]
+    exact = adapter.modules["v"]
     assert 0.15 < lost(found.lora_A, exact.lora_A[2:]) < 0.3
     along = (found.lora_A * exact.lora_A[2:]).sum(axis=1) / (exact.lora_A[2:] ** 2).sum(axis=1)
     assert along == pytest.approx(np.ones(6), abs=0.01)
@@ -145,7 +147,8 @@ def test_a_ternary_remainder_is_recognized_by_its_size_and_its_error_is_unbiased
 def test_a_ternary_file_has_the_size_of_a_coarse_one_only_if_it_is_one(width: int, scale: float) -> None:
     spec = AdapterSpec((ModuleShape("q", width, width),))
     adapter = adapter_of(spec, scale=scale)
-    ternary, coarse = b"".join(quantize_adapter(adapter, "ternary").remainder(4)), file_of(adapter, 4)
+    ternary = b"".join(quantize_adapter(adapter, "ternary").remainder(4))
+    coarse = file_of(adapter, 4)
     assert ternary == coarse or len(ternary) < len(coarse)
     found = decode_remainder(ternary, layout_of(4, spec), "ada")["q"].lora_A
     assert (found * adapter.modules["q"].lora_A[4:] >= 0).all()

@@ -45,8 +45,10 @@ def sent(config: WorkerConfig, handshake: HandshakeResult = HANDSHAKE) -> DataSu
 def test_withheld_class_counts_are_neither_computed_nor_sent_nor_announced(
     tmp_path: Path, policy: dict[str, Any], organisations: int, status: str
 ) -> None:
-    config, handshake = site(tmp_path, **policy), replace(HANDSHAKE, min_organisations=organisations)
-    offer, summary = offered_reports(config, handshake), sent(config, handshake)
+    config = site(tmp_path, **policy)
+    handshake = replace(HANDSHAKE, min_organisations=organisations)
+    offer = offered_reports(config, handshake)
+    summary = sent(config, handshake)
     limits = counting_for(offer.counts, config.policy, 1 << 16)
     assert (limits, release_of(offer.counts, limits, "AAAA")) == (None, CountsRelease(status=status))
     assert summary is not None
@@ -63,7 +65,8 @@ def test_small_counts_in_a_summary_are_withheld(tmp_path: Path) -> None:
 
 
 def test_two_cases_among_two_classes_keep_all_counts_at_the_site() -> None:
-    limits, labels = counting_for(CountsStatus.SENT, SitePolicy(), 1 << 16), [0] * 98 + [1] * 2
+    limits = counting_for(CountsStatus.SENT, SitePolicy(), 1 << 16)
+    labels = [0] * 98 + [1] * 2
     assert limits is not None
     encoded = b64encode(encode_counts(count_predictions(np.eye(2)[labels], labels, limits))).decode()
     assert release_of(CountsStatus.SENT, limits, encoded) == CountsRelease(status="too_few")
@@ -92,7 +95,8 @@ def test_nothing_is_sent_to_a_coordinator_that_does_not_ask(tmp_path: Path) -> N
 def test_a_measured_image_range_leaves_only_with_the_summary_and_the_metrics(
     tmp_path: Path, policy: dict[str, Any], levels: tuple[float, ...]
 ) -> None:
-    config, used = site(tmp_path, **policy), Preprocessing(image_range=(3.0, 4001.0))
+    config = site(tmp_path, **policy)
+    used = Preprocessing(image_range=(3.0, 4001.0))
     assert preprocessing_to_send(config, HANDSHAKE, used) == Preprocessing(image_range=levels)
     chosen = config.model_copy(update={"data": config.data.model_copy(update={"image_range": used.image_range})})
     assert preprocessing_to_send(chosen, HANDSHAKE, used) == used

@@ -70,7 +70,8 @@ def test_the_modulus_is_a_prime() -> None:
         value = pow(secrets.randbelow(PRIME - 3) + 2, odd, PRIME)
         power = odd
         while value not in (1, PRIME - 1) and power < PRIME // 2:
-            value, power = value * value % PRIME, power * 2
+            value = value * value % PRIME
+            power = power * 2
         assert value == PRIME - 1 or power == odd
 
 
@@ -324,7 +325,8 @@ def test_a_false_share_is_noticed(tmp_path: Path) -> None:
 
 def test_malformed_messages_are_rejected() -> None:
     roster, kept = roster_of(sites_of((2, 2, 4)))
-    member, names = roster.members[0], [m.client_id for m in roster.members]
+    member = roster.members[0]
+    names = [m.client_id for m in roster.members]
     good = read_shares(share(kept["site-00"], roster).shares, roster, member)
     for bad in (
         b"",

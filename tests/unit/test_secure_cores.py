@@ -24,7 +24,8 @@ from raflora.coordinator.global_adapter.merging import MergedRound
 from raflora.coordinator.watching.warnings import training_warnings
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, has_trained_cores
 
-RANK, T5 = 8, "encoder.block.0.layer.0.SelfAttention.v"
+RANK = 8
+T5 = "encoder.block.0.layer.0.SelfAttention.v"
 SPEC = AdapterSpec((ModuleShape(T5, 24, 20), ModuleShape("q", 30, 20)), ())
 WITH_CORES = slice_and_core_spec(SPEC, RANK)
 PLAN = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, seed=0, muon_step=0.3)
@@ -42,9 +43,11 @@ def update_of(site, gain=1.0):
 
 def aggregated(folder, gains=(1, 1, 1, 1, 1), lost=(), withholding=()):
     roster, kept = roster_of(SITES)
-    trained, members = {}, []
+    trained = {}
+    members = []
     for site, member, gain in zip(SITES, roster.members, gains, strict=True):
-        steps, layout = steps_in(PLAN, site.num_examples), Layout(WITH_CORES, site.rank)
+        steps = steps_in(PLAN, site.num_examples)
+        layout = Layout(WITH_CORES, site.rank)
         begun, update = update_of(site, gain)
         member = replace(member, has_loss=site not in withholding)  # noqa: PLW2901
         members.append(replace(member, scaling=1.0, has_cores=has_trained_cores(update, layout)))

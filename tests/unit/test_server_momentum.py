@@ -40,7 +40,8 @@ def test_the_previous_change_is_added_within_the_row_space_of_the_aggregate(rank
     plain = after_a_round(previous, 30, ranks).adapter
     merged = after_a_round(previous, 30, ranks, momentum=Momentum(0.6, earlier))
 
-    rows, found = plain.modules["q"].lora_A.astype(float), merged.adapter.modules["q"]
+    rows = plain.modules["q"].lora_A.astype(float)
+    found = merged.adapter.modules["q"]
     expected = product(plain) + 0.6 * (product(previous) - product(earlier)) @ rows.T @ rows
     np.testing.assert_allclose(product(merged.adapter), expected, atol=1e-5)
     np.testing.assert_allclose(found.lora_A @ found.lora_A.T, np.eye(5), atol=1e-5)
@@ -63,7 +64,8 @@ def published_in(folder):
 
 
 def test_an_interrupted_simulation_resumes_to_the_same_bytes(tmp_path):
-    plan, material = run_plan(method={"momentum": 0.5}), material_on(NumpyWork())
+    plan = run_plan(method={"momentum": 0.5})
+    material = material_on(NumpyWork())
 
     def interrupt(progress):
         if progress.round == 2:

@@ -18,7 +18,10 @@ class Pieces:
     """A blocking source that records how many pieces it produced."""
 
     def __init__(self, number: int, fails_at: int = -1) -> None:
-        self.made, self.is_closed, self._number, self._fails_at = 0, False, number, fails_at
+        self.made = 0
+        self.is_closed = False
+        self._number = number
+        self._fails_at = fails_at
         self.threads: set[int] = set()
 
     def generate(self) -> Generator[int]:
@@ -66,7 +69,9 @@ async def test_a_source_error_is_raised_at_its_position_in_the_stream(fails_at: 
 
 
 async def test_a_source_is_closed_by_its_own_thread_after_the_reader_is_cancelled() -> None:
-    entered, may_go_on, closed = threading.Event(), threading.Event(), threading.Event()
+    entered = threading.Event()
+    may_go_on = threading.Event()
+    closed = threading.Event()
 
     def held() -> Generator[int]:
         try:
@@ -120,7 +125,8 @@ async def test_calls_run_in_order_in_the_background(pool: ThreadPoolExecutor) ->
 
 
 async def test_a_queued_call_starts_without_the_event_loop(pool: ThreadPoolExecutor) -> None:
-    gate, second_done = threading.Event(), threading.Event()
+    gate = threading.Event()
+    second_done = threading.Event()
     behind = OneBehind(pool)
     await behind.start(lambda: gate.wait(30))
     second = asyncio.create_task(behind.start(second_done.set))
@@ -161,7 +167,8 @@ async def test_a_finished_call_is_not_referenced() -> None:
         pass
 
     with ThreadPoolExecutor(1) as one_thread:
-        behind, chunk = OneBehind(one_thread), Chunk()
+        behind = OneBehind(one_thread)
+        chunk = Chunk()
         gone = weakref.ref(chunk)
         await behind.start(partial(id, chunk))
         del chunk
@@ -181,7 +188,8 @@ async def test_starting_in_a_closed_pool_raises() -> None:
 
 
 async def test_cancelling_the_caller_lets_the_call_finish(pool: ThreadPoolExecutor) -> None:
-    gate, ended = threading.Event(), threading.Event()
+    gate = threading.Event()
+    ended = threading.Event()
 
     def do() -> None:
         assert gate.wait(30)
@@ -200,7 +208,8 @@ async def test_cancelling_the_caller_lets_the_call_finish(pool: ThreadPoolExecut
 
 
 async def test_a_caller_cancelled_in_start_can_still_wait_for_both_calls(pool: ThreadPoolExecutor) -> None:
-    gate, done = threading.Event(), list[int]()
+    gate = threading.Event()
+    done = list[int]()
 
     def do(number: int) -> None:
         assert gate.wait(30)
@@ -219,7 +228,8 @@ async def test_a_caller_cancelled_in_start_can_still_wait_for_both_calls(pool: T
 
 
 async def test_a_cancelled_wait_can_be_repeated(pool: ThreadPoolExecutor) -> None:
-    gate, ended = threading.Event(), threading.Event()
+    gate = threading.Event()
+    ended = threading.Event()
 
     def do() -> None:
         assert gate.wait(30)

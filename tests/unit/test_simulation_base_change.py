@@ -26,7 +26,8 @@ def dense(factors: Factors) -> NDArray[np.float64]:
 
 
 def test_changes_add_up() -> None:
-    first, second = random_adapter(3, seed=0).modules, random_adapter(2, seed=1).modules
+    first = random_adapter(3, seed=0).modules
+    second = random_adapter(2, seed=1).modules
     total = accumulated(accumulated({}, first), second)
     for name in ("one", "other"):
         np.testing.assert_allclose(total[name], dense(first[name]) + dense(second[name]), rtol=1e-12)

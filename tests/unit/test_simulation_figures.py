@@ -139,7 +139,8 @@ def test_the_same_rows_give_the_same_bytes() -> None:
 
 def test_ids_of_inline_plots_never_collide(pictures: dict[str, Plot]) -> None:
     picture = pictures["accuracy"]
-    one, other = inline_svg(picture, "a"), inline_svg(picture, "b")
+    one = inline_svg(picture, "a")
+    other = inline_svg(picture, "b")
     assert 'id="a-' in one
     assert not ids_in(one) & ids_in(other) - {""}
     assert "http" not in one

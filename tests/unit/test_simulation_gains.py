@@ -55,7 +55,8 @@ def test_local_only_trains_as_many_steps_as_the_federation_and_then_ten_epochs(t
             return super().train(task)
 
     played(tmp_path, Counting(), **UNLIKE)
-    in_the_federation, at_home = [3] * 4, 6  # four rounds of three steps; fine-tuning equals two rounds
+    in_the_federation = [3] * 4
+    at_home = 6  # four rounds of three steps; fine-tuning equals two rounds
     repeated = sum(in_the_federation) + at_home
     assert steps == {client: [*in_the_federation, repeated, 10 * epoch[client], at_home] for client in epoch}
 

@@ -22,7 +22,9 @@ ALONE = {"alone": True}
 class Watched(NumpyWork):
     def __init__(self):
         super().__init__()
-        self.given, self.asked, self.found = [], [], []
+        self.given = []
+        self.asked = []
+        self.found = []
 
     def train(self, task):
         self.given.append(task)
@@ -40,7 +42,8 @@ def played(folder, work, method=ALONE, **changes):
 
 
 def test_all_clients_train_once_from_scratch_for_as_many_steps_as_a_federation(tmp_path):
-    alone, together = Watched(), Watched()
+    alone = Watched()
+    together = Watched()
     played(tmp_path / "alone", alone)
     played(tmp_path / "together", together, {"method": "raflora"})
     assert len({task.client.client_id for task in alone.given}) == len(alone.given) == 12
@@ -91,7 +94,8 @@ def test_the_report_has_no_per_round_plots(tmp_path):
 
 def test_the_report_does_not_treat_local_only_as_a_rank_reference(tmp_path):
     arms = (Arm(name="ours"), Arm(name="small", alone=True, rank=2))
-    experiment, results = run_plan().experiment.model_copy(update={"arms": arms, "seeds": (0,)}), Results()
+    experiment = run_plan().experiment.model_copy(update={"arms": arms, "seeds": (0,)})
+    results = Results()
     for plan in first_plans(experiment):
         execute_run(plan, material_on(NumpyWork()), tmp_path / plan.arm.name)
         results += read_results(tmp_path / plan.arm.name)

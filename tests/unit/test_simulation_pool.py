@@ -37,7 +37,8 @@ class PointsTrainer(Trainer):
 
     def _load(self, _: Any) -> Loaded:
         material = material_on(self._work)
-        labels, digest = self._work.train_labels, self._work.base_model_digest
+        labels = self._work.train_labels
+        digest = self._work.base_model_digest
         return Loaded(material.model, ("dense",), (), labels, None, self._contents, self._work.spec, digest)
 
     def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:
@@ -111,7 +112,8 @@ def test_results_are_identical_whichever_trainers_train_or_die(
     (plan,) = first_plans(experiment)
     execute_run(plan, material_on(NumpyWork()), tmp_path / "alone")
 
-    place, backend = ExperimentPaths(tmp_path, tmp_path / "spread", tmp_path), Threads(3, deaths)
+    place = ExperimentPaths(tmp_path, tmp_path / "spread", tmp_path)
+    backend = Threads(3, deaths)
     outcome = run_experiment(experiment, place, 1, Silent(), backend)
 
     assert outcome.failures == ()
@@ -172,7 +174,8 @@ def test_a_trainer_with_different_data_gets_no_clients(tmp_path: Path) -> None:
             self.started.append(PointsTrainer(-1, replace(CONTENTS, train_examples=str(len(self.started)))))
             return self.started[-1]
 
-    backend, place = Mixed(3), ExperimentPaths(tmp_path, tmp_path, tmp_path)
+    backend = Mixed(3)
+    place = ExperimentPaths(tmp_path, tmp_path, tmp_path)
     outcome = run_experiment(run_plan().experiment, place, 1, Silent(), backend)
     assert outcome.failures == ()
     assert sum(any(isinstance(each, LocalTask) for each in trainer.carried_out) for trainer in backend.started) == 1
@@ -180,7 +183,8 @@ def test_a_trainer_with_different_data_gets_no_clients(tmp_path: Path) -> None:
 
 
 def test_interrupting_an_experiment_waits_for_no_run(tmp_path: Path) -> None:
-    at_work, ended = threading.Event(), threading.Event()
+    at_work = threading.Event()
+    ended = threading.Event()
 
     class Busy(PointsTrainer):
         def ask(self, order: TrainerRequest, _: EncodingCallback = lambda *_: None) -> Any:

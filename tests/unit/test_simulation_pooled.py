@@ -22,13 +22,15 @@ from raflora.simulation.schedule import best_plans, check_arms, choices_of, firs
 
 pytestmark = pytest.mark.search
 
-POOLED, PRESET = {"pooled": True}, {"preset": "init"}
+POOLED = {"pooled": True}
+PRESET = {"preset": "init"}
 
 
 class Recording(NumpyWork):
     def __init__(self):
         super().__init__()
-        self.tasks, self.evaluated = [], []
+        self.tasks = []
+        self.evaluated = []
 
     def train(self, task):
         self.tasks.append(task)
@@ -52,7 +54,8 @@ def experiment_with(*arms, **sections):
 def test_one_client_of_the_largest_rank_trains_once_on_all_training_records(tmp_path):
     clients = [task.client for task in recorded(tmp_path / "alone", {"alone": True}).tasks]
     work = recorded(tmp_path / "pooled", POOLED, stage="tuning")
-    (task,), (examples,) = work.tasks, work.evaluated
+    (task,) = work.tasks
+    (examples,) = work.evaluated
     assert task.adapter.rank == 8
     assert sorted(task.client.train) == sorted(np.concatenate([client.train for client in clients]))
     assert sorted(examples.indices) == sorted(np.concatenate([client.validation for client in clients]))

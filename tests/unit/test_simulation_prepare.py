@@ -90,7 +90,8 @@ def test_what_was_encoded_is_not_encoded_again(folder: Path) -> None:
 
 
 def test_the_screen_shows_the_encoding_progress_of_another_process(folder: Path) -> None:
-    place, said = ExperimentPaths(folder, folder / "results", folder / "cache"), io.StringIO()
+    place = ExperimentPaths(folder, folder / "results", folder / "cache")
+    said = io.StringIO()
     one_run = experiment_of().model_copy(update={"seeds": (0,)})
     with SimulationScreen(Console(file=said)) as screen:
         outcome = run_experiment(one_run, place, 1, screen, ProcessBackend(place, 1))

@@ -108,7 +108,8 @@ def test_an_unresponsive_process_is_killed(tmp_path: Path) -> None:
 
 def test_every_process_including_a_replacement_has_its_own_log(tmp_path: Path) -> None:
     with ProcessExecutor(place(tmp_path), size=2) as executor:
-        first, second = executor.idle(), None
+        first = executor.idle()
+        second = None
         assert first is not None
         first.give(Prepare(EXPERIMENT))
         second = executor.idle()

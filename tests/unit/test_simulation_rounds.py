@@ -34,7 +34,8 @@ def results_of(plan: RunPlan, folder: Path, work: NumpyWork) -> Results:
 
 
 def test_the_run_s_seed_draws_the_population(tmp_path: Path) -> None:
-    work, plan = NumpyWork(), run_plan(clients__per_round=12)
+    work = NumpyWork()
+    plan = run_plan(clients__per_round=12)
 
     def ranks(seed: int) -> dict[str, int]:
         clients = make_population(work.train_labels, None, plan.experiment.clients, validation=0.2, seed=seed)
@@ -87,8 +88,10 @@ class Remembering(NumpyWork):
 
 
 def without_directions_from(adapter: Adapter, rank: int) -> Adapter:
-    lora_A, lora_B = adapter.modules["dense"].lora_A.copy(), adapter.modules["dense"].lora_B.copy()
-    lora_A[rank:], lora_B[:, rank:] = 0.0, 0.0
+    lora_A = adapter.modules["dense"].lora_A.copy()
+    lora_B = adapter.modules["dense"].lora_B.copy()
+    lora_A[rank:] = 0.0
+    lora_B[:, rank:] = 0.0
     return Adapter({"dense": Factors(lora_A, lora_B)}, adapter.tensors)
 
 
@@ -192,7 +195,8 @@ class Blurred(NumpyWork):
 
     def __init__(self, ranks: set[int], evaluations_before: int = 0) -> None:
         super().__init__()
-        self._ranks, self._left = ranks, evaluations_before
+        self._ranks = ranks
+        self._left = evaluations_before
 
     def evaluate(self, adapter: Adapter, examples: EvaluationSet, **more: Any) -> LocalEvaluation:
         self._left -= 1

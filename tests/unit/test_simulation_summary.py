@@ -278,7 +278,8 @@ def test_a_reference_without_a_significant_difference_is_reported_as_such() -> N
 
 
 def test_of_many_variants_only_plain_raflora_and_the_best_are_shown() -> None:
-    results, arms = Results(), {"raflora": {}, "flexlora": {"method": "flexlora"}}
+    results = Results()
+    arms = {"raflora": {}, "flexlora": {"method": "flexlora"}}
     for number in range(1, 6):
         arms[f"floor {number}"] = {"weight_floor": number / 10}
     for seed in range(3):

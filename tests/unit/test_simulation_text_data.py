@@ -247,7 +247,8 @@ def test_long_responses_are_dropped_before_subsampling(tmp_path: Path) -> None:
     def read(most: int) -> list[Corpus]:
         data = {"labels_file": None, "max_response_chars": most, "max_train": 2}
         experiment = experiment_of(model={"task": "causal-lm", "class_name_head": False}, data=data)
-        place, how = DataLocator(experiment.data, tmp_path), {"offline": True, "task": "causal-lm"}
+        place = DataLocator(experiment.data, tmp_path)
+        how = {"offline": True, "task": "causal-lm"}
         return [read_train(place, experiment.clients, **how), read_test(place, **how)]
 
     assert [[row["response"] for row in corpus.rows] for corpus in read(10)] == [[{"a": "é"}, "x" * 10]] * 2

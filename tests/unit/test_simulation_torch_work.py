@@ -61,7 +61,8 @@ def bytes_of(trained: LocalUpdate) -> bytes:
 
 
 def test_the_order_of_clients_and_ranks_changes_no_byte(work: TorchWork) -> None:
-    ada, bob = task_of(work, client_of("ada", 0)), task_of(work, client_of("bob", 15), rank=8)
+    ada = task_of(work, client_of("ada", 0))
+    bob = task_of(work, client_of("bob", 15), rank=8)
     forwards = [bytes_of(work.train(task)) for task in (ada, bob)]
     backwards = [bytes_of(work.train(task)) for task in (bob, ada)]
     assert forwards == backwards[::-1]
@@ -147,7 +148,8 @@ def test_the_penalty_of_a_client_that_may_prune_pulls_its_last_directions_down(w
         options = MethodOptions("hetlora", prune_share=0.5, prune_penalty=penalty)
         return work.train(replace(task_of(work, client_of("ada", 0)), adapter=learned, method=options))
 
-    plain, pruning = trained(0.0), trained(1.0)
+    plain = trained(0.0)
+    pruning = trained(1.0)
     assert tail(pruning.adapter) < tail(plain.adapter)
     assert pruning.train_loss > plain.train_loss + 0.1, "the loss includes the penalty"
 

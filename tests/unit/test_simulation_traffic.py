@@ -63,7 +63,8 @@ def downloads_told_by(folder: Path) -> list[int]:
     slice_bytes = Layout(SPEC, 1).size_bytes
     sizes: list[int] = []
     has: dict[str, int] = {}
-    totals, now = [], 0
+    totals = []
+    now = 0
     for event in journal_of(folder):
         match event:
             case TaskClaimed(client_id=client):

@@ -77,10 +77,8 @@ def test_a_private_federation_gets_no_exact_quantity_whatever_it_asks_for(tmp_pa
 
 
 def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_summing(tmp_path: Path) -> None:
-    secure, config = (
-        replace(HANDSHAKE, min_organisations=3, sums_reports=True),
-        site(tmp_path, may_send_own_results=False),
-    )
+    secure = replace(HANDSHAKE, min_organisations=3, sums_reports=True)
+    config = site(tmp_path, may_send_own_results=False)
     assert "policy.may_send_own_results=false" in consent_settings(site(tmp_path), secure)
     assert "with each evaluation, a data summary" in " ".join(upload_lines(config, secure))
     assert offered_reports(config, secure).sent == SWITCHED_NAMES
@@ -107,7 +105,8 @@ def test_few_or_perfectly_separated_labels_give_no_temperature() -> None:
 
 @pytest.mark.parametrize("unit", [1e-9, 1e15])
 def test_a_regressions_metrics_add_up_at_any_scale(unit: float) -> None:
-    scale, names = TargetRange("y", 0.0, 8 * unit), ("rmse", "target_mean", "target_sd")
+    scale = TargetRange("y", 0.0, 8 * unit)
+    names = ("rmse", "target_mean", "target_sd")
     sites = [
         (n, {k: unit * v for k, v in zip(names, own, strict=True)}) for n, own in ((10, (1, 2, 1)), (30, (0.5, 5, 2)))
     ]
@@ -138,7 +137,8 @@ def covered(found: ReportRoster) -> dict[str, str]:
 
 
 def test_a_newcomer_is_in_no_part_until_there_are_three() -> None:
-    old, new = {"class_counts": tag_of("abc"), "metrics/loss": None}, {"class_counts": "", "metrics/loss": None}
+    old = {"class_counts": tag_of("abc"), "metrics/loss": None}
+    new = {"class_counts": "", "metrics/loss": None}
     assert covered(roster(a=old, b=old, c=old, d=new)) == {"class_counts": "abc", "metrics/loss": "abc"}
     assert set(covered(roster(a=old, b=old, c=old, d=new, e=new, f=new)).values()) == {"abcdef"}
     assert covered(roster(a=old, b=old, d=new)) == {"metrics/loss": "abd"}
@@ -148,13 +148,15 @@ def test_a_newcomer_is_in_no_part_until_there_are_three() -> None:
 
 
 def test_a_group_finds_the_member_without_its_tag_among_newcomers() -> None:
-    old, new = {"class_counts": tag_of("abcd")}, {"class_counts": ""}
+    old = {"class_counts": tag_of("abcd")}
+    new = {"class_counts": ""}
     assert covered(roster(a=old, b=old, c=old, d=new, e=new)) == {"class_counts": "abcd"}
     assert covered(roster(a=old, b=old, c=old, e=new)) == {}
 
 
 def test_two_parts_never_differ_in_fewer_than_three_organizations() -> None:
-    both, one = {"metrics/loss": None, "calibration": None}, {"metrics/loss": None}
+    both = {"metrics/loss": None, "calibration": None}
+    one = {"metrics/loss": None}
     found = roster(a=both, b=both, c=both, d=one)
     assert covered(found) == {"metrics/loss": "abcd"}
     assert found.withheld("abcd").startswith("calibration withheld because fewer than 3")
@@ -169,7 +171,8 @@ def secure_sum(
     """Run a sum with real keys. Every step starts from the sites' files, as after a restart."""
     plan = TrainingPlan(0.1, 4, 1.0, 1, 0.0, 1.0, 0, 0)
     task = Task(TaskKind.EVALUATE, number, 1, 1, 1, 1.0, Blob(adapter or str(number), 1), plan, "manifest")
-    keys, shares = dict[str, bytes](), dict[str, Any]()
+    keys = dict[str, bytes]()
+    shares = dict[str, Any]()
 
     def at(name: str) -> ReportParticipant:
         (folder / name).mkdir(exist_ok=True)

@@ -88,14 +88,16 @@ async def test_a_slice_is_the_first_directions_scaled_for_its_receiver(blobs: Ga
 
 
 async def test_a_slice_is_built_once_for_all_callers(blobs: GatedBlobs, manifest: Manifest) -> None:
-    digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
+    digest = blobs.put(encode(trained()))
+    slices = Slices(blobs, manifest, granted)
     references = await asyncio.gather(*(slices.slice_of(digest, 4) for _ in range(5)))
     assert len(set(references)) == 1
     assert blobs.puts == 2
 
 
 async def test_a_cancelled_caller_does_not_cancel_the_build(blobs: GatedBlobs, manifest: Manifest) -> None:
-    digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
+    digest = blobs.put(encode(trained()))
+    slices = Slices(blobs, manifest, granted)
     blobs.gate.clear()
     impatient = asyncio.create_task(slices.slice_of(digest, 4))
     patient = asyncio.create_task(slices.slice_of(digest, 4))
@@ -107,7 +109,8 @@ async def test_a_cancelled_caller_does_not_cancel_the_build(blobs: GatedBlobs, m
 
 
 async def test_a_slice_is_owned_only_after_it_is_built(blobs: GatedBlobs, manifest: Manifest) -> None:
-    digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
+    digest = blobs.put(encode(trained()))
+    slices = Slices(blobs, manifest, granted)
     blobs.gate.clear()
     asking = asyncio.create_task(slices.slice_of(digest, 4))
     await asyncio.sleep(0)  # let the task start
@@ -125,7 +128,8 @@ async def test_a_slice_with_the_bytes_of_the_adapter_is_its_blob(blobs: GatedBlo
         ({"adapter__wire_dtype": "bfloat16"}, False),
     ):
         slices = Slices(blobs, Manifest.of(config_of(tmp_path, **changes), SPEC, BASE_MODEL), granted)
-        whole, part = await slices.slice_of(digest, 8), await slices.slice_of(digest, 4)
+        whole = await slices.slice_of(digest, 8)
+        part = await slices.slice_of(digest, 4)
         assert (whole.digest == digest, part.digest == digest) == (is_same, False)
         assert blobs.open(whole.digest).stat().st_size == whole.size_bytes
         assert slices.owns(whole.digest)
@@ -135,7 +139,8 @@ async def test_an_adapter_in_memory_is_not_read_again_and_gives_the_same_slices(
     blobs: GatedBlobs, manifest: Manifest
 ) -> None:
     adapter = trained()
-    digest, slices = blobs.put(encode(adapter)), Slices(blobs, manifest, granted)
+    digest = blobs.put(encode(adapter))
+    slices = Slices(blobs, manifest, granted)
     expected = [await slices.slice_of(digest, rank) for rank in (2, 4)]
     blobs.delete(digest)
     slices = Slices(blobs, manifest, granted)
@@ -147,15 +152,18 @@ async def test_an_adapter_in_memory_is_not_read_again_and_gives_the_same_slices(
 
 
 async def test_slices_of_older_adapters_are_forgotten(blobs: GatedBlobs, manifest: Manifest) -> None:
-    older, newer = blobs.put(encode(trained())), blobs.put(encode(initial_adapter(SPEC, 8, seed=4)))
+    older = blobs.put(encode(trained()))
+    newer = blobs.put(encode(initial_adapter(SPEC, 8, seed=4)))
     slices = Slices(blobs, manifest, granted)
-    gone, kept = await slices.slice_of(older, 2), await slices.slice_of(newer, 2)
+    gone = await slices.slice_of(older, 2)
+    kept = await slices.slice_of(newer, 2)
     slices.keep_only(newer)
     assert (slices.owns(gone.digest), slices.owns(kept.digest)) == (False, True)
 
 
 async def test_a_failed_build_raises_each_time_and_is_not_cached(blobs: GatedBlobs, manifest: Manifest) -> None:
-    slices, content = Slices(blobs, manifest, granted), encode(trained())
+    slices = Slices(blobs, manifest, granted)
+    content = encode(trained())
     with pytest.raises(UnknownBlob):
         await slices.slice_of(digest_of(content), 2)
     digest = blobs.put(content)
@@ -180,7 +188,8 @@ async def test_a_corrupt_global_adapter_is_never_served(blobs: GatedBlobs, manif
 
 
 async def test_only_a_few_slices_are_made_at_a_time(blobs: GatedBlobs, manifest: Manifest) -> None:
-    digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
+    digest = blobs.put(encode(trained()))
+    slices = Slices(blobs, manifest, granted)
     assert blobs.waiting.acquire(timeout=30)
     blobs.gate.clear()
     asking = [asyncio.create_task(slices.slice_of(digest, rank)) for rank in range(1, 9)]
@@ -193,7 +202,8 @@ async def test_only_a_few_slices_are_made_at_a_time(blobs: GatedBlobs, manifest:
 
 async def test_observer_slices_are_limited_and_the_oldest_is_evicted(blobs: GatedBlobs, tmp_path: Path) -> None:
     manifest = Manifest.of(config_of(tmp_path, adapter__global_rank=11), SPEC, BASE_MODEL)
-    digest, dropped = blobs.put(encode(initial_adapter(SPEC, 11, seed=3))), []
+    digest = blobs.put(encode(initial_adapter(SPEC, 11, seed=3)))
+    dropped = []
     slices = Slices(blobs, manifest, granted, dropped.append)
     references = {rank: await slices.slice_of(digest, rank) for rank in (1, 2, 3, 4, *range(5, 12))}
     assert len(references) - len(granted()) == MAX_OBSERVER_SLICES + 1
@@ -205,7 +215,8 @@ async def test_observer_slices_are_limited_and_the_oldest_is_evicted(blobs: Gate
 
 async def test_a_full_download_has_a_remainder_below_the_global_rank(blobs: GatedBlobs, tmp_path: Path) -> None:
     manifest = Manifest.of(config_of(tmp_path, adapter__download="whole"), SPEC, BASE_MODEL)
-    digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
+    digest = blobs.put(encode(trained()))
+    slices = Slices(blobs, manifest, granted)
     await slices.make(digest, [2, 4, 8])
     remainder = await slices.remainder_of(digest, 2)
     assert remainder is not None
@@ -224,8 +235,10 @@ async def test_a_full_download_has_a_remainder_below_the_global_rank(blobs: Gate
 
 async def test_a_corrupt_remainder_is_logged_and_rebuilt(blobs: GatedBlobs, tmp_path: Path) -> None:
     manifest = Manifest.of(config_of(tmp_path, adapter__download="whole"), SPEC, BASE_MODEL)
-    digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
-    own, remainder = await slices.slice_of(digest, 2), await slices.remainder_of(digest, 2)
+    digest = blobs.put(encode(trained()))
+    slices = Slices(blobs, manifest, granted)
+    own = await slices.slice_of(digest, 2)
+    remainder = await slices.remainder_of(digest, 2)
     assert remainder is not None
     content = blobs.open(remainder.digest).read_bytes()
     blobs.open(remainder.digest).write_bytes(b"rotten" + content[6:])
@@ -236,7 +249,8 @@ async def test_a_corrupt_remainder_is_logged_and_rebuilt(blobs: GatedBlobs, tmp_
 
 
 async def test_a_slice_download_has_no_remainder(blobs: GatedBlobs, manifest: Manifest) -> None:
-    digest, slices = blobs.put(encode(trained())), Slices(blobs, manifest, granted)
+    digest = blobs.put(encode(trained()))
+    slices = Slices(blobs, manifest, granted)
     await slices.make(digest, [2, 4])
     assert await slices.remainder_of(digest, 2) is None
     assert len(slices.digests()) == 2

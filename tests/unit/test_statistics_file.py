@@ -28,7 +28,8 @@ def receive(content: bytes, layout: StatisticsLayout = LAYOUT) -> None:
 
 
 def test_the_file_is_safetensors_with_the_upper_triangle_and_the_sum_is_exact() -> None:
-    given, exact = statistics_of("ada"), StatisticsLayout(LAYER, is_sum=True)
+    given = statistics_of("ada")
+    exact = StatisticsLayout(LAYER, is_sum=True)
     tensors = load(CONTENT)
     assert (len(CONTENT), tensors["counts"].tolist()) == (LAYOUT.size_bytes, [19, 19, 2])
     np.testing.assert_array_equal(tensors["second_moment"], given.second_moment[np.triu_indices(4)].astype("f4"))
@@ -74,7 +75,8 @@ def test_a_site_that_withholds_every_class_passes() -> None:
 @pytest.mark.parametrize(("offset", "spread"), [(0, 1), (500, 1e-3), (3, 0), (0, 1e-4)])
 def test_rounding_never_makes_real_statistics_fail(offset: float, spread: float) -> None:
     layout = StatisticsLayout(OutputLayer("classifier", 3, 200, has_bias=True))  # more features than records
-    features, members = np.random.default_rng(1).normal(offset, spread, (6, 200)), np.eye(3)[[0, 1, 1, 2, 2, 2]]
+    features = np.random.default_rng(1).normal(offset, spread, (6, 200))
+    members = np.eye(3)[[0, 1, 1, 2, 2, 2]]
     content = encode_statistics(HeadStatistics(members.sum(0), members.T @ features, features.T @ features), layout)
     receive(content, layout)
     summed = from_wide_words(to_wide_words(read_values(content, layout, "ada"), 3) * np.uint64(3))

@@ -113,7 +113,8 @@ def test_the_status_of_a_small_federation_is_always_current(service: Coordinator
 
 
 def test_a_large_status_is_cached_briefly(service: CoordinatorService, monotonic: Monotonic) -> None:
-    board, late = SharedStatus(service), 200
+    board = SharedStatus(service)
+    late = 200
     names = [f"worker-{i:03}" for i in range(FRESH_CLIENTS + late)]
     service.engine.state = after(*map(joins, names), start=started())
     seen = board.newest()

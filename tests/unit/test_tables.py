@@ -162,7 +162,8 @@ def test_parquet_text_can_be_stored_as_binary(tmp_path: Path) -> None:
 
 
 def test_files_without_a_final_newline_can_be_concatenated(tmp_path: Path) -> None:
-    hi, ho = '{"text": "hi", "label": "card"}', '{"text": "ho", "label": "rate"}'
+    hi = '{"text": "hi", "label": "card"}'
+    ho = '{"text": "ho", "label": "rate"}'
     (tmp_path / "a.jsonl").write_text(f"{hi}\n{ho}{hi}\n{ho}")
     assert pairs(tmp_path / "a.jsonl") == BOTH * 2
 

@@ -62,7 +62,9 @@ class Site:
 
 @pytest.fixture(scope="module", params=[name for name in TASKS if name != CUSTOM])
 def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Site:
-    task, case, folder = request.param, CASES[request.param], tmp_path_factory.mktemp("task")
+    task = request.param
+    case = CASES[request.param]
+    folder = tmp_path_factory.mktemp("task")
     file = case.write(folder / "data.jsonl", range(12))
     found = detect_columns(task, case.labels, list(read_rows(file, ())))
     config = found.applied_to(DataConfig(train=str(file), test=str(file), max_length=16))
@@ -98,7 +100,8 @@ def test_the_description_matches_the_implementation(site: Site) -> None:
 
 def test_training_lowers_the_loss_whatever_the_micro_batch(site: Site) -> None:
     before = site.metrics()[1]["eval_loss"]
-    whole, parts = site.trained(), site.trained(memory_batch=2)
+    whole = site.trained()
+    parts = site.trained(memory_batch=2)
     assert site.metrics()[1]["eval_loss"] < before
     assert np.linalg.norm(flat(whole) - flat(parts)) < 0.02 * np.linalg.norm(flat(whole) - flat(site.start))
 
@@ -116,7 +119,8 @@ def test_the_probe_can_train_on_the_longest_example(site: Site) -> None:
 
 def test_the_metrics_of_two_sites_add_up_to_those_of_their_records(site: Site) -> None:
     spec = TASKS[site.model.task.name]
-    parts, (count, whole) = [site.metrics(slice(4)), site.metrics(slice(4, None))], site.metrics()
+    parts = [site.metrics(slice(4)), site.metrics(slice(4, None))]
+    (count, whole) = site.metrics()
     means = {name: sum(size * own[name] for size, own in parts) / count for name in parts[0][1]}
     by_token = {"eval_loss", "token_accuracy"} if spec.target in (Target.TEXT, Target.TAGS) else set()
     by_counts = {"f1", "precision", "recall"} if spec.target is Target.TAGS else set()
@@ -134,8 +138,10 @@ def test_personalization_gets_a_score_for_each_record(site: Site) -> None:
 
 
 def test_an_export_predicts_as_the_site_evaluates(site: Site, tmp_path: Path) -> None:
-    model, config = site.model, site.tests.config
-    task, case = model.task.name, CASES[model.task.name]
+    model = site.model
+    config = site.tests.config
+    task = model.task.name
+    case = CASES[model.task.name]
     adapter = in_target_units(site.start, task, case.labels)
     write_peft_folder(tmp_path, adapter, scaling=1.0, base_model="tiny", task=task, modules_to_save=case.head)
     exported = ExportedModel(ModelConfig(path=str(model.folder)), tmp_path, "", task, case.labels, case.head)

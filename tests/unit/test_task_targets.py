@@ -49,7 +49,8 @@ def rows_of(*cells: Any) -> list[Row]:
 
 
 def numbers_in(*cells: Any, **settings: Any) -> list[float]:
-    reader, rows = NumberReader(["y=0..2000"], DataConfig(**settings)), rows_of(*cells)
+    reader = NumberReader(["y=0..2000"], DataConfig(**settings))
+    rows = rows_of(*cells)
     reader.look_at(rows)
     return [reader.value(row)[0] * 500 + 1000 for row in rows]
 
@@ -139,7 +140,8 @@ def test_the_multi_label_head_finds_a_rare_label_without_statistics_of_single_re
 
 
 def test_the_sites_label_counts_give_scikit_learns_metrics_of_all_records() -> None:
-    true, scores = FEATURES[:, :3] > 1.5, 1 / (1 + np.exp(3 - FEATURES[:, :3] - FEATURES[:, 3:]))
+    true = FEATURES[:, :3] > 1.5
+    scores = 1 / (1 + np.exp(3 - FEATURES[:, :3] - FEATURES[:, 3:]))
     parts = [encode_counts(count_label_sets(scores[part], true[part])) for part in (slice(30), slice(30, None))]
     report = report_of(add_counts(list(map(decode_counts, parts))))
     for average in ("micro", "macro"):
@@ -207,7 +209,8 @@ def test_word_errors_count_punctuation_only_in_numbers() -> None:
 
 
 def test_rounded_metrics_have_no_moments_and_still_give_the_pooled_rmse() -> None:
-    policy, true = SitePolicy(privacy=PrivacyPolicy(epsilon=8, metrics="rounded")), np.arange(1040.0, 1050)
+    policy = SitePolicy(privacy=PrivacyPolicy(epsilon=8, metrics="rounded"))
+    true = np.arange(1040.0, 1050)
     sent = [reported_evaluation(policy, regression_metrics(true + 9 * off, true + 10 * off), 10) for off in (1, 7)]
     assert sent[0].keys() == {"mae", "rmse", "r2"}
     assert combined_metrics([(10, own) for own in sent]) == pytest.approx({"rmse": 5})
@@ -242,7 +245,8 @@ def test_contradicting_separators_are_refused(splits: list[tuple[str, ...]], sai
 
 @pytest.mark.parametrize("cell", ["NA", "n/a", "NULL", "null"])
 def test_missing_labels_are_not_an_empty_label_set(cell: str) -> None:
-    reader, rows = LabelSetReader(CODES, DataConfig()), rows_of(cell, "", "I10")
+    reader = LabelSetReader(CODES, DataConfig())
+    rows = rows_of(cell, "", "I10")
     assert list(map(reader.is_given, rows)) == [False, True, True]
     assert reader.value(rows[0]) == [-1, -1, -1]
     assert known_records(Table("multi-label-classification", CODES, rows, DataConfig()))[0] == rows[1:]

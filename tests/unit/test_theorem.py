@@ -52,7 +52,8 @@ STANDARD_ERRORS = 4.0
 LAYERS = AdapterSpec((ModuleShape("up", 96, 66), ModuleShape("down", 68, 90)))
 FIRSTS = np.array(LEVELS[:-1])  # the first index of every higher partition
 SHARES = owner_shares(participants_of(EVERYBODY))
-FLEXLORA, RAFLORA = MethodOptions("flexlora"), MethodOptions("raflora")
+FLEXLORA = MethodOptions("flexlora")
+RAFLORA = MethodOptions("raflora")
 
 # --- The algebra, by hand
 
@@ -221,7 +222,8 @@ def fits() -> dict[tuple[str, str], Fit]:
 def test_gradient_descent_collapses_under_flexlora_but_far_less_than_the_bound(
     fits: dict[tuple[str, str], Fit],
 ) -> None:
-    flexlora, raflora = fits["all clients", "flexlora"], fits["all clients", "raflora"]
+    flexlora = fits["all clients", "flexlora"]
+    raflora = fits["all clients", "raflora"]
     assert 0.4 < flexlora.rho < 0.7  # 1/8 would be none, the bound says 1 - 2e-11
     assert raflora.rho == pytest.approx(1 / 8, abs=0.03)
     assert raflora.error < 0.5 * flexlora.error

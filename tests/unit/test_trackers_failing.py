@@ -26,7 +26,8 @@ class _Noting:
 
 
 def test_a_failing_library_is_logged_once_and_not_called_again() -> None:
-    failing, sound = _Noting(fails_from=2), _Noting()
+    failing = _Noting(fails_from=2)
+    sound = _Noting()
     with capture_logs() as logged:
         trackers = Trackers([("failing", lambda: failing), ("sound", lambda: sound)])
         for step in range(1, 7):
@@ -38,7 +39,8 @@ def test_a_failing_library_is_logged_once_and_not_called_again() -> None:
 
 
 def test_a_library_that_is_slow_to_open_holds_up_none_of_the_others() -> None:
-    may_open, has_all = threading.Event(), threading.Event()
+    may_open = threading.Event()
+    has_all = threading.Event()
     sound = _Noting()
 
     def open_slowly() -> _Noting:

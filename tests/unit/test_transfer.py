@@ -77,7 +77,8 @@ def test_what_a_dead_process_left_is_made_durable_before_it_counts(part: Path, m
 
 
 def test_a_transfer_is_durable_before_it_is_checked_and_renamed(part: Path, tmp_path: Path) -> None:
-    file, seen = PartFile(part, expected(CONTENT)), list[str]()
+    file = PartFile(part, expected(CONTENT))
+    seen = list[str]()
     file.append(0, CONTENT)
     failpoints.arm(seen.append)
     try:
@@ -91,7 +92,8 @@ def test_a_transfer_is_durable_before_it_is_checked_and_renamed(part: Path, tmp_
 
 
 def test_a_non_durable_transfer_is_checked_but_never_synced(part: Path, tmp_path: Path) -> None:
-    file, seen = PartFile(part, expected(CONTENT), is_durable=False), list[str]()
+    file = PartFile(part, expected(CONTENT), is_durable=False)
+    seen = list[str]()
     failpoints.arm(seen.append)
     try:
         file.append(0, CONTENT)

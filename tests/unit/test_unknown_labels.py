@@ -24,7 +24,8 @@ from raflora.worker.trainer.tasks.data import PreparedExamples, load_data
 from raflora.worker.trainer.tasks.multi_label import TextMultiLabel
 from raflora.worker.trainer.tasks.targets import target_reader
 
-TASK, LABELS = "multi-label-classification", ("lung", "skin")
+TASK = "multi-label-classification"
+LABELS = ("lung", "skin")
 FEATURES = np.random.default_rng(0).standard_normal((2000, 4)) + 1
 TRUE = (FEATURES[:, :2] > 1.5).astype(float)
 MASKED = np.where((np.arange(2000) >= 600)[:, None] & [False, True], -1.0, TRUE)
@@ -93,8 +94,10 @@ def test_an_unknown_label_has_no_loss_and_no_gradient():
 
 
 def test_the_metrics_are_those_of_the_known_labels():
-    logits, known = FEATURES[:, :2] + FEATURES[:, 2:] - 2.5, MASKED >= 0
-    task, prediction = TextMultiLabel(), EvalPrediction(logits, MASKED)
+    logits = FEATURES[:, :2] + FEATURES[:, 2:] - 2.5
+    known = MASKED >= 0
+    task = TextMultiLabel()
+    prediction = EvalPrediction(logits, MASKED)
     report = report_of(task.counts(prediction, CountLimits()))
     expected = pytest.approx(f1_score(TRUE[known], logits[known] > 0))
     assert task.metrics(prediction)["f1"] == expected

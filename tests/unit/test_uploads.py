@@ -195,7 +195,8 @@ def test_the_number_of_open_streams_is_limited(tmp_path: Path) -> None:
     spool = open_spool(tmp_path, max_open=2)
     for client_id in ("ada", "bob", "cy"):
         spool.begin(client_id, DIGEST, SIZE)
-    ada, bob = spool.open("ada", DIGEST), spool.open("bob", DIGEST)
+    ada = spool.open("ada", DIGEST)
+    bob = spool.open("bob", DIGEST)
     with pytest.raises(TooBusy):
         spool.open("cy", DIGEST)
     with pytest.raises(TooBusy):

@@ -97,7 +97,8 @@ def test_a_log_signed_under_another_ca_fails(log, tmp_path, capsys):
 
 
 def test_old_and_torn_lines_stay_readable_and_are_sealed_by_the_next_entry(tmp_path, capsys):
-    log, tls_credentials = tmp_path / egress.REPORT, identity(tmp_path)
+    log = tmp_path / egress.REPORT
+    tls_credentials = identity(tmp_path)
     log.write_text(json.dumps(OLD) + "\n")
     assert verdict(capsys, log) == "unsigned"
     write(tmp_path, [2], tls_credentials)

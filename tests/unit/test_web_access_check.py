@@ -5,7 +5,8 @@ import pytest
 from raflora.cli.web.access_check import AccessCheck, BrowserRequest, Verdict
 
 HERE = AccessCheck(frozenset({"fl.example.org"}))
-TOKEN, GUESSED = "known", "guessed"
+TOKEN = "known"  # noqa: S105
+GUESSED = "guessed"
 GUARDED = AccessCheck(frozenset({"fl.example.org"}), TOKEN)
 
 

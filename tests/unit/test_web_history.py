@@ -13,7 +13,8 @@ SITES = clients(3)
 def test_an_evaluated_round_replaces_its_earlier_entry() -> None:
     history = History()
     history.add(finished_round(1, SITES))
-    published, evaluated = finished_round(2, SITES[:2], evaluates=False), finished_round(2, SITES[:2])
+    published = finished_round(2, SITES[:2], evaluates=False)
+    evaluated = finished_round(2, SITES[:2])
     history.add(published)
     assert history.has(published)
     assert not history.has(evaluated)
@@ -22,7 +23,8 @@ def test_an_evaluated_round_replaces_its_earlier_entry() -> None:
         (1, False),
         (2, False),
     ]
-    first, last = history.total_of("clinic-1"), history.total_of("clinic-3")
+    first = history.total_of("clinic-1")
+    last = history.total_of("clinic-3")
     assert first is not None
     assert last is not None
     assert (first.updates, first.evaluations, first.bytes) == (2, 2, 2 * SITES[0].slice_bytes)
@@ -56,7 +58,8 @@ def test_parts_are_found_by_round_and_by_site() -> None:
 
 
 def test_an_evaluation_only_client_has_an_entry_without_an_update() -> None:
-    history, summary = History(), finished_round(1, SITES)
+    history = History()
+    summary = finished_round(1, SITES)
     summary.evaluations.add(client_id="hold-out", central=True, num_examples=50, metrics={"accuracy": 0.9})
     history.add(summary)
     (part,) = history.parts_of_client("hold-out")
@@ -64,14 +67,17 @@ def test_an_evaluation_only_client_has_an_entry_without_an_update() -> None:
 
 
 def test_a_clipped_update_is_shown_with_the_clipped_part() -> None:
-    history, summary = History(), finished_round(1, SITES)
-    summary.contributions[1].clipped, summary.contributions[1].clipped_part = 812.34567, "ranks 1-4"
+    history = History()
+    summary = finished_round(1, SITES)
+    summary.contributions[1].clipped = 812.34567
+    summary.contributions[1].clipped_part = "ranks 1-4"
     history.add(summary)
     assert [part["clipped"] for part in history.parts_of_round(1)] == [None, ["ranks 1-4", 812.35], None]
 
 
 def test_a_shorter_or_diverging_history_is_detected_as_different() -> None:
-    history, other = History(), finished_round(2, SITES)
+    history = History()
+    other = finished_round(2, SITES)
     history.add(finished_round(1, SITES))
     history.add(finished_round(2, SITES))
     assert not history.is_another_than(finished_round(3, SITES))

@@ -90,7 +90,8 @@ def test_a_certificate_for_another_role_is_not_kept(identities: Identities, fold
 def test_a_ca_other_than_the_authenticated_one_is_rejected(
     identities: Identities, folder: IdentityFolder, tmp_path: Path
 ) -> None:
-    stranger, key = Identities(tmp_path / "stranger"), key_in(folder)
+    stranger = Identities(tmp_path / "stranger")
+    key = key_in(folder)
     answer = IssuedCertificate(issued_to(identities, key).certificate, stranger.authority.certificate)
     with pytest.raises(NotAuthenticated, match="a CA other than the one"):
         store_certificate(folder, answer, key, identities.authority.certificate)

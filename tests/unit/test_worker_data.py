@@ -252,7 +252,9 @@ def test_sixteen_bit_gray_is_scaled_and_not_clipped(images: Preparation) -> None
 
 def test_an_image_is_rotated_by_its_exif_orientation(images: Preparation) -> None:
     upright = np.arange(64, dtype=np.uint8).reshape(8, 8)
-    turned, exif, buffer = Image.fromarray(np.rot90(upright)), Image.Exif(), io.BytesIO()
+    turned = Image.fromarray(np.rot90(upright))
+    exif = Image.Exif()
+    buffer = io.BytesIO()
     exif[0x0112] = 6  # turn it by 90 degrees clockwise to see it upright
     turned.save(buffer, "PNG", exif=exif)
     found, expected = (

@@ -170,7 +170,8 @@ def test_a_model_without_its_lora_layers_is_refused(bert: Path) -> None:
 
 
 def test_the_digest_follows_the_weights_and_nothing_else(tmp_path: Path) -> None:
-    one, other = save_vit(tmp_path / "one"), save_vit(tmp_path / "other")
+    one = save_vit(tmp_path / "one")
+    other = save_vit(tmp_path / "other")
     (other / "README.md").write_text("a comment")
     assert digest_of_weights(one) == digest_of_weights(other)
     content = bytearray((other / "model.safetensors").read_bytes())

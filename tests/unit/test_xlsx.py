@@ -136,7 +136,9 @@ def test_a_password_and_an_oversized_workbook_are_refused(tmp_path, monkeypatch)
 
 
 def test_a_flipped_byte_is_refused_or_harmless(tmp_path):
-    path, draw, refused = saved(tmp_path, one=TABLE), np.random.default_rng(0), 0
+    path = saved(tmp_path, one=TABLE)
+    draw = np.random.default_rng(0)
+    refused = 0
     content = path.read_bytes()
     for _ in range(60):
         place = draw.integers(len(content))

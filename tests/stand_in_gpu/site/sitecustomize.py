@@ -18,7 +18,8 @@ Execute = Callable[[Any, Any], None]  # a module's own loader, and the module
 
 class _Loader(importlib.abc.Loader):
     def __init__(self, loader: Any, execute: Execute) -> None:
-        self._loader, self._execute = loader, execute
+        self._loader = loader
+        self._execute = execute
 
     def create_module(self, spec: Any) -> Any:
         return self._loader.create_module(spec)
@@ -31,7 +32,9 @@ class _Finder(importlib.abc.MetaPathFinder):
     """Finds one module, once, and lets it be executed in another way."""
 
     def __init__(self, name: str, execute: Execute, before: Callable[[Any], None] = lambda _: None) -> None:
-        self._name, self._execute, self._before = name, execute, before
+        self._name = name
+        self._execute = execute
+        self._before = before
 
     def find_spec(self, name: str, path: Any = None, _: Any = None) -> Any:
         if name != self._name:
@@ -69,12 +72,15 @@ def _distributed(loader: Any, module: Any) -> None:
 def _bitsandbytes(loader: Any, module: Any) -> None:
     import torch  # noqa: PLC0415 - imported only when needed
 
-    seen, version = torch.cuda.is_available, torch.version.cuda
-    torch.cuda.is_available, torch.version.cuda = lambda: False, None
+    seen = torch.cuda.is_available
+    version = torch.version.cuda
+    torch.cuda.is_available = lambda: False
+    torch.version.cuda = None
     try:
         loader.exec_module(module)
     finally:
-        torch.cuda.is_available, torch.version.cuda = seen, version
+        torch.cuda.is_available = seen
+        torch.version.cuda = version
 
 
 if os.environ.get("STAND_IN_GPUS"):

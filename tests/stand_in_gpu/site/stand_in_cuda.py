@@ -157,7 +157,8 @@ class _Event:
 class _Stream:
     def __init__(self, device: Any = None, *_: Any, **__: Any) -> None:
         self.device = torch.device("cuda", _index_of(device))
-        self.device_index, self.device_type = self.device.index, 1
+        self.device_index = self.device.index
+        self.device_type = 1
         self.cuda_stream = self.stream_id = 0
         self.wait_stream = self.wait_event = self.synchronize = lambda *_: None
         self.query = lambda: True
