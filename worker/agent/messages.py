@@ -156,7 +156,8 @@ class PrivacyClaim:
     epsilon: float
     delta: float
     shares_noise: bool = False
-    unit: str = ""  # "person" or "record"; empty: not known
+    unit: str = ""  # "person", "record" or "group"; empty: not known
+    group_by: str = ""  # what tells the persons or groups apart, such as a column's name
 
 
 @dataclass(frozen=True)

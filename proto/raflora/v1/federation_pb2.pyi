@@ -193,16 +193,18 @@ class RankProfile(_message.Message):
     def __init__(self, max_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., examples_per_second: _Optional[float] = ..., measured: _Optional[_Union[MemoryMeasurement, _Mapping]] = ..., evaluates_only: bool = ..., num_eval_examples: _Optional[int] = ..., privacy: _Optional[_Union[PrivacyClaim, _Mapping]] = ..., sends_statistics: bool = ...) -> None: ...
 
 class PrivacyClaim(_message.Message):
-    __slots__ = ("epsilon", "delta", "shares_noise", "unit")
+    __slots__ = ("epsilon", "delta", "shares_noise", "unit", "group_by")
     EPSILON_FIELD_NUMBER: _ClassVar[int]
     DELTA_FIELD_NUMBER: _ClassVar[int]
     SHARES_NOISE_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
+    GROUP_BY_FIELD_NUMBER: _ClassVar[int]
     epsilon: float
     delta: float
     shares_noise: bool
     unit: str
-    def __init__(self, epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., shares_noise: bool = ..., unit: _Optional[str] = ...) -> None: ...
+    group_by: str
+    def __init__(self, epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., shares_noise: bool = ..., unit: _Optional[str] = ..., group_by: _Optional[str] = ...) -> None: ...
 
 class SumRequest(_message.Message):
     __slots__ = ("query", "share", "whitening")

@@ -10,7 +10,6 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import TaskKind
-from raflora.worker.agent.privacy.disclosure import reported_examples
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.clipped_sum import sum_request_of
 from raflora.worker.agent.tasks.context import TaskContext
@@ -43,7 +42,7 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
     elif protection is Protection.SECURE and task.kind is TaskKind.EVALUATE:
         policy.check_summed(task, terms.min_organisations, "results")
     else:
-        policy.check_masked_task(task, terms.min_organisations, reported_examples(site.policy, terms.num_examples))
+        policy.check_masked_task(task, terms.min_organisations, site.num_reported_examples)
 
 
 def check_transfers(site: TaskContext, upload_bytes: int) -> None:

@@ -14,7 +14,7 @@ from raflora.common.system.durable import write_durably
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.lease import Lease
 from raflora.worker.agent.messages import Blob, Progress, Task
-from raflora.worker.agent.privacy.disclosure import reported_metrics, reported_progress
+from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_progress
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import SliceCache
@@ -38,6 +38,16 @@ class TaskContext:
     def policy(self) -> SitePolicy:
         """The site policy."""
         return self.worker.config.policy
+
+    @property
+    def num_reported_examples(self) -> int:
+        """The number of training examples that the coordinator is told."""
+        return reported_examples(self.policy, self.terms.num_examples)
+
+    @property
+    def num_reported_test_examples(self) -> int:
+        """The number of test examples that the coordinator is told."""
+        return reported_examples(self.policy, self.terms.num_test_examples)
 
     @property
     def state_dir(self) -> Path:

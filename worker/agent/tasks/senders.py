@@ -21,7 +21,6 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Evaluation, MaskedTask, Progress, TaskKind, Update
-from raflora.worker.agent.privacy.disclosure import reported_examples
 from raflora.worker.agent.privacy.ledger import LedgerEntry
 from raflora.worker.agent.privacy.spending import NoisedSumBudget
 from raflora.worker.agent.result_cache import blob_of
@@ -168,7 +167,7 @@ class NoisedSender:
         elif await asyncio.to_thread(record.has_summed, site.state_dir, _identity(digest), participant.attempt):
             noise = _REPEATED_NOISE
         identity = _identity(digest, noise, planned, participant.attempt.attempt if noise else 0)
-        num_examples = reported_examples(site.policy, site.terms.num_examples)
+        num_examples = site.num_reported_examples
         return _answer_release(site, await asyncio.to_thread(participant.offer, identity, num_examples, noise=noise))
 
     def _mask(self) -> UnpaidRelease:
@@ -195,7 +194,7 @@ class NoisedSender:
         vector = participant.wide_vector(with_noise(exact, variance, participant.secret))
         entry = site.egress_entry(
             "update" if site.task.kind is TaskKind.TRAIN else egress.STATISTICS,
-            num_examples=reported_examples(site.policy, site.terms.num_examples),
+            num_examples=site.num_reported_examples,
             words=egress.MASKED_PRIVATE if paid else egress.MASKED,
             training=paid.mark if paid else "",
             report={"query": self.kind.request.query.value, "noise": variance**0.5},
@@ -220,7 +219,7 @@ class NoisedSender:
             name: (*with_noise(values, variance, secrets.token_bytes(32)).tolist(), variance)
             for name, values in exact.items()
         }
-        num_examples = reported_examples(site.policy, site.terms.num_test_examples)
+        num_examples = site.num_reported_test_examples
         report = Report(num_examples, sums, logged=sums, counts_status=CountsStatus.DIFFERENTIAL_PRIVACY.value)
         return _offer_report(site, report, paid.mark if paid else "")
 

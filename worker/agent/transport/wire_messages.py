@@ -132,6 +132,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
         message.privacy.delta = profile.privacy.delta
         message.privacy.shares_noise = profile.privacy.shares_noise
         message.privacy.unit = profile.privacy.unit
+        message.privacy.group_by = profile.privacy.group_by
     return message
 
 
