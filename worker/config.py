@@ -114,7 +114,8 @@ class DataConfig(Section):
     """Test split used for evaluation: a file or a Hub dataset id. Required for an evaluator. Unset: the fraction
     `holdout` of the training data is held out as the test split."""
     holdout: Probability = 0.1
-    """Fraction of the training data that is held out as the test split when `test` is unset."""
+    """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
+    record's group, or else of its input, decides, so the fraction is met only on average."""
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
     in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual
@@ -122,9 +123,16 @@ class DataConfig(Section):
     group_by: Literal["path", "dicom", "none"] | None = None
     """Groups of images or recordings without a `group_column`. `path`: the patient that a folder or file name gives.
     `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
+    groups_are_persons: bool | None = None
+    """Whether each group is one person, so that consent texts and reports may say "per person". Unset: true for DICOM
+    headers and for a column whose name says so, such as `patient_id`, but not for a visit, a slide or a path."""
     opt_out: Path | None = None
-    """Text or CSV file with the group IDs of persons who opted out, one per line. Their records are left out of both
-    splits, and a running worker applies a change before its next task. Unset: nobody is left out."""
+    """List of the group IDs of persons who opted out: a text, CSV, JSON, Parquet or Excel file. Their records are left
+    out of both splits and of personalization, and a running worker applies a change before it trains again. Unset:
+    nobody is left out."""
+    opt_out_may_match_nobody: bool = False
+    """Accept a list of opt-outs of which no ID is in the data, such as a national register. Otherwise such a list stops
+    the worker, because it may hold another kind of ID."""
     subset: str | None = None
     """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
     train_split: str = "train"
@@ -457,6 +465,10 @@ class WorkerConfig(Section):
     tracking: TrackingConfig = TrackingConfig()
     metrics: MetricsConfig = MetricsConfig()
     policy: SitePolicy = SitePolicy()
+    privacy_ledger: Literal["own"] | Path | None = None
+    """The `privacy.json` of another worker with the same data, with which this worker shares one privacy budget for
+    good. Joining sets it if it finds one. `own`: keep a separate ledger in `state_dir`. Unset: separate, unless one
+    `raflora worker` serves several federations from the same data."""
     policy_file: Path | None = None
     """Separate site policy file with the same keys as `[policy]`, for the person responsible for the data. If both
     set a key, the stricter value applies. Unset: only `[policy]` applies."""

@@ -96,7 +96,7 @@ class Train:
     wire_dtype: str
     plan: TrainingPlan
     remainder: RemainderFile | None = None
-    round: int = 0  # for display only
+    round: int = 0
     trains_core: bool = False  # the slice holds core matrices of this rank instead of LoRA factors
     extra_core_rank: int = 0  # rank of the core matrices that the update also contains; 0: none
     examples: tuple[int, ...] = ()  # in a simulation, the rows of the training data that belong to this client
@@ -118,7 +118,7 @@ class Evaluate:
     wire_dtype: str
     plan: EvaluationPlan = EvaluationPlan()
     remainder: RemainderFile | None = None
-    round: int = 0  # for display only
+    round: int = 0
     by_record: bool = False  # request Evaluated.outcomes
     trains_core: bool = False  # as in Train
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
@@ -189,6 +189,9 @@ class Loaded:
     summary: DataSummary | None = None  # before the site policy is applied
     preprocessing: Preprocessing | None = None  # None with a custom training script or precomputed features
     opt_outs: str = ""  # the persons who are left out, counted in words
+    # The sizes of the training and the test split, whatever examples they became; empty with a custom script.
+    num_records: tuple[int, ...] = ()
+    num_groups: tuple[int, ...] = ()  # a record without a group counts as one
 
 
 @dataclass(frozen=True)
@@ -196,6 +199,8 @@ class Previewed:
     """Answer to Preview."""
 
     summary: DataSummary
+    num_test_groups: int = 0  # as in Loaded.num_groups
+    opt_outs: str = ""  # as in Loaded
 
 
 @dataclass(frozen=True)
@@ -357,11 +362,12 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             tensors = tuple((name, tuple(shape)) for name, shape in content.pop("tensors"))
             class_counts = tuple(content.pop("class_counts", ()))
             summary = None if (fields := content.pop("summary", None)) is None else summary_from(fields)
+            content |= {name: tuple(content[name]) for name in ("num_records", "num_groups") if name in content}
             if used := content.get("preprocessing"):
                 content["preprocessing"] = preprocessing_from(used)
             return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)
         case "Previewed":
-            return Previewed(summary_from(content["summary"]))
+            return Previewed(summary_from(content.pop("summary")), **content)
         case "ProgressMade":
             return ProgressMade(**content)
         case "Trained":

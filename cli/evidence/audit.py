@@ -11,6 +11,7 @@ from cyclopts import Parameter
 from rich.progress import Progress
 from rich.text import Text
 
+from raflora.cli.admin.authority import hint
 from raflora.cli.results import privacy_section as words
 from raflora.cli.results.evaluate import is_merged
 from raflora.cli.results.origin import privacy_section, read_origin, record_from
@@ -20,22 +21,34 @@ from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format, open_table, print_screen, stderr_console
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
-from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.target_range import in_standard_units
-from raflora.common.reports.leakage import Findings, Verdict, attack_of, findings_of
+from raflora.common.reports.leakage import MIN_TEST_UNITS, Findings, Verdict, attack_of, findings_of
 from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
-from raflora.worker.agent.local_audit import measure_at_site
-from raflora.worker.agent.personalization.history import TrainingHistory, held_out, read_history
+from raflora.worker.agent.local_audit import Export, measure_at_site
+from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_test_of
+from raflora.worker.agent.privacy.report import PrivacyReport, report_on
+from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, unit_in
 from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.config import WorkerConfig
 from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
+from raflora.worker.trainer_protocol import Loaded
 
 EXPOSED_FILE = "exposed-records.json"
 _NO_SITE = "no site sent histograms, which needs policy.may_send_leakage and no privacy budget; see `raflora clients`"
+_DATA_CHANGED = (
+    "No verdict: the data or the settings of the split have changed since this site first trained.\n"
+    "The site joined with an earlier release, whose split depends on the whole file, so it is unknown which records "
+    "were trained on. Restore the original data and settings, and run this command again."
+)
+_MORE_TEST_RECORDS = (
+    "For more, set data.test to a file of new records and pass --config; raise data.holdout before the next federation."
+)
 _MAX_EXPOSED = 20  # beside those with a rare passage
 
 
@@ -61,30 +74,56 @@ async def audit(
     if all_sites:
         return await _at_all_sites(connection, format, again=again)
     set_up_logs("text", "warning")
-    folder = existing_folder("state_dir", state or site_settings_of(config).state_dir, config)
+    asked = None if state else site_settings_of(config)
+    folder = existing_folder("state_dir", asked.state_dir if asked else state or Path(), config)
     if (past := read_history(folder)) is None or past.newest is None:
         raise ConfigError(f"state_dir: {folder}: holds no record of a training; try again after the first round")
     given, what = _export_in(adapter, past) if adapter else (None, f"the latest slice, {past.newest.adapter.digest}")
-    try:
-        with Progress(console=stderr_console(), transient=True) as progress:
-            bar = progress.add_task("testing for leakage", total=None)
-            measured = await measure_at_site(
-                folder, past, given, lambda made: progress.update(bar, completed=made.step, total=made.total_steps)
-            )
-    except (TaskFailed, TrainerDied) as error:
-        raise Failed(f"the trainer failed: {error}") from None
+    data = with_test_of(past.settings.data, asked.data if asked else None)
+    settings = past.settings.model_copy(update={"state_dir": folder, "data": data})
+    if (measured := await _measure(settings, past, given)) is None:
+        return _without_verdict(_DATA_CHANGED, format)
+    unit = unit_in(settings)
     found = findings_of(measured.counts(), measured.verbatim)
     write_durably(folder / EXPOSED_FILE, json.dumps(_most_exposed(measured, found), indent=1).encode(), mode=0o600)
     by_record = {name: attack_of(own, measured.independent) for name, own in measured.counts(by_person=False).items()}
-    attacks = {"record": by_record} | ({"person": dict(found.attacks)} if measured.has_persons else {})
+    attacks = {"record": by_record} | ({unit.kind: dict(found.attacks)} if measured.has_persons else {})
     tested = f"Tested on {datetime.now(UTC).date()}: {what}, of federation {past.federation.load.federation}."
-    notes = [tested, *_caveats(past, measured), f"The most exposed records stay at this site: {folder / EXPOSED_FILE}"]
-    rows = (words.attack_row(f"{name}, per {unit}", one) for unit, own in attacks.items() for name, one in own.items())
-    by_unit = {unit: {name: asdict(one) for name, one in own.items()} for unit, own in attacks.items()}
-    sentences = [*words.findings_sentences(found, "persons" if measured.has_persons else "records"), *notes]
+    notes = [
+        tested,
+        *_caveats(settings, past, measured),
+        f"The most exposed records stay at this site: {folder / EXPOSED_FILE}",
+    ]
+    rows = (words.attack_row(f"{name}, per {kind}", one) for kind, own in attacks.items() for name, one in own.items())
+    by_unit = {kind: {name: asdict(one) for name, one in own.items()} for kind, own in attacks.items()}
+    sentences = [*words.findings_sentences(found, f"{unit.kind}s"), *notes]
     return _report(
         found, "", [(words.ATTACK_COLUMNS, *rows)], sentences, {"by_unit": by_unit} if format == "json" else {}
     )
+
+
+async def _measure(settings: WorkerConfig, past: TrainingHistory, given: Export | None) -> Measurements | None:
+    def warn_if_too_few(loaded: Loaded) -> None:
+        if (num_tested := loaded.num_groups[1]) < MIN_TEST_UNITS:
+            hint(f"{too_few_to_audit(num_tested, unit_in(settings))}; it can still find leakage. {_MORE_TEST_RECORDS}")
+
+    try:
+        with Progress(console=stderr_console(), transient=True) as progress:
+            bar = progress.add_task("testing for leakage", total=None)
+            return await measure_at_site(
+                settings,
+                past,
+                given,
+                warn_if_too_few,
+                lambda made: progress.update(bar, completed=made.step, total=made.total_steps),
+            )
+    except (TaskFailed, TrainerDied) as error:
+        raise Failed(f"the trainer failed: {error}") from None
+
+
+def _without_verdict(text: str, format: Format) -> int:
+    print(json.dumps({"verdict": None, "notes": text.splitlines()}, indent=2) if format == "json" else text)
+    return ExitCode.FAILED
 
 
 async def _at_all_sites(connection: Connection, format: Format, *, again: bool) -> int:
@@ -98,8 +137,7 @@ async def _at_all_sites(connection: Connection, format: Format, *, again: bool) 
         text = (
             pending if answer.is_pending else f"not tested: {plain(answer.explanation) or _NO_SITE}; --again repeats it"
         )
-        print(json.dumps({"verdict": None, "notes": text.splitlines()}, indent=2) if format == "json" else text)
-        return ExitCode.FAILED
+        return _without_verdict(text, format)
     attacks = (words.ATTACK_COLUMNS, *(words.attack_row(*one) for one in found.attacks.items()))
     notes = [*words.findings_sentences(found), *filter(None, [answer.explanation])]
     more = {"round": answer.round, "sites": [asdict(site) for site in section.sites]} if format == "json" else {}
@@ -108,8 +146,8 @@ async def _at_all_sites(connection: Connection, format: Format, *, again: bool) 
     return code if all(site.is_tested or not site.holds_data for site in section.sites) else ExitCode.FAILED
 
 
-def _export_in(folder: Path, past: TrainingHistory) -> tuple[tuple[Adapter, float], str]:
-    """Return an export's adapter with its scaling, and the words that identify it. Raises ConfigError."""
+def _export_in(folder: Path, past: TrainingHistory) -> tuple[Export, str]:
+    """Return an export's adapter, and the words that identify it. Raises ConfigError."""
     if is_merged(folder):
         raise ConfigError(f"{folder}: is a merged model; test the adapter of the same round, exported without --merged")
     origin = read_origin(folder)
@@ -117,7 +155,7 @@ def _export_in(folder: Path, past: TrainingHistory) -> tuple[tuple[Adapter, floa
         raise ConfigError(f"{folder}: is of another federation than the one in which this site trained")
     adapter, scaling = read_peft_folder(folder)
     what = f"the export of round {origin.round}, SHA-256 {blob_of(folder / WEIGHTS_FILE).digest}"
-    return (in_standard_units(adapter, origin.task, origin.labels), scaling), what
+    return Export(in_standard_units(adapter, origin.task, origin.labels), scaling, origin.round), what
 
 
 def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any]]:
@@ -130,20 +168,29 @@ def _most_exposed(measured: Measurements, found: Findings) -> list[dict[str, Any
     ]
 
 
-def _caveats(past: TrainingHistory, measured: Measurements) -> Iterator[str]:
-    data = past.settings.data
+def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measurements) -> Iterator[str]:
+    data = settings.data
+    if len({one.person for one in measured.test}) < MIN_TEST_UNITS:
+        yield _MORE_TEST_RECORDS
     if not measured.has_persons:
         yield "There is no result per person, because neither data.group_column nor data.group_by is set."
-    if budget := past.settings.policy.privacy:
-        yield f"This site's privacy budget, epsilon {budget.epsilon:g}, bounds every attack whatever this test finds."
+    if budget := settings.policy.privacy:
+        yield _what_the_budget_covers(report_on(settings.state_dir, budget, unit=unit_in(settings)))
     if data.opt_out:
         yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
     if data.test:
         yield "If data.test is from another source or period than data.train, the difference counts as leakage."
-    if past.spared not in (None, held_out(data)):
-        yield "The test split has changed since the first round, so the test may miss leakage."
     if past.federation.load.order.task == "dpo":
         yield "Verbatim passages are not looked for under DPO, which trains on preferences and not on texts."
+
+
+def _what_the_budget_covers(report: PrivacyReport) -> str:
+    budget = f"This site's privacy budget, epsilon {report.budget:g} per {PrivacyUnit(report.unit, report.group_by)}"
+    if report.left.other_updates or report.left.head_statistics:
+        return f"{budget}, bounds no attack, because the site has also sent updates or head statistics without noise."
+    if report.shares_noise:
+        return f"{budget}, bounds every attack if {SHARED_NOISE}."
+    return f"{budget}, bounds every attack whatever this test finds."
 
 
 def _report(

@@ -8,20 +8,25 @@ from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
+from raflora.common.errors import ConfigError
 from raflora.common.modes import Protection
 from raflora.common.privacy.noise import DEFAULT_DELTA
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
+from raflora.common.reports.leakage import MIN_TEST_UNITS
 from raflora.common.reports.quantities import DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Wording
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
 from raflora.worker.agent.messages import HandshakeResult
-from raflora.worker.agent.privacy.ledger import is_per_person, trainings_in
+from raflora.worker.agent.privacy.counts import has_noised_counts
+from raflora.worker.agent.privacy.ledger import entries_in, unit_of_ledger
+from raflora.worker.agent.privacy.report import report_on
+from raflora.worker.agent.privacy.units import too_few_to_audit, unit_in
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.config import DataConfig, PrivacyPolicy, WorkerConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
@@ -30,10 +35,14 @@ from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_group
 from raflora.worker.trainer_protocol import Preview
 
 _MAX_LISTED = 30  # classes
+_USED_UP = 0.97  # of a budget
 
 
 async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
-    """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead."""
+    """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead.
+
+    Raises ConfigError if the data is unusable and the site has a budget or opt-outs.
+    """
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
     if (check := check_model(config.model)).verdict is Verdict.FAILED:
@@ -44,9 +53,16 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
             Preview(quiet.model_dump_json(), handshake.order_for(1))
         )
     except TaskFailed as error:
+        if error.word == DataError.reason and (config.policy.privacy or config.data.opt_out):
+            raise ConfigError(str(error)) from None  # nobody should consent to a control that cannot work
         return [f"not counted: {plain(str(error))}"]
     task = handshake.model.task
-    return [plain(line) for line in _counts(found.summary, class_names(task, handshake.model.labels), task)]
+    lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task), *filter(None, [found.opt_outs])]
+    if found.num_test_groups < MIN_TEST_UNITS and not config.evaluator:
+        lines.append(
+            f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"
+        )
+    return [plain(line) for line in lines]
 
 
 def record_lines(
@@ -56,9 +72,10 @@ def record_lines(
     with suppress(DataError):  # `data_lines` reports it
         if file_of(Path(config.train).expanduser()).exists():
             rows = read_source(config.train, config.subset, config.train_split, offline=True, asked=columns_of(config))
-            known, unknown = known_records(mapped_table(Table(task, labels, rows, config)))
+            table = mapped_table(Table(task, labels, rows, config))
+            known, unknown = known_records(table)
             lines = [plain(f"! {unknown}")] if unknown else []
-            if found := likely_grouping(known, config) if may_group else None:
+            if found := likely_grouping(known, config, has_classes=table.has_classes) if may_group else None:
                 lines.append(
                     f"{len(set(filter(None, found.groups))):,} groups by {plain(found.name)}; a held-out test split "
                     f"keeps each group whole (data.{found.key}; to decline: {setting('group_by', 'none')})"
@@ -107,9 +124,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
         if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
         return
-    per_person = is_per_person(trainings_in(config.state_dir), config)
-    unit = f"person, by {plain(config.data.group_column or str(config.data.group_by))}" if per_person else "record"
-    yield f"differential privacy with epsilon {budget.epsilon:g} per {unit}, for all that this worker ever trains"
+    yield from map(plain, _budget_lines(config, budget))
     usual = f"at most {DEFAULT_DELTA:g}" if is_private else "a tenth of 1 / records"
     yield f"delta, the probability that the guarantee fails, is {format(budget.delta, 'g') if budget.delta else usual}"
     if is_private:
@@ -130,6 +145,35 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
+
+
+def _budget_lines(config: WorkerConfig, budget: PrivacyPolicy) -> Iterator[str]:
+    """State the unit of the budget and what it spans. Raises ConfigError if a shared ledger has nothing left."""
+    shared = config.privacy_ledger.expanduser() if isinstance(config.privacy_ledger, Path) else None
+    folder = shared.parent if shared else config.state_dir
+    unit = unit_of_ledger(entries_in(folder), config)
+    yield f"differential privacy with epsilon {budget.epsilon:g} per {unit}"
+    if unit.kind == "group":
+        confirm = setting("groups_are_persons", True)
+        yield f"! a person in several such groups is protected less (if each is one person: {confirm})"
+    if unit.group_by:
+        yield f"the coordinator is told the name {unit.group_by!r}, but no ID"
+    if has_noised_counts(config):
+        yield f"it is told the sizes of both splits with noise, counted per {unit}; that takes 1 % of the budget"
+    if shared is None:
+        yield f"the budget spans all that the worker in {config.state_dir} trains; any other worker has its own"
+        return
+    spent = report_on(folder, budget).spent
+    separate = "--set privacy_ledger=own, and the two epsilons then add up"
+    if spent > _USED_UP * budget.epsilon:
+        raise ConfigError(
+            f"another federation has spent epsilon {spent:.2f} of {budget.epsilon:g} on this data ({shared}); allow a "
+            f"larger total with --epsilon N, or give this federation a separate budget with {separate}"
+        )
+    yield (
+        f"the budget spans this federation and those in {shared}, which have the same data and have spent epsilon "
+        f"{spent:.2f} so far (to decline: {separate})"
+    )
 
 
 def _counts(summary: DataSummary, names: Sequence[str], task: str) -> Iterator[str]:

@@ -23,6 +23,7 @@ from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.privacy.ledger import LedgerEntry
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
+from raflora.worker.agent.privacy.units import unit_in
 from raflora.worker.config import WorkerConfig
 
 _SHOWN = 25  # the most recent releases in the table
@@ -59,15 +60,12 @@ def privacy(
         if not state.is_dir():
             raise ConfigError(f"{state.absolute()}: there is no such folder; a worker's state_dir is expected")
         last = past.settings if (past := read_history(state)) else None  # the worker's, when it last joined
-        has_groups = last is not None and last.data.has_groups and not last.trainer.script
-        report = report_on(state, last.policy.privacy if last else None, has_groups=has_groups)
+        report = report_on(state, last.policy.privacy, unit=unit_in(last)) if last else report_on(state, None)
     else:
         set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
         settings, caveats = _with_policy(site_settings_of(config, set_))
         state = existing_folder("state_dir", settings.state_dir, config)
-        report = report_on(
-            state, settings.policy.privacy, has_groups=settings.data.has_groups and not settings.trainer.script
-        )
+        report = report_on(state, settings.policy.privacy, unit=unit_in(settings))
         report = replace(report, not_covered=(*report.not_covered, *caveats))
     if format == "json":
         print(json.dumps({**asdict(report), "state_dir": str(state.absolute())}, indent=2, allow_nan=False))
@@ -124,11 +122,17 @@ def _budget_summary(report: PrivacyReport) -> str:
     what = "release" if any(each.query for each in report.trainings) else "training run"
     alone = "no useful guarantee" if report.spent_alone is None else f"epsilon {report.spent_alone:.2f}"
     shared = f"\nThat holds if {SHARED_NOISE}. If no other site is honest: {alone}."
+    by = f", by {plain(report.group_by)}" if report.group_by else ""
+    counts = f" and {counted(len(report.counts), 'noised count')}" if report.counts else ""
+    spans = (
+        f"\nThe budget is shared with other workers, in {plain(report.shared_ledger)}." if report.shared_ledger else ""
+    )
     return (
-        f"{report.unit.capitalize()}-level differential privacy: "
+        f"{report.unit.capitalize()}-level differential privacy{by}: "
         f"epsilon {report.spent:.2f} of {report.budget:g} is spent"
         + (f" at delta {report.delta:.2g}" if report.delta else "")
-        + f", in {counted(len(report.trainings), what)}."
+        + f", in {counted(len(report.trainings), what)}{counts}."
         + _TWO_BUDGETS * any(each.query == Query.TEST for each in report.trainings)
         + shared * report.shares_noise
+        + spans
     )

@@ -14,6 +14,9 @@ from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.system.processes import on_sigterm
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.auth.identity import lock_state_dir
+from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.privacy.ledger import FILE as LEDGER
+from raflora.worker.agent.privacy.shared_ledger import data_path, is_same_ledger
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 
@@ -47,6 +50,7 @@ async def run_together(files: Sequence[Path], settings_in: Callable[[Path], Work
     _check_no_conflicts(workers)
     first = next(iter(workers.values()))
     set_up_logs(first.log_format, first.log_level)
+    workers = _with_shared_ledgers(workers)
     for file, error in wrong.items():
         log.error(f"{error}; {_STAYS}", settings=str(file))
     running = [asyncio.create_task(_run_with_restarts(file, config)) for file, config in workers.items()]
@@ -89,6 +93,32 @@ def _check_no_conflicts(workers: Mapping[Path, WorkerConfig]) -> None:
             other = seen.setdefault((key, value), file) if value else file
             if other != file:
                 raise ConfigError(f"{other} and {file} have the same {key}, {value}; give each worker its own")
+
+
+def _with_shared_ledgers(workers: Mapping[Path, WorkerConfig]) -> Mapping[Path, WorkerConfig]:
+    """Give the workers that have the same data one ledger. One that has spent a budget of its own keeps it."""
+    found = dict(workers)
+    first: dict[str, Path] = {}
+    for file, config in sorted(workers.items(), key=lambda item: not (item[1].state_dir / LEDGER).exists()):
+        if config.privacy_ledger is not None or not (data := _data_under_budget(config)):
+            continue
+        own = config.state_dir.absolute() / LEDGER
+        shared = first.setdefault(data, own)
+        if shared != own and not own.exists():
+            shared.parent.mkdir(parents=True, exist_ok=True)
+            found[file] = config.model_copy(update={"privacy_ledger": shared})
+            log.info("one privacy budget spans the federations with this data", settings=str(file), ledger=str(shared))
+        elif not is_same_ledger(own.parent, shared.parent):
+            why = f'their epsilons add up; set privacy_ledger = "{shared}" to share one, or "own" to confirm this'
+            log.warning("two workers spend separate privacy budgets on the same data", settings=str(file), why=why)
+    return found
+
+
+def _data_under_budget(config: WorkerConfig) -> str:
+    try:
+        return data_path(with_policy_file(config))
+    except ConfigError:  # the worker reports it when it starts
+        return ""
 
 
 async def _run_with_restarts(file: Path, config: WorkerConfig) -> ExitCode:

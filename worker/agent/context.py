@@ -49,6 +49,12 @@ class JoinTerms:
     summary: DataSummary | None = None  # what it adds to each of them
     scale: TargetRange | None = None  # of a regression's metrics in them
     has_noised_sums: bool = False  # the federation is private
+    noised_counts: tuple[int, int] | None = None  # of the training and the test split; None: the counts get no noise
+
+    @property
+    def num_public_examples(self) -> int:
+        """The size of the training split from which everything that leaves the site follows."""
+        return self.noised_counts[0] if self.noised_counts else self.num_examples
 
     @property
     def protection(self) -> Protection:

@@ -48,7 +48,7 @@ from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
 from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.common.system.file_stamp import NO_FILE, FileStamp, file_stamp_of
+from raflora.common.system.file_stamp import NO_FILE
 from raflora.common.version import is_older, software_version
 from raflora.worker import egress
 from raflora.worker.agent import notices
@@ -74,10 +74,14 @@ from raflora.worker.agent.messages import (
     Task,
     printable,
 )
+from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
+from raflora.worker.agent.privacy.counts import CLAIMS_BUDGET, NOISED, NoisedCounts, noised_counts
 from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.agent.privacy.ledger import unit_of
+from raflora.worker.agent.privacy.shared_ledger import set_up_ledger
 from raflora.worker.agent.privacy.spending import check_private_site
+from raflora.worker.agent.privacy.units import PrivacyUnit
 from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_probe
 from raflora.worker.agent.result_cache import compute_data_stamp
 from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
@@ -171,7 +175,7 @@ class Agent:
             handshake = await self._context.retrier.run(self._context.client.handshake)
             settled, loaded = await self._load(handshake)
             terms = await self._join(handshake, settled, loaded)
-            await self._personalization.joined(terms, loaded)
+            await self._personalization.joined(terms, loaded, self._opt_outs)
             try:
                 await self._serve(terms)
                 return
@@ -211,7 +215,8 @@ class Agent:
         log.info("loading", base_model=model.base_model, task=model.task, coordinator=handshake.software_version)
         if is_older(handshake.software_version, than=software_version()):
             log.warning("the coordinator is older than this worker: upgrade it first", worker=software_version())
-        self._opt_outs = self._opt_out_stamp()
+        await asyncio.to_thread(set_up_ledger, config, handshake.federation)
+        self._opt_outs = opt_out_stamp(config.data)
         before = await asyncio.to_thread(compute_data_stamp, config, model.task)
         named = config.model_copy(update={"name": self._context.client.client_id})  # for the trainer's log
         loaded = await self._load_in_trainer(Load(named.model_dump_json(), order, handshake.federation))
@@ -227,9 +232,6 @@ class Agent:
         await self._refuse_unless(lambda: policy.check_examples(config.policy, examples, what))
         if handshake.protection is Protection.PRIVATE and not config.evaluator:
             await self._refuse_unless(lambda: check_private_site(config, handshake.epsilon), is_shared=True)
-        elif handshake.protection is Protection.SECURE and not config.evaluator:
-            reported = reported_examples(config.policy, examples)  # the refusal message reveals this count
-            await self._refuse_unless(lambda: policy.check_batches(reported, handshake.batch_size), is_shared=True)
         return settled.on(loaded), loaded
 
     async def _load_in_trainer(self, order: Load) -> Loaded:
@@ -258,7 +260,12 @@ class Agent:
         offer = await asyncio.to_thread(offered_reports, config, handshake)
         layer = offered_layer(config, handshake, spec, offer)
         max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
-        profile = _profile_of(settled, loaded, max_rank, sends_statistics=layer is not None, of_sums=is_private)
+        counts = await asyncio.to_thread(noised_counts, config, loaded, self._context.timestamp())
+        told = replace(loaded, num_examples=counts.train, num_test_examples=counts.test) if counts else loaded
+        if handshake.protection is Protection.SECURE and not config.evaluator:
+            reported = reported_examples(config.policy, told.num_examples)  # the refusal message reveals this count
+            await self._refuse_unless(lambda: policy.check_batches(reported, handshake.batch_size), is_shared=True)
+        profile = _profile_of(settled, told, max_rank, sends_statistics=layer is not None, of_sums=is_private)
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
         if (sums := is_summing(config, handshake)) and (
@@ -268,7 +275,7 @@ class Agent:
         data = DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if is_private and data is None else data
         used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing)
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
-        joined = await notices.send_join(self._context, details, _join_entry(details, offer.marks))
+        joined = await notices.send_join(self._context, details, _join_entry(details, offer.marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))
         terms = JoinTerms(
@@ -292,6 +299,7 @@ class Agent:
             summary=summed,
             scale=scale_of(handshake.model.task, handshake.model.labels) if sums else None,
             has_noised_sums=is_private,
+            noised_counts=(counts.train, counts.test) if counts else None,
         )
         self._log_join(handshake, joined, terms, loaded)
         return terms
@@ -331,7 +339,7 @@ class Agent:
                 await (self.leave() if error.for_good else self._report_exit(error))
                 return
             has_begun = any(task.masked and task.masked.step is not MaskedStep.WORK for task in polled.tasks)
-            if polled.tasks and not has_begun and self._opt_out_stamp() != self._opt_outs:
+            if polled.tasks and not has_begun and opt_out_stamp(self._context.config.data) != self._opt_outs:
                 raise _OptOutsChanged  # the next poll brings any task again
             for task in polled.tasks:
                 # A revoked task counts as a failure, so that assigning and revoking at once cannot cause a busy loop.
@@ -348,10 +356,6 @@ class Agent:
             elif not polled.tasks:
                 self._log_status(polled.status_sentence)
                 await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - polled_at)))
-
-    def _opt_out_stamp(self) -> FileStamp:
-        file = self._context.config.data.opt_out
-        return file_stamp_of(file and file.expanduser())
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""
@@ -432,6 +436,7 @@ def _profile_of(
 ) -> RankProfile:
     config = settled.config
     claim = None if config.evaluator else claim_of(config.policy, loaded.num_examples, of_sums=of_sums)
+    unit = unit_of(config)
     return RankProfile(
         max_rank=max_rank,
         device=loaded.device,
@@ -441,12 +446,12 @@ def _profile_of(
         measured=settled.measured,
         evaluates_only=config.evaluator,
         num_eval_examples=reported_examples(config.policy, loaded.num_test_examples),
-        privacy=claim and replace(claim, unit=unit_of(config)),
+        privacy=claim and replace(claim, unit=unit.kind, group_by=unit.group_by),
         sends_statistics=sends_statistics,
     )
 
 
-def _join_entry(details: JoinDetails, offers: str) -> egress.EgressEntry:
+def _join_entry(details: JoinDetails, offers: str, counts: NoisedCounts | None) -> egress.EgressEntry:
     profile = details.profile
     spec = details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
@@ -457,8 +462,10 @@ def _join_entry(details: JoinDetails, offers: str) -> egress.EgressEntry:
         settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)
         more += f"{SENDS_PREPROCESSING} {', '.join(settings)}"
     more += "".join(f"; {what} {digest}" for what, digest in details.reading.items())
-    more += f"; claims a privacy budget of epsilon {profile.privacy.epsilon:g}" if profile.privacy else ""
-    more += f" per {profile.privacy.unit}" if profile.privacy and profile.privacy.unit else ""
+    if (claim := profile.privacy) is not None:
+        more += f"{CLAIMS_BUDGET} of epsilon {claim.epsilon:g}"
+        more += f" per {PrivacyUnit(claim.unit, claim.group_by)}" if claim.unit else ""
+    more += NOISED if counts else ""
     if (measured := profile.measured) is not None:
         more += (
             f"; measured {measured.base_bytes} bytes plus {measured.bytes_per_rank} per rank at micro-batch "
@@ -471,5 +478,6 @@ def _join_entry(details: JoinDetails, offers: str) -> egress.EgressEntry:
         lora_rank=profile.max_rank,
         num_examples=profile.num_examples,
         words=f"device {profile.device}, {profile.memory_bytes} bytes of memory{more}",
+        training=counts.mark if counts else "",
         report={} if details.data is None else asdict(details.data),
     )

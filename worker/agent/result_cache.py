@@ -22,6 +22,7 @@ _FILE = "update.json"
 _NEWER_SETTINGS = frozenset(
     {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
     | {"group_by", "keep_windows", "label_map", "opt_out"}
+    | {"groups_are_persons", "opt_out_may_match_nobody"}
 )
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
@@ -57,7 +58,7 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     files = sorted(islice(root.rglob("*"), _MAX_FILES + 1)) if has_files else [data]
     if len(files) > _MAX_FILES:
         return ""
-    files += [config.data.opt_out.expanduser()] if config.data.opt_out else []
+    files += [file_of(config.data.opt_out.expanduser())] if config.data.opt_out else []
     seen = [[str(path), path.stat().st_mtime_ns, path.stat().st_size] for path in files if path.is_file()]
     dumped = config.model_dump(mode="json", include={"model", "data"})
     for key in _NEWER_COLUMNS - config.data.model_dump(exclude_defaults=True).keys():

@@ -12,7 +12,7 @@ from typing import Any, TextIO
 
 from raflora.common.text.text_files import NoText, open_text
 from raflora.worker.readers.names import Columns, normalize_name
-from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Line, Row
 
 _MAX_CELL_CHARACTERS = 16 << 20  # the csv module's own limit of 128 KiB is too small for long texts
 _SEPARATORS = ",;\t|"  # spreadsheets use the semicolon in locales with a decimal comma
@@ -71,6 +71,20 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
                 f'{before}{line + 1}: not CSV: {error}; write a double quote inside a text twice (""), and enclose the '
                 "text in double quotes"
             ) from None
+
+
+def csv_lines(path: Path, columns: Columns) -> Iterator[Line]:
+    """Yield every line of a CSV, TSV or text file, including any title and header. Raises like `csv_rows`."""
+    with open_text(path, newline="") as file:
+        dialect = _detect_dialect(file, columns, "\t" if ".tsv" in path.name.lower() else "")
+        reader = csv.reader(_from_start(file, dialect.lines_before), delimiter=dialect.separator, skipinitialspace=True)
+        try:
+            for cells in reader:
+                where = f"{path}, line {reader.line_num + dialect.lines_before}"
+                if not (cells and _is_count(cells)):
+                    yield Line(where, cells)
+        except csv.Error as error:
+            raise DataError(f"{path}, line {reader.line_num}: not CSV: {error}") from None
 
 
 def csv_dialect(header: str) -> dict[str, Any]:

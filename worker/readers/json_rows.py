@@ -8,7 +8,7 @@ from typing import Any, TextIO
 
 from raflora.common.text.text_files import open_text
 from raflora.worker.readers.names import Columns
-from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Line, Row
 
 _NEXT_VALUE = re.compile(r"[^\s,\ufeff]")  # each part of a concatenated file may start with a byte-order mark
 _SHOWN = 60  # characters of a value shown in a message
@@ -35,6 +35,23 @@ def json_rows(path: Path, columns: Columns) -> Iterator[Row]:
                 found = json.dumps(record, ensure_ascii=False)
                 raise DataError(f"{where}: an object with columns as keys is expected, found {found:.{_SHOWN}}")
             yield Row(where, folder, columns.record(record))
+
+
+def json_lines(path: Path, columns: Columns) -> Iterator[Line]:
+    """Yield the keys and then the values of each record. A record may be a bare value. Raises like `json_rows`."""
+    with open_text(path) as file:
+        records = list(_candidate_records(path, file, Columns()))
+        match records:
+            case [(where, dict(only))] if len(only) == 1 and isinstance(listed := next(iter(only.values())), list):
+                records = [(where, one if isinstance(one, dict) else dict.fromkeys(only, one)) for one in listed]
+            case [(_, dict())]:
+                file.seek(0)
+                records = list(_candidate_records(path, file, columns))
+    names = dict.fromkeys(name for _, record in records if isinstance(record, dict) for name in record)
+    yield Line(str(path), list(names))
+    for where, record in records:
+        cells = [record.get(name) for name in names] if isinstance(record, dict) else record
+        yield Line(where, cells if isinstance(cells, list) else [cells])
 
 
 def _candidate_records(path: Path, file: TextIO, columns: Columns) -> Iterable[tuple[str, object]]:

@@ -2,16 +2,17 @@
 
 import zlib
 from collections.abc import Collection, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from raflora.common.text.text_files import NoText, undecodable
 from raflora.worker.readers.conll_rows import conll_rows
-from raflora.worker.readers.csv_rows import csv_rows
-from raflora.worker.readers.json_rows import json_rows
+from raflora.worker.readers.csv_rows import csv_lines, csv_rows
+from raflora.worker.readers.json_rows import json_lines, json_rows
 from raflora.worker.readers.names import Columns, split_sheet
 from raflora.worker.readers.parquet_rows import parquet_rows
-from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.readers.xlsx_rows import xlsx_rows
+from raflora.worker.readers.rows import DataError, Line, Row
+from raflora.worker.readers.xlsx_rows import xlsx_lines, xlsx_rows
 
 _READERS = {
     ".jsonl": json_rows,
@@ -47,8 +48,26 @@ def read_rows(path: Path, asked: Collection[str] = ()) -> Iterator[Row]:
 
     A column gets the requested spelling if both names are equal once normalized ("Text " matches "text").
     """
-    try:
+    with _named_errors(path):
         yield from _READERS[kind_of(path)](path, Columns(asked))
+
+
+def read_lines(path: Path, asked: Collection[str] = ()) -> list[Line]:
+    """Return all lines of a table that may have no header. A file of an unknown kind is read as CSV."""
+    reader = _READERS.get(kind_of(path))
+    with _named_errors(path):
+        if reader is parquet_rows:
+            rows = list(parquet_rows(path, Columns(asked)))
+            header = [Line(str(path), list(row.values)) for row in rows[:1]]
+            return [*header, *(Line(row.where, list(row.values.values())) for row in rows)]
+        lines = xlsx_lines if reader is xlsx_rows else json_lines if reader is json_rows else csv_lines
+        return list(lines(path, Columns(asked)))
+
+
+@contextmanager
+def _named_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
         raise DataError(f"{path.absolute()}: cannot be read: {error.strerror or error}") from None
     except (EOFError, zlib.error):

@@ -5,6 +5,7 @@ A column that is specific to such a tool filters the records. An ambiguous colum
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 import structlog
@@ -66,9 +67,13 @@ def drop_rejected(rows: Sequence[Row], read: Collection[str]) -> list[Row]:
 
 def is_rejected(row: Row, *, label_column: str = "") -> bool:
     """Return whether an annotation tool marked the record as not valid, judging by this record only."""
-    return any(
-        _verdicts_in(column).get(_word_in(row, column)) is False for column in row.values if column != label_column
-    )
+    return any(is_rejected_in(row, column) for column in row.values if column != label_column)
+
+
+def is_rejected_in(row: Row, column: str) -> bool:
+    """Return whether the cell holds an annotation tool's verdict that the record is not valid."""
+    verdicts = _verdicts_in(column)
+    return bool(verdicts) and verdicts.get(_word_in(row, column)) is False
 
 
 def is_review_status(row: Row, column: str) -> bool:
@@ -76,6 +81,7 @@ def is_review_status(row: Row, column: str) -> bool:
     return _word_in(row, column) in _verdicts_in(column)
 
 
+@lru_cache
 def _verdicts_in(column: str) -> Mapping[str, bool]:
     return _TOOLS.get(normalize_name(column).rpartition(".")[2], {})
 

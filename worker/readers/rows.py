@@ -3,7 +3,7 @@
 import json
 from ast import literal_eval
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
@@ -106,6 +106,14 @@ class Row:
         if self.is_named_here(column):
             return "is named in this row, so the header above it is not the real one; remove the rows above this one"
         return f"does not exist; the columns are {', '.join(map(str, self.values))} (set yours in [data])"
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One line of a table that may have no header, and its location."""
+
+    where: str
+    cells: Sequence[Any]
 
 
 def is_null(value: object, *, may_lack: bool = False) -> bool:

@@ -17,7 +17,7 @@ import structlog
 from raflora.worker.readers.csv_rows import HEADER_SEARCH_RECORDS, header_in, repeats_header
 from raflora.worker.readers.names import Columns, normalize_name, split_sheet
 from raflora.worker.readers.number_formats import shown_number, shown_time
-from raflora.worker.readers.rows import UNSAVED_FORMULA, DataError, NoValue, NumberText, Row, is_null
+from raflora.worker.readers.rows import UNSAVED_FORMULA, DataError, Line, NoValue, NumberText, Row, is_null
 
 MAX_UNPACKED_BYTES = 1 << 30  # a workbook's texts are all held in memory
 _MAX_ROWS = 1 << 20  # Excel's own limit
@@ -79,6 +79,17 @@ def xlsx_rows(source: Path, columns: Columns) -> Iterator[Row]:
                     for n, (cell, title) in enumerate(zip(_spread(line, width), titles, strict=True))
                 ]
                 yield Row(where, path.parent, dict(zip(names, cells, strict=True)))
+
+
+def xlsx_lines(source: Path, columns: Columns) -> Iterator[Line]:  # noqa: ARG001
+    """Yield every row of the only sheet with content, or of the one that is named. Raises DataError."""
+    path, sheet = split_sheet(source)
+    with path.open("rb") as file:
+        for line in _cells(file, path, sheet, is_only=True):
+            where = f"{source}, row {line.number}"
+            if any(isinstance(cell, NoValue) and cell.cause == UNSAVED_FORMULA for cell in line.cells):
+                raise DataError(f"{where}: holds {UNSAVED_FORMULA}; recalculate the workbook and save it")
+            yield Line(where, line.cells)
 
 
 def _header_place(records: Sequence[Sequence[str]], columns: Columns) -> int:
@@ -155,11 +166,11 @@ def _fitted(cells: Sequence[str], width: int) -> list[str]:
     return [*cells[:width], *[""] * (width - len(cells))]
 
 
-def _cells(file: BinaryIO, path: Path, name: str) -> Iterator[_Line]:
-    """Yield every row that has a value of its own."""
+def _cells(file: BinaryIO, path: Path, name: str, *, is_only: bool = False) -> Iterator[_Line]:
+    """Yield every row that has a value of its own. With `is_only`, no sheet may be passed over unless one is named."""
     try:
         with closing(_workbook(file, path)) as book:
-            sheet = _sheet(book.worksheets, path, name)
+            sheet = (_only_sheet if is_only and not name else _sheet)(book.worksheets, path, name)
             sheet.reset_dimensions()  # some programs record too small a range, which would drop rows
             merged, unsaved = _merged_and_unsaved(book, sheet)
             active = list[tuple[range, int, str]]()  # the columns, the last row and the value of a merged range
@@ -208,6 +219,16 @@ def _sheet(sheets: Sequence[Any], path: Path, name: str) -> Any:
         f"{path}: there is no {f'sheet {name!r}' if name else 'visible sheet'}; the sheets are {titles} (name one as "
         f"in {path.name}#SHEET)"
     )
+
+
+def _only_sheet(sheets: Sequence[Any], path: Path, name: str) -> Any:
+    for sheet in sheets:
+        sheet.reset_dimensions()
+    filled = [sheet for sheet in sheets if any(any(row) for row in sheet.iter_rows(values_only=True))]
+    if len(filled) > 1:
+        titles = ", ".join(repr(sheet.title) for sheet in filled)
+        raise DataError(f"{path}: the sheets {titles} have content; merge them, or name one as in {path.name}#SHEET")
+    return filled[0] if filled else _sheet(sheets, path, name)
 
 
 def _merged_and_unsaved(book: Any, sheet: Any) -> tuple[dict[int, list[tuple[range, int]]], set[str]]:

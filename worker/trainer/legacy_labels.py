@@ -15,6 +15,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.labels import Labels
+from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -26,7 +27,12 @@ log = structlog.get_logger()
 
 
 def prepare_data(
-    config: WorkerConfig, model: "AdaptedModel", seed: int, *, is_independent: bool = False
+    config: WorkerConfig,
+    model: "AdaptedModel",
+    seed: int,
+    *,
+    is_independent: bool = False,
+    history: SiteHistory | None = None,
 ) -> "tuple[Preparation, LocalData]":
     """Load and prepare this site's data for the model's task. Raises DataError."""
     wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
@@ -41,6 +47,7 @@ def prepare_data(
             task=model.task.name,
             labels=labels,
             is_independent=is_independent,
+            history=history,
         )
 
     found, numbers = read_with_legacy_labels(read, model.labels, config.state_dir)

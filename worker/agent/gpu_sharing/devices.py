@@ -83,9 +83,14 @@ def _queue_folder(config: WorkerConfig) -> Path:
 def _folder(config: WorkerConfig) -> Path:
     if config.turns.folder is not None:
         return config.turns.folder.expanduser().absolute()
+    return cache_folder() / "turns"
+
+
+def cache_folder() -> Path:
+    """Return the folder in which all workers of this user find each other's files."""
     # Use the password database rather than HOME, which may differ between a service and a terminal.
     try:
         home = Path(pwd.getpwuid(os.getuid()).pw_dir)
     except KeyError:  # a container user without a password database entry
         home = Path("/nonexistent")
-    return home / ".cache" / "raflora" / "turns"
+    return home / ".cache" / "raflora"

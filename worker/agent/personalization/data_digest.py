@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.common.system.durable import write_durably
+from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import split_sheet
 
@@ -23,8 +24,21 @@ class DataDigests:
 
 def digests_of(data: DataConfig) -> DataDigests:
     """Read the data files and return their digests."""
-    opt_outs = _digest(str(data.opt_out or ""))
-    return DataDigests(*(own and own + opt_outs for own in (_digest(data.train), _digest(data.test))))
+    opt_outs = content_digest(str(data.opt_out or ""))
+    train = content_digest(data.train)
+    test = content_digest(data.test)
+    # A Hub dataset has no digest, but its opt-outs do.
+    return DataDigests(train.ljust(_LENGTH, "-") + opt_outs if opt_outs else train, test and test + opt_outs)
+
+
+def opt_out_stamp(data: DataConfig) -> FileStamp:
+    """Return a stamp that changes with the list of opt-outs."""
+    return file_stamp_of(data.opt_out and split_sheet(data.opt_out.expanduser())[0])
+
+
+def has_other_opt_outs(earlier: str, later: str) -> bool:
+    """Return whether two digests, of which the later one is known, were taken with different lists of opt-outs."""
+    return bool(later) and earlier[_LENGTH:] != later[_LENGTH:]
 
 
 def differs(one: str, other: str) -> bool:
@@ -43,7 +57,8 @@ def discard_stale_runs(work: Path, train_digest: str) -> None:
         write_durably(marker, train_digest.encode())
 
 
-def _digest(source: str | None) -> str:
+def content_digest(source: str | None) -> str:
+    """Return the digest of a file or a folder, or "" for anything else."""
     if not source:
         return ""
     path, sheet = split_sheet(Path(source).expanduser())

@@ -154,10 +154,14 @@ def held_out(data: DataConfig) -> str:
 
 
 def with_test_of(data: DataConfig, asked: DataConfig | None) -> DataConfig:
-    """Return the site's data settings with the test file of the requester's settings.
+    """Return the site's data settings with the test file and the opt-outs of the requester's settings.
 
     A different holdout of the training data is ignored, because the adapters may have been trained on it.
     """
-    if asked is None or not asked.test:
+    if asked is None:
         return data
-    return data.model_copy(update={"test": asked.test, "test_split": asked.test_split})
+    changes: dict[str, object] = {"test": asked.test, "test_split": asked.test_split} if asked.test else {}
+    if asked.opt_out is not None:
+        groups = () if data.has_groups else ("group_column", "group_by")
+        changes |= {key: getattr(asked, key) for key in ("opt_out", "opt_out_may_match_nobody", *groups)}
+    return data.model_copy(update=changes)

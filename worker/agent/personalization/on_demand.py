@@ -11,7 +11,7 @@ from raflora.worker.agent.auth.identity import is_held, lock_state_dir
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of
+from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, has_other_opt_outs
 from raflora.worker.agent.personalization.history import held_out, with_test_of
 from raflora.worker.agent.personalization.pipeline import (
     Gain,
@@ -48,8 +48,9 @@ async def request_personalization(
     gain = last_gain(state_dir, known)
     settings = known.settings
     digests = await asyncio.to_thread(digests_of, with_test_of(settings.data, data))
+    has_new_opt_outs = gain is not None and has_other_opt_outs(gain.train_digest, digests.train)
     cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
-    if cached is not None:
+    if cached is not None and not has_new_opt_outs:
         return cached
     is_running = is_held(state_dir)
     can_personalize = settings.home != "auto" if is_running else known.federation.starts_script
@@ -61,7 +62,9 @@ async def request_personalization(
         )
         raise ConfigError(f"state_dir: {state_dir}: {later if known.federation.starts_script else rerun}")
     # A stored result for this adapter and these files was rejected above only if their content has changed.
-    is_edited = gain is not None and gain.is_of_other_content(digests)
+    is_edited = gain is not None and gain.is_of_other_content(digests) and not has_new_opt_outs
+    if is_running and data is not None and data.opt_out not in (None, settings.data.opt_out):
+        raise ConfigError(f"state_dir: {state_dir}: its worker is running without this data.opt_out; restart it")
     if is_running and data is not None and (is_edited or held_out(data) != held_out(settings.data)):
         raise ConfigError(
             f"state_dir: {state_dir}: its worker is running with different test records than these settings name; try "
@@ -112,9 +115,8 @@ async def _in_this_process(
     state_dir: Path, known: history.TrainingHistory, asked: DataConfig | None, digests: DataDigests
 ) -> Gain:
     settings = known.settings
-    settings = settings.model_copy(update={"data": with_test_of(settings.data, asked)})
-    load = replace(known.federation.load, config_json=settings.model_dump_json())
-    config = settings.model_copy(update={"state_dir": state_dir})
+    config = settings.model_copy(update={"data": with_test_of(settings.data, asked), "state_dir": state_dir})
+    load = replace(known.federation.load, config_json=config.model_dump_json())
     limit_seconds = config.policy.max_task_seconds
     turns = DeviceScheduler(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)

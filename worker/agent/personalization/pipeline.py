@@ -20,7 +20,12 @@ from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayo
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.data_digest import DataDigests, differs, discard_stale_runs
+from raflora.worker.agent.personalization.data_digest import (
+    DataDigests,
+    differs,
+    discard_stale_runs,
+    has_other_opt_outs,
+)
 from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
 from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.agent.personalization.history import TrainingHistory, held_out
@@ -164,6 +169,8 @@ def gain_for_data(gain: Gain, data: DataConfig, spared: str | None, digests: Dat
 
     A holdout of the training data is a valid test split only if no round trained on it, that is, if it is `spared`.
     """
+    if digests and has_other_opt_outs(gain.train_digest, digests.train):
+        return None
     asked = held_out(data)
     if gain.records == asked and not (digests and gain.is_of_other_content(digests)):
         return gain
@@ -248,7 +255,7 @@ def stored_gain_key(state_dir: Path) -> str:
     """Return a key for the global adapter and test records of the stored gain, or "" if there is none."""
     try:
         content = json.loads((state_dir / HOME / _GAIN).read_bytes())
-        return f"{content['of']} {content.get('records', '')}"
+        return f"{content['of']} {content.get('records', '')} {content.get('train_digest', '')}"
     except (OSError, ValueError, KeyError, TypeError):
         return ""
 

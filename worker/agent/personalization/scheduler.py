@@ -11,6 +11,7 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import RafloraError
+from raflora.common.system.file_stamp import NO_FILE, FileStamp
 from raflora.common.telemetry.metric_names import CUSTOM_SCORE
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result
@@ -19,7 +20,7 @@ from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_gain
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
-from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of
+from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, opt_out_stamp
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
 from raflora.worker.agent.personalization.pipeline import Gain, personalize_adapter
@@ -50,6 +51,7 @@ class PersonalizationScheduler:
         self._loaded: Loaded | None = None
         self._terms: JoinTerms | None = None
         self._digests = DataDigests()
+        self._opt_outs = NO_FILE  # the stamp of the list with which the trainer has loaded the data
         self._uses_idle_time = False
         self._idle_task: asyncio.Task[None] | None = None
         config = self._worker.config
@@ -57,7 +59,7 @@ class PersonalizationScheduler:
         self._is_custom_script = bool(config.trainer.script)
         self._starts_script = self._is_custom_script and not isinstance(self._worker.trainer, JoinedScript)
 
-    async def joined(self, terms: JoinTerms, loaded: Loaded) -> None:
+    async def joined(self, terms: JoinTerms, loaded: Loaded, opt_outs: FileStamp = NO_FILE) -> None:
         """Record the federation that the site has joined, so that personalization can also be requested later."""
         order = self._worker.trainer.order
         if self._worker.config.evaluator or order is None:
@@ -74,6 +76,7 @@ class PersonalizationScheduler:
             return
         self._digests = await asyncio.to_thread(digests_of, self._worker.config.data)
         self._loaded = loaded
+        self._opt_outs = opt_outs
         self._terms = terms
         mode = self._worker.config.home
         # A process group loses its unfinished steps when it is stopped.
@@ -176,7 +179,7 @@ class PersonalizationScheduler:
         turns = self._worker.trainer.turns
         work = asyncio.create_task(training)
         try:
-            while not work.done() and turns.is_free and not until():
+            while not work.done() and turns.is_free and not until() and not self._has_new_opt_outs():
                 await asyncio.wait({work}, timeout=POLL_SECONDS)
             if work.done():
                 work.result()
@@ -189,4 +192,15 @@ class PersonalizationScheduler:
         known = await asyncio.to_thread(history.read_history, self._worker.config.state_dir)
         if known is None or not known.plans:
             return None
+        if self._has_new_opt_outs():
+            log.info("the list of opt-outs has changed; loading the data again")
+            data = self._worker.config.data
+            stamp = opt_out_stamp(data)
+            self._digests = await asyncio.to_thread(digests_of, data)
+            await self._worker.trainer.stop()
+            self._loaded = loaded = await self._worker.trainer.load(known.federation.load)
+            self._opt_outs = stamp
         return PersonalizationContext(self._worker.config, self._worker.trainer, loaded, known, self._digests)
+
+    def _has_new_opt_outs(self) -> bool:
+        return opt_out_stamp(self._worker.config.data) != self._opt_outs

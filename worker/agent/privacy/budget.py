@@ -49,17 +49,24 @@ def spent_by(costs: Sequence[Steps], delta: float) -> PrivacySpent:
 
 
 def privacy_for(
-    policy: PrivacyPolicy, task: Task, num_examples: int, costs: Sequence[Steps], first: Steps | None = None
+    policy: PrivacyPolicy,
+    task: Task,
+    num_examples: int,
+    costs: Sequence[Steps],
+    first: Steps | None = None,
+    *,
+    counts: Sequence[Steps] = (),
 ) -> Privacy:
     """Return DP-SGD parameters with which all remaining rounds fit in the privacy budget. Raises PolicyRefused.
 
     No round has less noise or costs more than the federation's `first`, whatever the coordinator announces later.
+    `costs` are those of earlier rounds, and `counts` those of the noised counts.
     """
     steps = steps_of(task.plan, num_examples)
     rate = min(1.0, task.plan.batch_size / num_examples)
     left = _rounds_left(policy, task, len(costs))
     delta = delta_of(policy, num_examples)
-    noise = _noise(policy.epsilon, delta, costs, Steps(1.0, rate, int(steps) * left))
+    noise = _noise(policy.epsilon, delta, costs, Steps(1.0, rate, int(steps) * left), counts)
     if math.isinf(noise):
         # The coordinator sees this message. The exact epsilon spent would reveal the number of records.
         raise PolicyRefused(
@@ -86,15 +93,15 @@ def _rounds_left(policy: PrivacyPolicy, task: Task, num_trained: int) -> int:
     return min(max(left, 1), MAX_ROUNDS)
 
 
-def _noise(epsilon: float, delta: float, costs: Sequence[Steps], planned: Steps) -> float:
+def _noise(epsilon: float, delta: float, costs: Sequence[Steps], planned: Steps, counts: Sequence[Steps]) -> float:
     """Return the noise multiplier, reusing the last one if it fits: equal rounds are faster to compose and to read."""
     rate = planned.sampling_rate
     count = planned.count
     if costs and costs[-1].sampling_rate == rate:
         last = costs[-1].noise
-        if _WELL_USED * epsilon <= compute_epsilon([*costs, Steps(last, rate, count)], delta) <= epsilon:
+        if _WELL_USED * epsilon <= compute_epsilon([*counts, *costs, Steps(last, rate, count)], delta) <= epsilon:
             return last
-    noise = noise_for(epsilon, delta, spent=costs, planned=[(rate, count)])
+    noise = noise_for(epsilon, delta, spent=[*counts, *costs], planned=[(rate, count)])
     if costs and not math.isinf(noise):
         is_worthless = compute_epsilon([Steps(noise / _MAX_NOISE_RATIO, rate, count)], delta) <= epsilon
         return math.inf if is_worthless else noise

@@ -1,30 +1,37 @@
 """The privacy ledger: an append-only record of DP-SGD trainings and noised sums, each on disk before it can leave.
 
-The ledger is one atomically replaced file in the state folder. An unreadable file is an error and never counts as an
-empty ledger. The same applies to a file that lacks an update listed in the egress log.
+The ledger is one atomically replaced file in the state folder, which may instead name another worker's ledger. An
+unreadable file is an error and never counts as an empty ledger. The same applies to a file that lacks an update listed
+in the egress log.
 """
 
+import fcntl
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, fields, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from raflora.common.errors import InvalidRequest, RafloraError
+from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.privacy.queries import Query
-from raflora.common.system.durable import write_durably
+from raflora.common.system.durable import named_failures, write_durably
 from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Task
 from raflora.worker.agent.privacy.accounting import Steps
 from raflora.worker.agent.privacy.budget import PrivacySpent, delta_of, privacy_for, spent_by
+from raflora.worker.agent.privacy.units import PrivacyUnit, unit_in
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
 from raflora.worker.trainer_protocol import Privacy
 
 FILE = "privacy.json"
+COUNT = "count"  # these two are the queries of the noised counts (counts.py)
+TEST_COUNT = "test count"
 _FORMAT = 1
+_SHARED_FORMAT = 2  # of a file that only names the shared ledger; earlier releases refuse it
 _FOR_THE_OWNER = 0o600
 _WHAT_TO_DO = (
     f"Training under policy.privacy is blocked until the latest {FILE} is restored. If it is lost, "
@@ -52,7 +59,7 @@ class LedgerEntry:
     clip: float
     sampling_rate: float
     steps: int
-    num_examples: int
+    num_examples: int  # for a noised count, its value
     epsilon: float  # the site's total privacy budget at that time
     delta: float
     # The fields below are stored only if they are set, so that older entries keep their marks.
@@ -61,6 +68,14 @@ class LedgerEntry:
     split: str = ""  # how the test split was chosen, if that does not depend on other people's records
     own_noise: float = 0.0  # with shared noise, the part that this site added itself
     sum_key: str = ""  # identifies the secure sum, which gets the same noise however often its vector is sent
+    unit: str = ""  # these two are the fields of PrivacyUnit, if `per_person` is set
+    group_by: str = ""
+    data: str = ""  # for a noised count, the digest of the files that it counts
+
+    @property
+    def is_count(self) -> bool:
+        """Whether the entry pays for the size of a split."""
+        return self.query in (COUNT, TEST_COUNT)
 
     @property
     def cost(self) -> Steps:
@@ -78,39 +93,103 @@ class LedgerEntry:
         return {each.name: value for each in fields(self) if (value := getattr(self, each.name)) != each.default}
 
 
-def is_per_person(trainings: Sequence[LedgerEntry], config: WorkerConfig) -> bool:
-    """Return whether the unit of privacy is the person. Raises PolicyRefused if the data no longer says who that is."""
-    has_groups = config.data.has_groups and not config.trainer.script
-    if trainings and trainings[0].per_person and not has_groups:
+def unit_of_ledger(entries: Sequence[LedgerEntry], config: WorkerConfig) -> PrivacyUnit:
+    """Return the unit of privacy, which the first entry fixes. Raises PolicyRefused if the settings have another."""
+    now = unit_in(config)
+    if not entries:
+        return now
+    first = entries[0]
+    if not first.per_person:
+        return PrivacyUnit()
+    fixed = PrivacyUnit(first.unit or "person", first.group_by)
+    is_renamed = now.kind == fixed.kind == "person"
+    if now.kind == "record" or (first.group_by not in ("", now.group_by) and not is_renamed):
         raise PolicyRefused(
-            "site policy: the privacy ledger is per person; set data.group_column or data.group_by again"
+            f"site policy: the privacy ledger is per {fixed}; set data.group_column or data.group_by to that again"
         )
-    return trainings[0].per_person if trainings else has_groups
+    return now
 
 
-def unit_of(config: WorkerConfig) -> str:
-    """Return the unit of privacy, or "" if the ledger rules out any release, which the first task will report."""
+def unit_of(config: WorkerConfig) -> PrivacyUnit:
+    """Return the unit of privacy, or an empty one if the ledger rules out any release, as the first task reports."""
     try:
-        return "person" if is_per_person(_read(config.state_dir / FILE), config) else "record"
+        return unit_of_ledger(_read(ledger_file(config.state_dir)), config)
     except (LedgerDamaged, PolicyRefused):
-        return ""
+        return PrivacyUnit("")
+
+
+def with_unit(entry: LedgerEntry, unit: PrivacyUnit) -> LedgerEntry:
+    """Return the entry with this unit of privacy."""
+    return entry if unit.kind == "record" else replace(entry, per_person=True, unit=unit.kind, group_by=unit.group_by)
 
 
 def entries_for_split(trainings: Sequence[LedgerEntry], split: str, *, is_test: bool) -> list[LedgerEntry]:
     """Return the entries that may have used a unit of the training or the test split. A unit is in only one of them."""
-    return [each for each in trainings if not split or each.split != split or (each.query == Query.TEST) == is_test]
+    tests = (Query.TEST, TEST_COUNT)
+    return [each for each in trainings if not split or each.split != split or (each.query in tests) == is_test]
 
 
 def trainings_in(state_dir: Path) -> tuple[LedgerEntry, ...]:
+    """Return the entries of `entries_in` without the noised counts."""
+    return tuple(each for each in entries_in(state_dir) if not each.is_count)
+
+
+def entries_in(state_dir: Path) -> tuple[LedgerEntry, ...]:
     """Return all ledger entries, oldest first. Raises LedgerDamaged if the file is unreadable or lacks an entry."""
-    trainings = _read(state_dir / FILE)
-    unknown = _unknown(state_dir, trainings)
+    file = ledger_file(state_dir)
+    entries = _read(file)
+    unknown = _unknown(state_dir, entries)
     if unknown:
         raise LedgerDamaged(
-            f"{state_dir / FILE}: lists {len(trainings)} trainings, but not those of {unknown} private updates that "
+            f"{file}: lists {len(entries)} trainings, but not those of {unknown} private updates that "
             f"were sent ({egress.REPORT}): the file is missing, an older copy, or another worker's. {_WHAT_TO_DO}"
         )
-    return trainings
+    return entries
+
+
+def ledger_file(state_dir: Path) -> Path:
+    """Return the file with the entries: this worker's own, or the shared one that it names. Raises LedgerDamaged."""
+    file = state_dir / FILE
+    visited = set[Path]()
+    while (shared := _named_in(file)) is not None:  # the other worker may since have joined a third one's ledger
+        if shared in visited or not shared.is_file():
+            raise LedgerDamaged(f"{file}: the shared privacy ledger {shared} is missing. {_WHAT_TO_DO}")
+        visited.add(shared)
+        file = shared
+    return file
+
+
+def share_ledger(state_dir: Path, other: Path) -> None:
+    """Move this worker's entries into another worker's ledger, and use that from now on. Raises ConfigError."""
+    if other.name != FILE or not other.parent.is_dir():
+        raise ConfigError(f"privacy_ledger: {other}: expected the {FILE} in another worker's state_dir")
+    shared = ledger_file(other.parent).resolve()
+    if ledger_file(state_dir).resolve() == shared:
+        return
+    with locked(shared.parent):
+        known = _read(shared)
+        _write(shared, [*known, *(each for each in entries_in(state_dir) if each not in known)])
+        content = {"format": _SHARED_FORMAT, "shared": str(shared)}
+        write_durably(state_dir / FILE, json.dumps(content, indent=1).encode(), mode=_FOR_THE_OWNER)
+
+
+@contextmanager
+def locked(state_dir: Path) -> Iterator[None]:
+    """Keep other workers from changing the ledger between a reading and the entry that follows from it."""
+    file = ledger_file(state_dir).with_suffix(".lock")
+    with named_failures(file):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        lock = file.open("ab")
+    with lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _named_in(file: Path) -> Path | None:
+    with suppress(OSError, ValueError, KeyError, TypeError):  # `_read` reports what is wrong with the file
+        if (content := json.loads(file.read_bytes()))["format"] == _SHARED_FORMAT:
+            return Path(content["shared"])
+    return None
 
 
 def _read(path: Path) -> tuple[LedgerEntry, ...]:
@@ -135,39 +214,55 @@ def _unknown(state_dir: Path, trainings: Sequence[LedgerEntry]) -> int:
     sent = {(entry["round"], entry["digest"]): entry for entry in left}.values()
     marks = {training.mark for training in trainings}
     unmarked = sum(entry.get("training", "") not in {"", *marks} for entry in sent)
-    rounds = Counter(entry["round"] for entry in sent) - Counter(training.round for training in trainings)
+    rounds = Counter(entry["round"] for entry in sent if entry["kind"] != "join")
+    rounds -= Counter(training.round for training in trainings if not training.is_count)
     return max(unmarked, rounds.total())
 
 
 def spend(
-    state_dir: Path, policy: PrivacyPolicy, task: Task, num_examples: int, time: str, *, per_person: bool = False
+    state_dir: Path,
+    policy: PrivacyPolicy,
+    task: Task,
+    num_examples: int,
+    time: str,
+    *,
+    per_person: bool = False,
+    unit: PrivacyUnit = PrivacyUnit(),
 ) -> tuple[Privacy, PrivacySpent, str]:
     """Choose this round's DP-SGD parameters and durably record them before training starts.
 
     Returns the parameters, the total budget spent and the entry's digest. A repeated round draws new noise, so it gets
-    a new entry. Raises PolicyRefused or LedgerDamaged.
+    a new entry. `per_person` stands for a `unit` of unnamed groups. Raises PolicyRefused or LedgerDamaged.
     """
-    known = trainings_in(state_dir)
-    costs = [training.cost for training in known]
-    same = (
-        each.cost for each in known if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
-    )
-    privacy = replace(privacy_for(policy, task, num_examples, costs, next(same, None)), per_person=per_person)
-    begun = LedgerEntry(
-        time=time,
-        manifest_digest=task.manifest_digest,
-        round=task.round,
-        attempt=task.attempt,
-        num_examples=num_examples,
-        epsilon=policy.epsilon,
-        delta=delta_of(policy, num_examples),
-        **asdict(privacy),
-    )
-    append_entry(state_dir, known, begun)
-    return privacy, spent_by([*costs, begun.cost], begun.delta), begun.mark
+    with locked(state_dir):
+        known = entries_in(state_dir)
+        trainings = [each for each in known if not each.is_count]
+        counts = [each.cost for each in known if each.is_count]
+        costs = [training.cost for training in trainings]
+        own = task.manifest_digest, policy.epsilon
+        first = next((each.cost for each in trainings if (each.manifest_digest, each.epsilon) == own), None)
+        privacy = privacy_for(policy, task, num_examples, costs, first, counts=counts)
+        privacy = replace(privacy, per_person=per_person or unit.kind != "record")
+        begun = LedgerEntry(
+            time=time,
+            manifest_digest=task.manifest_digest,
+            round=task.round,
+            attempt=task.attempt,
+            num_examples=num_examples,
+            epsilon=policy.epsilon,
+            delta=delta_of(policy, num_examples),
+            **asdict(privacy),
+        )
+        begun = with_unit(begun, unit)
+        append_entry(state_dir, known, begun)
+    return privacy, spent_by([*counts, *costs, begun.cost], begun.delta), begun.mark
 
 
 def append_entry(state_dir: Path, known: Sequence[LedgerEntry], begun: LedgerEntry) -> None:
-    """Durably append an entry to the ledger. Raises StorageFailed or TooBusy."""
-    content = {"format": _FORMAT, "trainings": [training.content for training in (*known, begun)]}
-    write_durably(state_dir / FILE, json.dumps(content, indent=1).encode(), mode=_FOR_THE_OWNER)
+    """Durably append an entry to the ledger, which the caller has locked. Raises StorageFailed or TooBusy."""
+    _write(ledger_file(state_dir), [*known, begun])
+
+
+def _write(file: Path, entries: Sequence[LedgerEntry]) -> None:
+    content = {"format": _FORMAT, "trainings": [each.content for each in entries]}
+    write_durably(file, json.dumps(content, indent=1).encode(), mode=_FOR_THE_OWNER)

@@ -4,14 +4,25 @@ The report is built from the worker's state folder only, without network access.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raflora.common.reports.quantities import QUANTITIES
 from raflora.worker import egress
 from raflora.worker.agent.privacy.accounting import MIN_NOISE, compute_epsilon
-from raflora.worker.agent.privacy.ledger import LedgerEntry, entries_for_split, trainings_in
+from raflora.worker.agent.privacy.ledger import (
+    FILE,
+    LedgerEntry,
+    entries_for_split,
+    entries_in,
+    ledger_file,
+)
+from raflora.worker.agent.privacy.units import PrivacyUnit
 from raflora.worker.config import PrivacyPolicy
+from raflora.worker.readers.rows import DataError
+from raflora.worker.split_rule import FILE as RULE_FILE
+from raflora.worker.split_rule import read_rule
 
 
 @dataclass(frozen=True)
@@ -30,6 +41,7 @@ class EgressSummary:
     data_summaries: int = 0
     other_sums: tuple[str, ...] = ()  # names of the further sums over sites ever sent
     noised_sums: int = 0  # for a private head and of test counts; `evaluations` and `head_statistics` exclude them
+    joins_without_noise: int = 0  # those that told the number of records exactly or rounded
 
 
 @dataclass(frozen=True)
@@ -42,30 +54,67 @@ class PrivacyReport:
     trainings: tuple[LedgerEntry, ...]
     left: EgressSummary
     not_covered: tuple[str, ...]  # human-readable descriptions
-    unit: str = "record"  # or "person"
+    unit: str = "record"  # as in PrivacyUnit
     shares_noise: bool = False  # `spent` then rests on the assumption in `disclosure.SHARED_NOISE`
     spent_alone: float | None = 0.0  # if no other site is honest; None: too large to mean anything
+    group_by: str = ""  # as in PrivacyUnit
+    counts: tuple[LedgerEntry, ...] = ()  # the noised counts, which `spent` includes
+    shared_ledger: str = ""  # the file of the worker whose ledger this one uses
 
 
-def report_on(state_dir: Path, policy: PrivacyPolicy | None, *, has_groups: bool = False) -> PrivacyReport:
+def report_on(
+    state_dir: Path, policy: PrivacyPolicy | None, *, has_groups: bool = False, unit: PrivacyUnit = PrivacyUnit()
+) -> PrivacyReport:
     """Build the privacy report. Without `policy`, the budget is taken from the ledger's last entry.
 
-    `has_groups` says whether an empty ledger will be per person. Raises LedgerDamaged.
+    `unit` is that of the site's settings, which holds where the ledger names none; `has_groups` stands for unnamed
+    groups. Raises LedgerDamaged.
     """
-    trainings = trainings_in(state_dir)
+    entries = entries_in(state_dir)
     left = _summarize_egress(state_dir)
-    last = trainings[-1] if trainings else None
-    budget = policy.epsilon if policy else last.epsilon if last else 0.0
+    last = entries[-1] if entries else None
     delta = (policy.delta if policy else None) or (last.delta if last else 0.0)
-    alone = [replace(each, noise=each.own_noise or each.noise) for each in trainings]
-    spent_alone = None if any(0 < each.own_noise < MIN_NOISE for each in trainings) else _spent(alone, delta)
-    per_person = trainings[0].per_person if trainings else has_groups
-    shares = any(each.own_noise for each in trainings)
-    not_covered = _not_covered(left, policy, per_person=per_person)
-    unit = "person" if per_person else "record"
+    alone = [replace(each, noise=each.own_noise or each.noise) for each in entries]
+    counts = tuple(each for each in entries if each.is_count)
+    unit = _unit_of(entries, PrivacyUnit("group") if has_groups else unit)
+    file = ledger_file(state_dir)
     return PrivacyReport(
-        budget, delta, _spent(trainings, delta), trainings, left, not_covered, unit, shares, spent_alone
+        budget=policy.epsilon if policy else last.epsilon if last else 0.0,
+        delta=delta,
+        spent=_spent(entries, delta),
+        trainings=tuple(each for each in entries if not each.is_count),
+        left=left,
+        not_covered=(*_not_covered(left, policy, unit), *_of_legacy_split(state_dir, entries)),
+        unit=unit.kind,
+        shares_noise=any(each.own_noise for each in entries),
+        spent_alone=None if any(0 < each.own_noise < MIN_NOISE for each in entries) else _spent(alone, delta),
+        group_by=unit.group_by,
+        counts=counts,
+        shared_ledger="" if file == state_dir / FILE else str(file),
     )
+
+
+def _unit_of(entries: Sequence[LedgerEntry], of_settings: PrivacyUnit) -> PrivacyUnit:
+    """Return the weakest unit among the entries."""
+    if not all(each.per_person for each in entries):
+        return PrivacyUnit()
+    named = [PrivacyUnit(each.unit, each.group_by) for each in entries if each.unit]
+    if not named:  # 0.5.0 did not record what the groups are
+        return PrivacyUnit("group") if entries and of_settings.kind == "record" else of_settings
+    if of_settings.group_by and all(one.group_by == of_settings.group_by for one in named):
+        return of_settings  # the site may have confirmed since that these groups are persons
+    return next((one for one in named if one.kind != "person"), named[-1])
+
+
+def _of_legacy_split(state_dir: Path, entries: Sequence[LedgerEntry]) -> tuple[str, ...]:
+    """Return what the budget of a site that joined with 0.5.0 or earlier does not cover."""
+    with suppress(DataError):  # the worker reports it
+        if any(each.is_count for each in entries) and not (state_dir / RULE_FILE).exists():
+            return ()  # a custom training script makes its own split
+        if entries and read_rule(state_dir).is_legacy:
+            moves = "" if all(each.query for each in entries) else ", and on which others are held out"
+            return (f"one record's effect on how the others are read{moves}: the split is that of an earlier release",)
+    return ()
 
 
 def _spent(trainings: Sequence[LedgerEntry], delta: float) -> float:
@@ -80,7 +129,7 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
     entries, unreadable = egress.read_entries(state_dir)
     updates = [entry for entry in entries if entry["kind"] == "update"]
     private = sum(egress.is_private(entry) for entry in updates)
-    exact = [entry for entry in entries if not egress.is_private(entry)]
+    exact = [entry for entry in entries if entry["kind"] == "join" or not egress.is_private(entry)]
     statistics = {entry["digest"]: entry["words"] for entry in exact if entry["kind"] == egress.STATISTICS}
     return EgressSummary(
         private_updates=private,
@@ -88,6 +137,7 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
         update_bytes=sum(entry["size_bytes"] for entry in updates),
         evaluations=sum(entry["kind"] == "evaluation" for entry in exact),
         noised_sums=len(entries) - len(exact) - private,
+        joins_without_noise=sum(entry["kind"] == "join" and not entry.get("training") for entry in entries),
         metrics=tuple(sorted({name for entry in entries for name in entry["metrics"]})),
         unreadable_lines=unreadable,
         head_statistics=len(statistics),
@@ -100,15 +150,15 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
     )
 
 
-def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, *, per_person: bool = False) -> tuple[str, ...]:
+def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, unit: PrivacyUnit) -> tuple[str, ...]:
     found = []
     if left.other_updates:
         found.append(f"updates that were trained without differential privacy: {left.other_updates}")
     if left.head_statistics:
         summed = ", only as part of a secure sum" if left.masked_head_statistics == left.head_statistics else ""
         found.append(f"head statistics: the number of records and the mean features of each class{summed}")
-    how = f" ({policy.num_examples})" if policy else ""
-    found.append(f"the number of this site's records{how}, which is sent with every update")
+    if left.joins_without_noise or policy is None or policy.num_examples == "exact":
+        found.append("the number of this site's records, which was sent without noise")
     if left.metrics:
         found.append(f"metrics that were sent: {', '.join(left.metrics)}")
     if left.evaluations:
@@ -121,9 +171,9 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, *, per_perso
     found += (
         "how long a training took, and whether it failed",
         "a personalized adapter, which is trained without noise and stays at the site: protect it like the records",
-        "training on the same records by other workers or with other state folders",
+        "training on the same records by other workers, unless they share this ledger (privacy_ledger)",
         "a person's records that lack a group or have different ones"
-        if per_person
-        else "several records of the same person: each record is protected separately",
+        if unit.kind == "person"
+        else f"several records of the same person: each {unit} is protected separately",
     )
     return tuple(found)

@@ -16,10 +16,13 @@ from raflora.worker.agent.privacy.ledger import (
     LedgerEntry,
     append_entry,
     entries_for_split,
-    is_per_person,
-    trainings_in,
+    entries_in,
+    locked,
+    unit_of_ledger,
+    with_unit,
 )
 from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.split_rule import read_rule
 
 _MAX_NOISE_RATIO = 5.0  # over the first round's or evaluation's; only what rounding left of a budget needs more
 
@@ -58,8 +61,8 @@ class NoisedSumBudget:
         share = self.request.share
         if (policy := config.policy.privacy) is None:
             return None
-        known = trainings_in(config.state_dir)
-        split = _split_of(config.data)
+        known = entries_in(config.state_dir)
+        split = split_digest(config)
         relevant = entries_for_split(known, split, is_test=query is Query.TEST)
         own = [
             each for each in relevant if (each.manifest_digest, each.epsilon) == (task.manifest_digest, policy.epsilon)
@@ -74,11 +77,15 @@ class NoisedSumBudget:
             raise self._used_up(policy.epsilon)
         where = task.manifest_digest, task.round, task.attempt
         entry = LedgerEntry("", *where, noise, 1.0, 1.0, 1, self.num_examples, policy.epsilon, delta)
-        return replace(entry, per_person=is_per_person(known, config), query=query.value, split=split)
+        return replace(with_unit(entry, unit_of_ledger(known, config)), query=query.value, split=split)
 
     def charge(self, entry: LedgerEntry) -> LedgerEntry:
         """Durably record the entry, unless its secure sum is paid for. Raises PolicyRefused if it does not fit."""
-        known = trainings_in(self.config.state_dir)
+        with locked(self.config.state_dir):
+            return self._charge(entry)
+
+    def _charge(self, entry: LedgerEntry) -> LedgerEntry:
+        known = entries_in(self.config.state_dir)
         policy = self.config.policy.privacy
         if paid := next((each for each in known if entry.sum_key and each.sum_key == entry.sum_key), None):
             return paid
@@ -87,7 +94,7 @@ class NoisedSumBudget:
         if spent > (budget := min(entry.epsilon, policy.epsilon) if policy else entry.epsilon) * (1 + 1e-9):
             raise self._used_up(budget)
         append_entry(self.config.state_dir, known, entry)
-        unit = ("test " if entry.query == Query.TEST else "") + ("person" if entry.per_person else "record")
+        unit = ("test " if entry.query == Query.TEST else "") + (entry.unit or "record")
         log.info(
             "privacy budget", sum=entry.query, noise=round(entry.noise, 3), epsilon=round(spent, 3), of=budget, per=unit
         )
@@ -101,8 +108,18 @@ class NoisedSumBudget:
         return PolicyRefused(f"site policy: {whose} is used up (epsilon {epsilon:g}){advice}")
 
 
+def split_digest(config: WorkerConfig) -> str:
+    """Return what decides who is in the test split. The ledger adds up both sides of entries that differ in it."""
+    rule = read_rule(config.state_dir)
+    if rule.is_legacy:
+        return _split_of(config.data) + rule.changed_digest[:16]
+    return sha256(repr((_split_of(config.data), rule.task, rule.with_answers, rule.min_holdout)).encode()).hexdigest()[
+        :16
+    ]
+
+
 def _split_of(data: DataConfig) -> str:
-    """Return a digest of the settings that decide who is in the test split (`split_independently`)."""
+    """Return a digest of the settings that decide who is in the test split."""
     sources = ("holdout",) if data.test is None else ("train", "train_split", "test", "test_split", "subset")
     deciding = [(key, value) for key, value in data if key.endswith("_column") or key in ("group_by", *sources)]
     return sha256(repr(sorted(pair for pair in deciding if pair[1] is not None)).encode()).hexdigest()[:16]

@@ -79,7 +79,7 @@ class ClippedSum:
         site = self._site
         task = site.task
         query = self.request.query
-        given = replace(await site.fetch_adapter(), remainder=None, quantities=quantities)
+        given = replace(await site.fetch_adapter(), remainder=None, round=task.round, quantities=quantities)
         await asyncio.to_thread(self._path.with_suffix(".whitening").write_bytes, self.request.whitening)
         async with site.trainer("collect", f"summing {query}") as trainer:
             log.info("summing", round=task.round, what=query.value)

@@ -12,7 +12,7 @@ from raflora.common.reports.vectors import counts_vector, metric_vectors, summar
 from raflora.worker.agent.guard.counts_release import counting_for, release_of, sums_to_send
 from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.agent.personalization import history
-from raflora.worker.agent.privacy.disclosure import reported_evaluation, reported_examples
+from raflora.worker.agent.privacy.disclosure import reported_evaluation
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
 from raflora.worker.trainer_protocol import Evaluated
@@ -36,7 +36,7 @@ class SliceEvaluation(ReportKind):
         counting = counting_for(terms.class_counts, policy, self._site.task.max_count_bytes)
         evaluated = await self._evaluate(counting)
         own = {} if policy.may_send_own_results is False else evaluated.metrics
-        num_examples = reported_examples(policy, evaluated.num_examples)
+        num_examples = self._site.reported_tests(evaluated.num_examples)
         counts = await asyncio.to_thread(release_of, terms.class_counts, counting, evaluated.counts)
         sums = sums_to_send(evaluated.sums, num_examples, terms.sums, limits_of(policy))
         return Report(
@@ -55,7 +55,7 @@ class SliceEvaluation(ReportKind):
         counting = limits if terms.class_counts is CountsStatus.SENT else None
         evaluated = await self._evaluate(counting)
         metrics = reported_evaluation(policy, evaluated.metrics, evaluated.num_examples)
-        num_examples = reported_examples(policy, evaluated.num_examples)
+        num_examples = self._site.reported_tests(evaluated.num_examples)
         counts = await asyncio.to_thread(release_of, terms.class_counts, counting, evaluated.counts)
         sums = sums_to_send(evaluated.sums, num_examples, terms.sums, limits)
         summary = summary_vectors(terms.summary) if terms.summary and terms.summary.num_records else {}

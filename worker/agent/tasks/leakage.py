@@ -1,6 +1,7 @@
 """The task kind of a leakage test that the operator has requested. Its values are histograms."""
 
 import asyncio
+from dataclasses import replace
 
 import structlog
 
@@ -27,7 +28,7 @@ class LeakageTest(ReportKind):
         """See ReportKind. Raises PolicyRefused if the site has too few test records."""
         site = self._site
         path = site.state_dir / "leakage.json"
-        given = await site.fetch_adapter()
+        given = replace(await site.fetch_adapter(), round=site.task.round)
         async with site.trainer("collect", "testing for leakage") as trainer:
             await trainer.collect(Collect(given, str(path), 1, LEAKAGE), site.on_progress)
         site.worker.meter.done(site.task)

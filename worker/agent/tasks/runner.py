@@ -111,10 +111,10 @@ class TaskRunner:
         file = site.state_dir / ledger.FILE
         is_new = not file.exists()
         time = self._worker.timestamp()
-        known = await asyncio.to_thread(ledger.trainings_in, site.state_dir)
-        per_person = ledger.is_per_person(known, self._worker.config)
+        known = await asyncio.to_thread(ledger.entries_in, site.state_dir)
+        unit = ledger.unit_of_ledger(known, self._worker.config)
         privacy, spent, mark = await asyncio.to_thread(
-            ledger.spend, site.state_dir, budget, site.task, site.terms.num_examples, time, per_person=per_person
+            ledger.spend, site.state_dir, budget, site.task, site.terms.num_public_examples, time, unit=unit
         )
         if is_new:
             log.info("a new privacy ledger", file=str(file))

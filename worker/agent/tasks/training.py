@@ -146,6 +146,8 @@ class Training(UploadKind):
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
             await asyncio.to_thread(history.record_task, site.state_dir, task, steps, trained.seconds)
             reach("task.trained")
+        if site.terms.noised_counts:
+            trained = replace(trained, num_examples=site.terms.num_public_examples)
         if budget is not None and not trained.is_private:
             raise TaskFailed("not_private", "this site's trainer does not train under differential privacy")
         check_finite(trained.metrics)

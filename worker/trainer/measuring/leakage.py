@@ -7,14 +7,15 @@ ones before it, so nothing has to be generated.
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 from math import log
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch.nn import functional
+from torch.utils.data import Dataset, Subset
 
 from raflora.common.reports.leakage import PASSAGE_TOKENS
 from raflora.common.tasks import Target, task_spec
@@ -78,6 +79,17 @@ def measure_leakage(
     tokenizer = tokenizer_in(model.folder) if target is Target.TEXT else None
     train, test = (tuple(_records(split, units, common, target, tokenizer)) for split, units in splits)
     return Measurements(train, test, has_persons=bool(data.train_units.groups), has_texts=target is Target.TEXT)
+
+
+def with_members(data: LocalData, is_member: Sequence[bool]) -> LocalData:
+    """Return the data without the training records that the adapter has not seen, such as appended ones."""
+    units = data.train_units
+    if all(is_member) or (data.num_packed and not units.records):
+        return data
+    records = units.records or range(len(data.train))
+    kept = [number for number, record in enumerate(records) if is_member[record]]
+    examples = cast("Sequence[Example]", Subset(cast("Dataset[Example]", data.train), kept))
+    return replace(data, train=examples, train_units=replace(units, records=[records[number] for number in kept]))
 
 
 def _passes(model: AdaptedModel, inputs: Mapping[str, Any], *, of_base: bool) -> list[_Pass]:

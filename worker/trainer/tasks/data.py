@@ -29,6 +29,7 @@ from raflora.worker.trainer.tasks.columns.checks import (
     mapped_table,
     unread_input,
 )
+from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import suggested_settings
 from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
 from raflora.worker.trainer.tasks.site_data.data_warnings import (
@@ -37,9 +38,12 @@ from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_unknown_values,
     warn_unread_input,
 )
+from raflora.worker.trainer.tasks.site_data.groups import check_groups
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
+from raflora.worker.trainer.tasks.site_data.independence import check_independent
 from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently, units_of
+from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.trainer.tasks.site_data.summary import Split, TextLengths, summary_of
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
@@ -107,11 +111,19 @@ class LocalData:
     train_units: Units = field(default_factory=Units)
     test_units: Units = field(default_factory=Units)
     opt_outs: str = ""  # their count in words; empty without `data.opt_out`
+    split: SiteSplit = field(default_factory=SiteSplit)  # the records behind `train` and `test`
 
     @property
     def num_examples(self) -> int:
         """The number of training records, which is this site's aggregation weight."""
         return self.num_packed or len(self.train)
+
+    def count_units(self, *, per_person: bool) -> tuple[int, int]:
+        """Return the numbers of records or of persons in the training and the test split."""
+        return (
+            len(self.train_units.of(len(self.train), per_person=per_person)),
+            len(self.test_units.of(len(self.test), per_person=per_person)),
+        )
 
 
 class LazyExamples(Sequence[Example]):
@@ -189,46 +201,76 @@ def load_data(
     task: str = "",
     labels: Sequence[str] = (),
     is_independent: bool = False,
+    history: SiteHistory | None = None,
 ) -> LocalData:
-    """Read and prepare all data. Without `config.test`, a test split is held out, chosen only by `seed`.
+    """Read and prepare all data. Without `config.test`, a test split is held out by the rule in the site's `history`.
 
     Without `config.train`, the training split is empty. With the federation's `task` and `labels`, the columns are
-    checked as when a site joins. With `is_independent`, each person's records alone decide their split.
-    Raises DataError for the first unusable row.
+    checked as when a site joins. With `is_independent`, as a privacy budget needs it, no person's records affect how
+    another's are read or split. Raises DataError for the first unusable row.
     """
     if not config.train and config.test is None:
         raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
+    history = history or SiteHistory()
+    nothing = Table(task, labels, (), config)
 
-    def read(source: str, split: str) -> list[Row]:
-        return _checked_sample(
-            Table(task, labels, _records(config, source, split, offline=offline), config), source, seed
-        )
+    def read(source: str | None, part: str) -> Table:
+        if not source:
+            return nothing
+        rows = read_source(source, config.subset, part, offline=offline, asked=columns_of(config))
+        content_columns = _columns_with_content(config, column_names(rows))
+        table = replace(nothing, rows=drop_rejected(rows, content_columns))
+        if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
+            check_groups(table.rows, config, source)
+        if is_independent and not history.rule.is_legacy:
+            check_independent(table, content_columns)
+        return replace(table, rows=_checked_sample(table, source, seed))
 
-    rows = read(config.train, config.train_split) if config.train else []
-    given: Fingerprinter = (
-        preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
-    )
-    test = read(config.test, config.test_split) if config.test is not None else []
-    if is_independent:
-        rows, test = split_independently(rows, test, config, columns_of(config))
-    elif config.test is None:
-        rows, test = split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
-    rows, test, opt_outs = without_opt_outs(rows, test, config)
-    train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
-    if rows and config.test is not None:
-        warn_overlap(rows, test, config, given)
-    packed = train.num_records if train.num_records != len(train.examples) else 0
-    tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
-    summary = summary_of(_split(rows, train, given), _split(test, tested, given))
-    used = preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None
-    if is_independent and used is not None and used.image_range and config.image_range is None:
+    def split_as_before(rows: list[Row], test: list[Row]) -> tuple[list[Row], list[Row]]:
+        if is_independent:
+            return split_independently(rows, test, config, columns_of(config))
+        if config.test is None:
+            return split_rows(rows, config, _fingerprinter(preparation), _permutation(len(rows), seed).tolist())
+        return rows, test
+
+    tables = read(config.train, config.train_split), read(config.test, config.test_split)
+    split = split_records(*tables, history, split_as_before, has_budget=is_independent)
+    data = _prepared(split, nothing, preparation, has_budget=is_independent)
+    if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
         raise DataError(
             "data.image_range: with a range that is measured, one image changes all others, which no noise covers; set "
             "it to the range of your modality, such as [-1000, 1000] for CT"
         )
-    units = (units_of(some, prepared.sources, config) for some, prepared in ((rows, train), (test, tested)))
-    found = LocalData(train.examples, tested.examples, test, packed, train.class_counts, summary, used)
-    return replace(found, train_units=next(units), test_units=next(units), opt_outs=opt_outs)
+    return data
+
+
+def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, has_budget: bool) -> LocalData:
+    """Leave out the persons who opted out, and turn the other records into examples. Raises DataError."""
+    config = table.config
+    given = _fingerprinter(preparation)
+    rows, test = ([one.row for one in side] for side in (split.train, split.test))
+    if rows:
+        warn_overlap(rows, test, config, given, has_classes=table.has_classes or not table.task)
+    rows, test, opt_outs = without_opt_outs(rows, test, config, has_budget=has_budget)
+    train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
+    tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
+    return LocalData(
+        train=train.examples,
+        test=tested.examples,
+        test_rows=test,
+        num_packed=train.num_records if train.num_records != len(train.examples) else 0,
+        class_counts=train.class_counts,
+        summary=summary_of(_split(rows, train, given), _split(test, tested, given)),
+        preprocessing=preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None,
+        train_units=units_of(rows, train.sources, config),
+        test_units=units_of(test, tested.sources, config),
+        opt_outs=opt_outs,
+        split=split.only([*rows, *test]),
+    )
+
+
+def _fingerprinter(preparation: ExamplePreparer) -> Fingerprinter:
+    return preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
 
 
 def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
@@ -239,6 +281,9 @@ def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
         raise DataError(
             f"{source}: the columns are {', '.join(table.names)}, not those that [data] names; use: {flags}"
         )
+    for key in ("text_pair_column", "context_column") if source == config.train else ():
+        if (column := getattr(config, key)) is not None and column not in table.names:
+            raise DataError(f"{source}: data.{key}: column {column!r} {table.rows[0].why_missing(column)}")
     table = mapped_table(table)
     known, unknown = known_records(table)
     warn_unknown_values(source, unknown)
@@ -297,12 +342,6 @@ def read_source(
             "data.train and data.test to another file or dataset"
         )
     return rows
-
-
-def _records(config: DataConfig, source: str, split: str, *, offline: bool) -> list[Row]:
-    """Return the records of a source, without those that an annotation tool rejected."""
-    rows = read_source(source, config.subset, split, offline=offline, asked=columns_of(config))
-    return drop_rejected(rows, _columns_with_content(config, rows[0].values))
 
 
 def _columns_with_content(config: DataConfig, present: Collection[str]) -> frozenset[str]:

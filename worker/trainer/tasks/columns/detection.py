@@ -88,7 +88,8 @@ def detect_columns(
     except (ConfigError, DataError) as error:
         cause = "" if "formula" in str(error) else unsaved_formulas(rows)
         raise ConfigError(f"{error}{cause and f'; {cause}'}") from None
-    if grouping := likely_grouping(table.rows, table.config):  # a column `subject` may hold IDs and not input
+    # A column `subject` may hold IDs and not input.
+    if grouping := likely_grouping(table.rows, table.config, has_classes=table.has_classes):
         table = replace(table, config=table.config.model_copy(update={grouping.key: grouping.value}))
     if problem := unread_input(table):
         raise ConfigError(f"data: {problem}")

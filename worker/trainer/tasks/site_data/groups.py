@@ -8,32 +8,18 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import PureWindowsPath
-from typing import Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.names import normalize_name
-from raflora.worker.readers.rows import ClassName, Row, is_null
+from raflora.worker.readers.person_ids import Subject, canonical_id, distinct_ids, subject_of, written_id
+from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.trainer.tasks.images.dicom_signature import patient_in
 
-# Names of columns, with word separators removed.
-_ID = "(uu?id|id|ids|identifier|no|nr|num|number|nummer|key|code|name|hash|ref|email|pseudonym)"
-_PEOPLE = (
-    "patient(en)?|pa[cz]iente|participant|proband(en)?|speaker|sprecher|talker|donor|person|customer|cliente?|caller|"
-    "reviewer|respondent|user|author"
-)
-_PERSON = re.compile(
-    f"(anon|pseudo)?({_PEOPLE})s?{_ID}?|id({_PEOPLE})|p?mrn|pid|pseudonym|(medicalrecord|nhs|chart){_ID}|"
-    f"(pat|pt|u?subj|subject|spk|cust|kunden|member|student|employee|account|family|household|animal|child){_ID}"
-)
-_OTHER = re.compile(
-    "(subject|group)s?|(group|case|study|studyinstance|series|scan|slide|lesion|video|document|doc|conversation|dialogue"
-    "|session|call|encounter|visit|hadm|fall)(u?id|no|nr|num|number|nummer|key)"
-)
 _IN_PATH = re.compile(
     r"(?<![a-z])(patient|pat|person|subject|subj|sub|case|speaker|spk|customer|pt|pid|mrn|p(?=[-_]?[0-9]{2}(?!/p)))"
     r"[-_ ]?(id)?[-_ ]?[0-9]+"
 )
 _ID_FOLDER = re.compile(r"(?<![^/])(?!(19|20)[0-9]{2}[^0-9]|images?|batch|part)[^/]*[0-9]{3}[^/]*(?=/)")  # not a year
+_PREFERRED = re.compile("^(pat|pt|p?mrn|sp)|subj")  # among columns of the same kind
 _LONGEST_PATH = 1024  # a longer cell holds the file itself
 _FEWEST_PEOPLE = 3
 _FEWEST_OTHERS = 5  # a value that covers over a fifth of the records is more likely a category than a subject
@@ -56,50 +42,76 @@ class Grouping:
 
 
 def groups_of(rows: Sequence[Row], config: DataConfig) -> list[str | None]:
-    """Return each record's group under these settings, or None for a record without one."""
+    """Return the group of each record of one file, or None for a record without one."""
+    return distinct_ids(written_groups_of(rows, config))
+
+
+def persons_of(rows: Sequence[Row], config: DataConfig) -> list[str | None]:
+    """Return each record's canonical ID, which depends on no other record. Here 7 and 007 are always one person."""
+    return [canonical_id(name) if name else None for name in written_groups_of(rows, config)]
+
+
+def written_groups_of(rows: Sequence[Row], config: DataConfig) -> list[str | None]:
+    """Return each record's ID as it is written."""
     if config.group_column is not None:
-        return [_group(row.values.get(config.group_column)) for row in rows]
+        return [written_id(row.values.get(config.group_column)) for row in rows]
     if config.group_by == "dicom":
-        return [_group(patient_in(row.file(name))) if (name := _file_name(row, config)) else None for row in rows]
+        return [written_id(patient_in(row.file(name))) if (name := _file_name(row, config)) else None for row in rows]
     return [_in_path(row, config) if config.group_by == "path" else None for row in rows]
 
 
-def likely_grouping(rows: Sequence[Row], config: DataConfig) -> Grouping | None:
-    """Return the grouping that keeps each subject's records together, unless one is set or no subject has several."""
+def check_groups(rows: Sequence[Row], config: DataConfig, source: str) -> None:
+    """Raise DataError if groups are set, but no record of this source has one."""
+    if not rows or not config.has_groups or any(written_groups_of([row], config)[0] for row in rows):
+        return
+    if (column := config.group_column) is None:
+        raise DataError(f'{source}: data.group_by = "{config.group_by}" finds no ID in any record; remove or change it')
+    if any(column in row.values for row in rows):
+        raise DataError(f"{source}: data.group_column: column {column!r} is empty in every record")
+    raise DataError(f"{source}: data.group_column: column {column!r} {rows[0].why_missing(column)}")
+
+
+def likely_grouping(rows: Sequence[Row], config: DataConfig, *, has_classes: bool = True) -> Grouping | None:
+    """Return the grouping that keeps each subject's records together, unless one is set or the data suggests none.
+
+    With `has_classes`, IDs that are the classes themselves, as in speaker identification, are no groups.
+    """
     if not rows or config.group_column is not None or config.group_by is not None:
         return None
     labels = [str(row.values.get(config.label_column)) for row in rows]
-    for key, value, is_person in _candidates(rows, config):
+    for key, value, subject in _candidates(rows, config):
         groups = groups_of(rows, config.model_copy(update={key: value}))
         sizes = Counter(filter(None, groups))
-        if len(sizes) < _FEWEST_PEOPLE or max(sizes.values()) == 1:
+        # A patient with a single record may get more, or opt out.
+        is_patient_column = key == "group_column" and subject is Subject.PATIENT
+        if len(sizes) < _FEWEST_PEOPLE or (max(sizes.values()) == 1 and not is_patient_column):
             continue
-        is_class = len(set(zip(groups, labels, strict=True))) == len(set(labels)) < len(rows)
+        is_class = has_classes and len(set(zip(groups, labels, strict=True))) == len(set(labels)) < len(rows)
         is_id = max(sizes.values()) * _FEWEST_OTHERS <= len(rows) and all(re.search("[0-9]", name) for name in sizes)
-        if not is_class and (is_person or is_id):
+        if not is_class and (subject is not Subject.OTHER or is_id):
             return Grouping(key, value, groups)
     return None
 
 
-def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, str, bool]]:
-    """Yield each setting that may group the records and whether it surely names people, the most reliable first."""
+def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, str, Subject]]:
+    """Yield each setting that may group the records and what its groups are, the most reliable first."""
     read = {value for key, value in config if key.endswith("_column")}
     names = dict.fromkeys(name for row in rows for name in row.values if name not in read)
-    plain = {name: _plain(name) for name in names}
-    people = [name for name in names if _PERSON.fullmatch(plain[name])]
-    for name in sorted(people, key=lambda name: not re.match("pat|pt|u?subj|p?mrn|sp", plain[name])):
-        yield "group_column", name, True
+    subjects = {name: subject_of(name) for name in names}
+
+    def columns(subject: Subject) -> Iterator[tuple[str, str, Subject]]:
+        found = (name for name in names if subjects[name] is subject)
+        for name in sorted(found, key=lambda name: not _PREFERRED.search(name.lower())):
+            yield "group_column", name, subject
+
+    yield from columns(Subject.PATIENT)
     if any((name := _file_name(row, config)) and patient_in(row.file(name)) for row in rows[:: len(rows) // 20 + 1]):
-        yield "group_by", "dicom", True
-    yield "group_by", "path", True
-    others = (name for name in names if _OTHER.fullmatch(plain[name]))
-    yield from (("group_column", name, False) for name in sorted(others, key=lambda name: "subj" not in plain[name]))
-
-
-def _plain(name: str) -> str:
-    """Return a name without separators. A point separates the words in R's Patient.ID, but the keys in meta.speaker."""
-    whole, last = (re.sub(r"\W|_", "", each).lower() for each in (name, name.rpartition(".")[2]))
-    return whole if _PERSON.fullmatch(whole) or _OTHER.fullmatch(whole) else last
+        yield "group_by", "dicom", Subject.PATIENT
+    yield from columns(Subject.PERSON)
+    yield from columns(Subject.COLLECTIVE)
+    yield "group_by", "path", Subject.PATIENT
+    yield from columns(Subject.AUTHOR)
+    yield from columns(Subject.OTHER)
 
 
 def _file_name(row: Row, config: DataConfig) -> str:
@@ -117,9 +129,3 @@ def _in_path(row: Row, config: DataConfig) -> str | None:
     text = path.as_posix().lower()
     found = _IN_PATH.search(text) or (None if inner else _ID_FOLDER.search(text))
     return found[0] if found else inner[0] if inner else None
-
-
-def _group(value: Any) -> str | None:
-    if is_null(value, may_lack=True):
-        return None
-    return normalize_name(str(int(value) if isinstance(value, float) and value.is_integer() else value))

@@ -1,7 +1,7 @@
-"""Selection of a site's test split, so that no duplicate and no group spans the training and test splits.
+"""The fingerprints of records, the warnings about overlapping splits, and the split of sites that joined with 0.5.0.
 
-Without duplicates and groups, the split depends only on the number of records and the seed. Overlap that cannot be
-avoided is logged with a count.
+That split keeps duplicates and groups together, but depends on the order and the number of the records. All other
+sites use `stable_split.py`.
 """
 
 from collections import Counter
@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.site_data.groups import groups_of, likely_grouping
+from raflora.worker.trainer.tasks.site_data.groups import likely_grouping, persons_of, written_groups_of
 
 # A key that two records share if one leaks information about the other; None if unknown.
 Fingerprint: TypeAlias = Hashable | None
@@ -70,7 +70,7 @@ def split_rows(
             "provide more data or a test file"
         )
     copies = given(rows)
-    groups = _groups_in(rows, config)
+    groups = written_groups_of(rows, config)
     by_group = _components(groups)
     components = _components(copies, groups)
     if any(groups) and _largest(components) > max(2 * wanted, _largest(by_group)):
@@ -87,26 +87,33 @@ def split_rows(
         )
     is_held = np.zeros(len(rows), dtype=bool)
     is_held[held] = True
-    _log_split(copies, is_held, wanted)
-    _suggest_grouping(rows, is_held, config)
     return [row for row, out in zip(rows, is_held, strict=True) if not out], [rows[n] for n in np.flatnonzero(is_held)]
 
 
-def warn_overlap(train: Sequence[Row], test: Sequence[Row], config: DataConfig, given: Fingerprinter) -> None:
-    """Warn if records of a test file overlap with the training data."""
+def warn_overlap(
+    train: Sequence[Row], test: Sequence[Row], config: DataConfig, given: Fingerprinter, *, has_classes: bool = True
+) -> None:
+    """Warn about what the two splits share, and about records without a group."""
     rows = [*train, *test]
     is_test = np.arange(len(rows)) >= len(train)
-    shared = _on_both_sides(given(rows), is_test)
-    if shared:
+    copies = given(rows)
+    if config.test is None:
+        _log_split(copies, is_test, max(1, round(len(rows) * config.holdout)))
+    elif shared := _on_both_sides(copies, is_test):
         log.warning(
             "test records are copies of training records",
             copies=shared,
             of=len(test),
             why="the evaluation measures memorization; remove them from data.train or data.test",
         )
-    _suggest_grouping(rows, is_test, config)
-    if shared := _on_both_sides(_groups_in(rows, config), is_test):
-        column = config.group_column or config.group_by
+    _suggest_grouping(rows, is_test, config, has_classes=has_classes)
+    column = config.group_column or config.group_by
+    groups = persons_of(rows, config)
+    if config.has_groups and (missing := groups.count(None)):
+        log.warning(
+            "records without a group", column=column, records=missing, of=len(rows), why="each is a separate group"
+        )
+    if shared := _on_both_sides(groups, is_test):
         log.warning("test records are of groups that are trained on", records=shared, of=len(test), column=column)
 
 
@@ -152,19 +159,6 @@ def _components(*key_lists: Sequence[Fingerprint]) -> list[int]:
     return [root(record) for record in range(len(parent))]
 
 
-def _groups_in(rows: Sequence[Row], config: DataConfig) -> Sequence[Fingerprint]:
-    """Return each record's group, if groups are set. Raises DataError if no record has one in the group column."""
-    groups = groups_of(rows, config)
-    column = config.group_column or config.group_by
-    if rows and config.group_column is not None and not any(groups):
-        _ = rows[0][config.group_column]
-    if (missing := groups.count(None)) and (config.group_column or config.group_by in ("path", "dicom")):
-        log.warning(
-            "records without a group", column=column, records=missing, of=len(rows), why="each is a separate group"
-        )
-    return groups
-
-
 def _on_both_sides(keys: Iterable[Fingerprint], is_test: SplitMask) -> int:
     """Count the test records that share their key with a training record."""
     pairs = list(zip(keys, is_test, strict=True))
@@ -188,9 +182,10 @@ def _log_split(copies: Sequence[Fingerprint], is_held: SplitMask, wanted: int) -
         log.warning("another share than data.holdout is held out", records=held, wanted=wanted, of=total)
 
 
-def _suggest_grouping(rows: Sequence[Row], is_test: SplitMask, config: DataConfig) -> None:
+def _suggest_grouping(rows: Sequence[Row], is_test: SplitMask, config: DataConfig, *, has_classes: bool) -> None:
     """Warn if no groups are set, but a subject has records in both splits."""
-    if (found := likely_grouping(rows, config)) and (shared := _on_both_sides(found.groups, is_test)):
+    found = likely_grouping(rows, config, has_classes=has_classes)
+    if found and (shared := _on_both_sides(found.groups, is_test)):
         log.warning(
             f"test records of one {found.name} with training records",
             records=shared,

@@ -1,56 +1,125 @@
 """The persons who opted out. They leave after the split is made, so that nobody else changes sides."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import structlog
 
-from raflora.common.text.text_files import NoText, read_text
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.person_ids import canonical_id, has_lost_digits, padded_id, spellings_of
+from raflora.worker.readers.reading import read_lines
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.site_data.groups import groups_of
+from raflora.worker.trainer.tasks.site_data.groups import written_groups_of
+from raflora.worker.trainer.tasks.site_data.opt_out_list import KnownIds, listed_ids
 
 log = structlog.get_logger()
 
 
-def without_opt_outs(train: Sequence[Row], test: Sequence[Row], config: DataConfig) -> tuple[list[Row], list[Row], str]:
-    """Return both splits without these persons, and their count in words. Raises DataError."""
+@dataclass(frozen=True)
+class _File:
+    """The IDs of one data file."""
+
+    spellings: Mapping[str, set[str]]  # as `spellings_of` returns them
+    by_number: Mapping[str, set[str]]  # for paths, the canonical IDs that have this number after a word
+    tells_apart: bool  # whether 7 and 007 are two persons if the file has both
+
+    def persons_named(self, listed: str) -> set[str]:
+        """Return the padded IDs that an entry of the list stands for."""
+        canonical = canonical_id(listed)
+        names = {canonical} | self.by_number.get(canonical, set())
+        found = {padded for name in names for padded in self.spellings.get(name, ())}
+        return {padded_id(listed)} if self.tells_apart and padded_id(listed) in found else found
+
+
+def without_opt_outs(
+    train: Sequence[Row], test: Sequence[Row], config: DataConfig, *, has_budget: bool = False
+) -> tuple[list[Row], list[Row], str]:
+    """Return both splits without these persons, and their count in words. Raises DataError.
+
+    With a budget, no record may decide how another's ID is read, so an entry stands for all spellings of its ID.
+    """
     if config.opt_out is None:
         return list(train), list(test), ""
     if not config.has_groups:
         raise DataError("data.opt_out lists persons, so it needs data.group_column or data.group_by")
-    try:
-        lines = read_text(config.opt_out.expanduser()).splitlines()
-    except (OSError, NoText) as error:
-        raise DataError(f"data.opt_out: {config.opt_out}: {getattr(error, 'strerror', error)}") from None
-    cells = [[_key(cell) for cell in re.split("[,;\t]", line)] for line in lines]
-    header = cells[0] if cells and config.group_column and _key(config.group_column) in cells[0] else []
-    place = header.index(_key(config.group_column or "")) if header else 0
-    # An ID may hold a separator itself, so both the line and its cell count.
-    entries = list(zip(lines, cells, strict=True))[bool(header) :]
-    listed = {frozenset([_key(line), *own[place : place + 1]]) - {""} for line, own in entries if any(own)}
-    wanted = frozenset[str]().union(*listed)
-    keys = [[_key(group or "") for group in groups_of(rows, config)] for rows in (train, test)]
+    written = [written_groups_of(rows, config) for rows in (train, test)]
+    _check_ids([*train, *test], [*written[0], *written[1]])
+    sources = written if config.test is not None else [[*written[0], *written[1]]] * 2
+    files = [_file_of(ids, config, tells_apart=not has_budget) for ids in sources]
+    listed = _read_list(config, files)
+    gone = [{person for entry in listed for person in file.persons_named(entry)} for file in files]
     kept, tested = (
-        [row for row, key in zip(rows, own, strict=True) if key not in wanted]
-        for rows, own in zip((train, test), keys, strict=True)
+        [row for row, name in zip(rows, ids, strict=True) if padded_id(name or "") not in persons]
+        for rows, ids, persons in zip((train, test), written, gone, strict=True)
     )
     if train and not kept:
         raise DataError(f"data.opt_out: {config.opt_out} lists everybody in the training split")
-    found = wanted.intersection([*keys[0], *keys[1]])
+    unknown = sum(not any(file.persons_named(entry) for file in files) for entry in listed)
+    _check_matches(config, num_listed=len(listed), num_unknown=unknown)
+    _warn_of_other_spellings(files, gone)
+    in_train = {canonical_id(person) for person in gone[0]}
+    num_persons = len(gone[0]) + sum(canonical_id(person) not in in_train for person in gone[1])
     num_records = len(train) + len(test) - len(kept) - len(tested)
-    unknown = sum(found.isdisjoint(forms) for forms in listed)
-    if unknown:
-        log.warning("opt-outs without a record", lines=unknown, of=len(listed), why="check how the IDs are written")
-    return (
-        kept,
-        tested,
-        f"persons who opted out: {len(found)}, with {num_records} records; listed but not found: {unknown}",
+    counted = f"persons who opted out: {num_persons}, with {num_records} records; listed but not found: {unknown}"
+    return kept, tested, counted
+
+
+def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:
+    for row, name in zip(rows, written, strict=True):
+        if name and has_lost_digits(name):
+            raise DataError(
+                f"{row.where}: a spreadsheet has rounded this record's ID, so data.opt_out cannot be applied; export "
+                "the data again with the IDs as text"
+            )
+
+
+def _file_of(written: Sequence[str | None], config: DataConfig, *, tells_apart: bool) -> _File:
+    spellings = spellings_of(written)
+    by_number: dict[str, set[str]] = {}
+    for name in spellings if config.group_column is None and config.group_by == "path" else ():
+        if number := re.fullmatch(r"\D+([0-9]+)", name):
+            by_number.setdefault(canonical_id(number[1]), set()).add(name)
+    return _File(spellings, by_number, tells_apart)
+
+
+def _read_list(config: DataConfig, files: Sequence[_File]) -> set[str]:
+    assert config.opt_out is not None  # noqa: S101
+    known = KnownIds(
+        column=config.group_column or "",
+        has=lambda cell: bool(cell) and any(file.persons_named(cell) for file in files),
+        have_digits=all(re.search("[0-9]", name) for file in files for name in file.spellings),
     )
+    try:
+        lines = read_lines(config.opt_out.expanduser(), [known.column or "patient_id"])
+        listed = listed_ids(lines, known)
+    except DataError as error:
+        raise DataError(f"data.opt_out: {error}") from None
+    if num_empty := listed.count(""):
+        if num_empty == len(listed):
+            raise DataError(f"data.opt_out: {config.opt_out}: the column of IDs is empty in all {num_empty} lines")
+        log.warning("opt-outs without an ID", lines=num_empty, of=len(listed), why="nobody is left out for them")
+    return set(map(padded_id, filter(None, listed)))
 
 
-def _key(name: str) -> str:
-    """Return an ID as it is compared. A spreadsheet may have quoted it or dropped its leading zeros."""
-    plain = normalize_name(name.strip().strip('"'))
-    return plain.lstrip("0") or plain[:1] if plain.isdigit() else plain
+def _check_matches(config: DataConfig, *, num_listed: int, num_unknown: int) -> None:
+    if num_listed and num_unknown == num_listed and not config.opt_out_may_match_nobody:
+        raise DataError(
+            f"data.opt_out: none of the {num_listed:,} IDs in {config.opt_out} is in the data; check that the list has "
+            f"the same kind of ID as {config.group_column or 'the records'}. If it rightly matches nobody, as a "
+            "national register may, confirm that with data.opt_out_may_match_nobody = true"
+        )
+    if num_unknown:
+        log.warning("opt-outs without a record", lines=num_unknown, of=num_listed, why="check how the IDs are written")
+
+
+def _warn_of_other_spellings(files: Sequence[_File], gone: Sequence[set[str]]) -> None:
+    staying = {
+        other
+        for file, persons in zip(files, gone, strict=True)
+        for person in persons
+        for other in file.spellings[canonical_id(person)] - persons
+    }
+    if staying:
+        why = "the data has both, so they count as other persons; if they are not, list both spellings"
+        log.warning("IDs that differ from an opt-out only in leading zeros stay in", ids=len(staying), why=why)

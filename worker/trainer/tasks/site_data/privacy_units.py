@@ -1,4 +1,4 @@
-"""Privacy units: which examples belong to one record or person, and a split that keeps them apart."""
+"""Privacy units: which examples belong to one record or person, and how 0.5.0 split a private site's records."""
 
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Sequence
@@ -9,7 +9,7 @@ import structlog
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.site_data.groups import groups_of
+from raflora.worker.trainer.tasks.site_data.groups import persons_of, written_groups_of
 
 log = structlog.get_logger()
 
@@ -32,13 +32,13 @@ class Units:
 
 def units_of(rows: Sequence[Row], sources: Sequence[int], config: DataConfig) -> Units:
     """Return the owners of the examples that were prepared from these records."""
-    return Units(sources, groups_of(rows, config) if config.has_groups else (), [row.where for row in rows])
+    return Units(sources, persons_of(rows, config) if config.has_groups else (), [row.where for row in rows])
 
 
 def split_independently(
     rows: Sequence[Row], test: Sequence[Row], config: DataConfig, columns: Collection[str]
 ) -> tuple[list[Row], list[Row]]:
-    """Return the training and test splits, such that no unit is in both and none affects another's. Raises DataError.
+    """Return the splits of a site that joined a private federation with 0.5.0. Raises DataError.
 
     A hash of the group, or else of the record's content, holds it out. No seed enters, so the split is the same in
     every federation. From a test file, the records and groups that are trained on are left out.
@@ -47,7 +47,7 @@ def split_independently(
         raise DataError(
             "data.max_examples: in a sample, one record displaces another, which no noise covers; remove it"
         )
-    groups = groups_of(rows, config)
+    groups = written_groups_of(rows, config)
     names = sorted(columns)
 
     def key_of(row: Row, group: str | None) -> bytes:
@@ -56,14 +56,12 @@ def split_independently(
     if config.test is not None:
         # Two files of the same name in different folders are different records.
         trained = {(group or row.folder, key_of(row, group)) for row, group in zip(rows, groups, strict=True)}
-        pairs = zip(test, groups_of(test, config), strict=True)
+        pairs = zip(test, written_groups_of(test, config), strict=True)
         kept = [row for row, group in pairs if (group or row.folder, key_of(row, group)) not in trained]
         if len(kept) < len(test):
             why = "they or their groups are in the training data, and would spend the privacy budget twice"
             log.warning("test records left out", left_out=len(test) - len(kept), of=len(test), why=why)
         return list(rows), kept
-    if config.has_groups and None in groups:
-        log.warning("records without a group", records=groups.count(None), of=len(rows), why="each is a separate group")
     splits: tuple[list[Row], list[Row]] = [], []
     for row, group in zip(rows, groups, strict=True):
         splits[int.from_bytes(blake2b(key_of(row, group), digest_size=8).digest()) < config.holdout * 2**64].append(row)

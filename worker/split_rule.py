@@ -1,0 +1,64 @@
+"""How a site chooses its test split, as stored in its state folder. The rule is fixed once a record has been used."""
+
+import secrets
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+
+from pydantic import TypeAdapter, ValidationError
+
+from raflora.common.system.durable import write_durably
+from raflora.worker import egress
+from raflora.worker.readers.rows import DataError
+
+FILE = "split.json"
+USED_FILE = "used-records.bin"  # trainer/tasks/site_data/used_records.py
+
+
+class SplitMethod(StrEnum):
+    """What decides a record's side."""
+
+    STABLE = "stable"  # its person, or else its input
+    LEGACY = "legacy"  # what did in 0.5.0: its row number, or in a private federation its cells as they are stored
+
+
+@dataclass(frozen=True)
+class SplitRule:
+    """The rule of one site."""
+
+    method: SplitMethod = SplitMethod.STABLE
+    min_holdout: float = 0.0  # holds out one person or record at a site so small that `data.holdout` would hit none
+    with_answers: bool = False  # a text's input includes its answer, so that one instruction may serve many records
+    task: str = ""  # which decides what a record's input is
+    data_digest: str = ""  # of both sides of a legacy split, which holds only for the data that it was made of
+    changed_digest: str = ""  # the same for the data that was loaded last, if that is other data
+    key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)  # of the used records' digests
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether the site joined before its split could follow the person."""
+        return self.method is SplitMethod.LEGACY
+
+
+_RULE = TypeAdapter(SplitRule)
+
+
+def read_rule(state_dir: Path) -> SplitRule:
+    """Return the stored rule, or else the rule that this site starts with. Raises DataError if it is lost."""
+    try:
+        return _RULE.validate_json((state_dir / FILE).read_bytes())
+    except FileNotFoundError:
+        if not (state_dir / USED_FILE).exists():
+            has_joined = any(entry["kind"] != egress.OPT_OUT for entry in egress.read_entries(state_dir)[0])
+            return SplitRule(SplitMethod.LEGACY if has_joined else SplitMethod.STABLE)
+    except (OSError, ValidationError):
+        pass
+    raise DataError(
+        f"{state_dir / FILE} is missing or damaged, so the training and test records cannot be told apart; restore it "
+        "from a backup"
+    )
+
+
+def write_rule(state_dir: Path, rule: SplitRule) -> None:
+    """Store the rule durably."""
+    write_durably(state_dir / FILE, _RULE.dump_json(rule, indent=1), mode=0o600)

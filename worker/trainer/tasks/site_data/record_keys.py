@@ -1,0 +1,123 @@
+"""What identifies a record in any file format and under any label settings: its person and its normalized input."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import blake2b
+from typing import Any
+
+import numpy as np
+
+from raflora.common.tasks import Input, Target
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
+from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, ENTITIES, Table
+from raflora.worker.trainer.tasks.language.conversations import (
+    Conversation,
+    Instruction,
+    PlainText,
+    format_of,
+    read_record,
+)
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.site_data.groups import persons_of
+from raflora.worker.trainer.tasks.site_data.hold_out import text_fingerprint
+
+
+@dataclass(frozen=True, slots=True)
+class KeyedRow:
+    """A record and what identifies it."""
+
+    row: Row
+    person: str | None  # the canonical ID
+    given: bytes  # a digest of the model's input
+    answer: bytes = b""  # a digest of the text that the model learns to write
+
+    def content(self, *, with_answers: bool) -> bytes:
+        """Return what identifies the record without its person."""
+        return self.given + self.answer if with_answers else self.given
+
+
+def keyed_rows(table: Table) -> list[KeyedRow]:
+    """Return the records with their keys. What an unusable record lacks is reported when it is prepared."""
+    plain = table.config.model_copy(update={"chat": False, "prompt_template": "{prompt}"})
+    found = []
+    for row, person in zip(table.rows, persons_of(table.rows, table.config), strict=True):
+        digests = (b"", b"")
+        with suppress(DataError):
+            digests = _digests(row, table.task or _likely_task(row, plain), plain)
+        found.append(KeyedRow(row, person, *digests))
+    return found
+
+
+def _likely_task(row: Row, config: DataConfig) -> str:
+    """Return a task that reads this record, for a caller that names none."""
+    tasks = {
+        config.image_column: "image-classification",
+        config.audio_column: "speech-to-text",
+        config.feature_column: "feature-classification",
+        config.messages_column: CAUSAL_LM,
+        config.chosen_column: "dpo",
+        config.prompt_column: "seq2seq",
+    }
+    return next((task for column, task in tasks.items() if column in row.values), ENTITIES)
+
+
+def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, bytes]:
+    """Return the digests of a record's input and of its answer."""
+    spec = Table(task, (), (), config).spec
+    if task == CAUSAL_LM:
+        return _text_digests(row, config)
+    if spec.input is Input.TEXT:
+        has_words = task == ENTITIES and not is_null(row.values.get(config.tokens_column))
+        return _digest_of(row, config.tokens_column if has_words else config.text_column, config.text_pair_column), b""
+    if spec.input is not Input.PROMPT:
+        return _media_digest(row, spec.input, getattr(config, spec.input.value)), b""
+    is_pair = spec.target is Target.PREFERENCE
+    answer = _digest_of(row, *((config.chosen_column, config.rejected_column) if is_pair else [config.response_column]))
+    if is_null(row.values.get(config.prompt_column)):  # each answer is a whole conversation
+        return answer, b""
+    return _digest_of(row, config.prompt_column, config.context_column), answer
+
+
+def _text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes]:
+    match read_record(row, config, format_of(row, config)):
+        case Instruction(prompt, response):
+            return text_fingerprint(prompt), text_fingerprint(response)
+        case PlainText(text):
+            return text_fingerprint(text), b""
+        case Conversation(messages):
+            asked = [turn.content for turn in messages if turn.role != ASSISTANT]
+            answered = [turn.content for turn in messages if turn.role == ASSISTANT]
+            return text_fingerprint(*asked), text_fingerprint(*answered)
+
+
+def _media_digest(row: Row, kind: Input, column: str) -> bytes:
+    if kind is Input.IMAGE:
+        from raflora.worker.trainer.tasks.images.reading import image_fingerprint  # noqa: PLC0415 # needs Pillow
+
+        return image_fingerprint(row[column], row.where, row.file)
+    if kind is Input.AUDIO:
+        from raflora.worker.trainer.tasks.audio import audio_fingerprint  # noqa: PLC0415 # needs the speech extra
+
+        return audio_fingerprint(row, column)
+    with suppress(TypeError, ValueError, OverflowError), np.errstate(over="ignore"):
+        return blake2b(np.asarray(parse_literal(row[column]), np.float32).tobytes(), digest_size=16).digest()
+    return b""
+
+
+def _digest_of(row: Row, *columns: str | None) -> bytes:
+    return text_fingerprint(" ".join(text for name in filter(None, columns) for text in _texts(row.values.get(name))))
+
+
+def _texts(cell: Any) -> Iterator[str]:
+    """Yield the texts in a cell. A list or an object may be stored as such, or as its JSON."""
+    if isinstance(cell, str) and cell.lstrip().startswith(("[", "{")):
+        cell = parse_literal(cell.strip())
+    if isinstance(cell, Mapping):
+        cell = [cell[key] for key in sorted(cell, key=str)]
+    if isinstance(cell, Sequence) and not isinstance(cell, str | bytes):
+        for part in cell:
+            yield from _texts(part)
+    elif not is_null(cell, may_lack=True):
+        yield str(cell)
