@@ -50,7 +50,7 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
 @pytest.mark.parametrize(
     ("name", "target", "fault"),
     [
-        ("DP classifier", "dp.training.clip_factors", lambda norms, _: torch.ones_like(norms)),
+        ("DP classifier", "dp.clipped_gradients.clip_factors", lambda norms, _: torch.ones_like(norms)),
         ("DP noise", "dp.dp_sgd.normal", lambda count, _: torch.zeros(count).double().numpy()),
         ("Muon", "optim.muon._ITERATIONS", 2),
         ("drift correction", "optim.trainer_setup.core_drifts", lambda _: []),

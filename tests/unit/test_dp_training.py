@@ -242,11 +242,10 @@ def test_a_trained_layer_that_is_not_linear_is_refused_by_name(tmp_path: Path) -
         site.trained(NO_NOISE)
 
 
-def test_a_model_that_mixes_the_examples_of_a_batch_is_refused(tmp_path: Path) -> None:
+def test_a_model_that_mixes_the_examples_of_a_batch_trains_on_single_examples(tmp_path: Path) -> None:
     site = images(tmp_path)
-    site.model.base.vit.layernorm.register_forward_hook(lambda _, __, output: output - output.mean(dim=0))
-    with pytest.raises(NotPrivate, match="the examples of a batch change each other's gradients"):
-        site.trained(NO_NOISE)
+    site.model.base.vit.layernorm.register_forward_hook(lambda _, __, output: output + output.mean(dim=0))
+    assert difference(site.trained(NO_NOISE), site.trained(NO_NOISE, memory_batch=1)) == 0
 
 
 def test_batch_normalization_is_refused_by_name(tmp_path: Path) -> None:

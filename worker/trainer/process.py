@@ -16,6 +16,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -196,7 +197,6 @@ class _Trainer:
     def _load(self, request: Load) -> Loaded:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
-        from raflora.worker.trainer.dp.dp_sgd import check_quantization  # noqa: PLC0415
         from raflora.worker.trainer.legacy_labels import prepare_data  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.model.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
@@ -214,8 +214,8 @@ class _Trainer:
             lora_rank=request.order.lora_rank,
             device=config.model.device,
         )
-        if is_private:
-            check_quantization(model.live)  # before the agent records a training in the privacy ledger
+        if is_private:  # before the agent records anything in the privacy ledger
+            config = _tried_for_privacy(config, model, request.order)
         launched.log_ignored_options(asked, model, self._group)
         model.folder = with_chat_template(model.folder, request.order.chat_template, config.state_dir / "tokenizer")
         config = with_chat_default(config, request.order, model.folder)
@@ -476,6 +476,20 @@ class _Trainer:
         if self._session is None:
             raise InvalidRequest(f"trainer: {type(request).__name__} before Load")
         return self._session
+
+
+def _tried_for_privacy(config: WorkerConfig, model: "AdaptedModel", order: ModelOrder) -> WorkerConfig:
+    """Try the model on synthetic inputs, and return the settings that it allows. Raises NotPrivate or OutOfMemory."""
+    from raflora.worker.trainer.dp.trial import needs_single_examples  # noqa: PLC0415
+    from raflora.worker.trainer.model.frozen_head import head_frozen  # noqa: PLC0415
+
+    with head_frozen(model) if order.has_noised_sums else nullcontext():
+        is_single = load_within_memory(
+            lambda: needs_single_examples(model, config.data), lora_rank=order.lora_rank, device=config.model.device
+        )
+    # The cache of the frozen layers is filled in batches.
+    keeps_frozen = config.model.keep_frozen and not is_single
+    return config.model_copy(update={"model": config.model.model_copy(update={"keep_frozen": keeps_frozen})})
 
 
 def _digest_cache(config: WorkerConfig) -> Path | None:

@@ -115,15 +115,19 @@ class ExampleGradients:
         return found
 
     def note(self, layer: nn.Linear, inputs: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Record a layer's inputs [examples, ..., in] and output gradient [examples, ..., out]. Raises NotPrivate."""
-        if inputs.ndim < 2 or len(inputs) != self._num_examples:
+        """Record a layer's inputs [examples, ..., in] and output gradient [examples, ..., out]. Raises NotPrivate.
+
+        A single example may have any shape, such as windows, flattened tokens, or the tokens that an expert gets.
+        """
+        count = self._num_examples
+        if count > 1 and (inputs.ndim < 2 or len(inputs) != count):
             raise NotPrivate(
                 f"policy.privacy: {self._name_of(layer)} gets examples mixed with each other ({tuple(inputs.shape)} "
-                f"for {self._num_examples} examples), so one example's influence cannot be bounded; do not train it"
+                f"for {count} examples), so one example's influence cannot be bounded; do not train it"
             )
         # A two-dimensional input counts as one position per example.
-        into = inputs.detach().reshape(len(inputs), -1, inputs.shape[-1]).float()
-        back = gradient.detach().reshape(len(gradient), -1, gradient.shape[-1]).float()
+        into = inputs.detach().reshape(count, -1, inputs.shape[-1]).float()
+        back = gradient.detach().reshape(count, -1, gradient.shape[-1]).float()
         if layer.weight.requires_grad:
             self._add(layer.weight, ExampleGradient(back, into, layer.weight.shape))
         if layer.bias is not None and layer.bias.requires_grad:

@@ -6,12 +6,10 @@ No unit moves a sum by more than 1. The agent adds the noise.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
 import numpy as np
-import structlog
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.core_matrix import name_of_core
@@ -21,9 +19,10 @@ from raflora.common.privacy.queries import MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, S
 from raflora.common.privacy.scores import num_rows
 from raflora.common.reports.quantities import NOISED_COUNTS, QUANTITIES, Quantity
 from raflora.common.tasks import Target, task_spec
-from raflora.worker.trainer.dp.dp_sgd import check_model, check_quantization
-from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
-from raflora.worker.trainer.dp.training import LEAST_TRIED, ClippedGradients
+from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
+from raflora.worker.trainer.dp.dp_sgd import check_model
+from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
+from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.measuring.example_values import EXAMPLE_VALUES, logits_and_labels
 from raflora.worker.trainer.measuring.head_statistics import features_as_logits
 from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -38,8 +37,6 @@ SUM_BATCH = 32  # examples at a time, unless a site says otherwise
 Result = TypeVar("Result")
 _ByUnit = Callable[..., Iterator[Iterator[Any]]]
 
-log = structlog.get_logger()
-
 
 @dataclass(frozen=True)
 class Summed:
@@ -53,23 +50,22 @@ class Summed:
 
 def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_size: int, report: Report) -> Numbers:
     """Return the sum under the loaded adapter. Raises NotPrivate or InvalidRequest."""
+    with head_frozen(model):
+        at_once = 1 if needs_single_examples(model) else batch_size
     units = summed.units
     if model.base.main_input_name == "input_ids":  # less padding
         units = sorted(units, key=lambda unit: len(summed.examples[unit[0]]["input_ids"]))
     order = [number for unit in units for number in unit]
 
-    def by_unit(
-        compute: Callable[[list[Example]], Sequence[Result]], batch_size: int = batch_size
-    ) -> Iterator[Iterator[Result]]:
+    def by_unit(compute: Callable[[list[Example]], Sequence[Result]]) -> Iterator[Iterator[Result]]:
         def results() -> Iterator[Result]:
-            for step, start in enumerate(starts := range(0, len(order), batch_size), start=1):
+            for step, start in enumerate(starts := range(0, len(order), at_once), start=1):
                 report(step, len(starts), 0.0)
-                yield from compute([summed.examples[number] for number in order[start : start + batch_size]])
+                yield from compute([summed.examples[number] for number in order[start : start + at_once]])
 
         found = results()
         return (islice(found, len(unit)) for unit in units)
 
-    check_quantization(model.live)
     if request.query is Query.GRADIENTS:
         return _gradients(model, summed, by_unit)
     with evaluation_mode(model.live):
@@ -90,12 +86,7 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
     check_model(model.live)
     total = np.zeros(gradient_size(model.spec, model.rank))
     with head_frozen(model), example_gradients(model.live) as collected:
-        work = ClippedGradients(model, summed.collator, collected, LEAST_TRIED)
-        try:
-            work.try_out([summed.examples[unit[0]] for unit in summed.units[:LEAST_TRIED]])
-        except NotPrivate:  # a refusal would tell the coordinator something about these records
-            log.warning("gradients are computed one example at a time", why="in a batch, they affect each other")
-            by_unit = partial(by_unit, batch_size=1)
+        work = ClippedGradients(model, summed.collator, collected, at_once=1)  # `by_unit` makes the batches
         for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().numpy()):
             own = np.zeros(len(total) - 1)
             count = 0
