@@ -2,7 +2,7 @@
 
 import secrets
 from dataclasses import dataclass, field
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
@@ -20,6 +20,14 @@ class SplitMethod(StrEnum):
 
     STABLE = "stable"  # its person, or else its input
     LEGACY = "legacy"  # what did in 0.5.0: its row number, or in a private federation its cells as they are stored
+
+
+class Use(IntEnum):
+    """What a record was used for."""
+
+    TRAINED = 0  # the global adapter
+    PERSONALIZED = 1  # an adapter that stays at the site
+    TESTED = 2  # noised test counts, which have a privacy budget of their own
 
 
 @dataclass(frozen=True)

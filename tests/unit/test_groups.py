@@ -33,10 +33,21 @@ def test_an_id_column_is_found_whatever_separates_its_words(name):
 
 
 def test_categories_classes_and_unique_ids_are_no_groups():
-    assert found_in(subject=lambda n: "abcdefghij"[n // 4], group=lambda n: n % 3, patient_id=lambda n: n) is None
+    assert found_in(subject=lambda n: "abcdefghij"[n // 4], group=lambda n: n % 3, speaker=lambda n: n) is None
     assert found_in(label=lambda n: n // 4, speaker=lambda n: f"s{n // 4}") is None
     assert found_in(image=lambda n: f"train/class{n // 4}/{n}.png") is None
     assert found_in(image=lambda n: f"images_00{n // 4}/201{n // 4}/{n}.png") is None
+
+
+def test_patients_rank_above_authors_visits_and_slides():
+    others = {name: lambda n: f"x{n // 4}" for name in ("author_id", "visit_id", "slide_id")}
+    assert found_in(**others, participant=lambda n: n) == ("participant", 40), "even with one record each"
+    assert found_in(**others, image=lambda n: f"patient{n // 2}/{n}.png") == ("path", 20)
+
+
+def test_patients_with_one_target_each_are_groups_unless_they_are_the_classes():
+    rows = [Row("", Path(), {"label": 20.5 + n // 4, "patient_id": n // 4}) for n in range(40)]
+    assert likely_grouping(rows, DataConfig(), has_classes=False).value == "patient_id"
 
 
 @pytest.mark.parametrize(

@@ -13,13 +13,16 @@ from transformers import AutoModelForCausalLM, AutoModelForImageClassification, 
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
+from raflora.worker.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
 from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
+from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.tasks.task import Preparation
 
 Rows = Sequence[Mapping[str, Any]]
 Load = Callable[..., LocalData]
+LEGACY = SiteHistory(SplitRule(SplitMethod.LEGACY))  # test_stable_split.py has the split of all other sites
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +39,7 @@ def load(tmp_path: Path, texts: Preparation) -> Load:
         for name, records in files.items():
             (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, records)))
             config[name] = str(tmp_path / f"{name}.jsonl")
-        return load_data(DataConfig(**config), preparation, seed=0, offline=True)
+        return load_data(DataConfig(**config), preparation, seed=0, offline=True, history=LEGACY)
 
     return loaded
 

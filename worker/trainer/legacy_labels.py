@@ -16,6 +16,8 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
+from raflora.worker.trainer.tasks.site_records import SiteRecords, history_of, open_records
+from raflora.worker.trainer_protocol import ModelOrder
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -24,6 +26,15 @@ if TYPE_CHECKING:
 Read = TypeVar("Read")
 
 log = structlog.get_logger()
+
+
+def load_site_data(
+    config: WorkerConfig, model: "AdaptedModel", order: ModelOrder, *, is_first: bool
+) -> "tuple[Preparation, LocalData, SiteRecords]":
+    """Load the data under the site's rule of the split, which the first process of a group stores. Raises DataError."""
+    history, is_independent = history_of(config, order)
+    preparation, data = prepare_data(config, model, order.seed, is_independent=is_independent, history=history)
+    return preparation, data, open_records(config, order, data, may_write=is_first)
 
 
 def prepare_data(

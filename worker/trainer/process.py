@@ -37,6 +37,7 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.leakage_scores import MEASUREMENTS
 from raflora.worker.peft_format import with_chat_template
+from raflora.worker.split_rule import Use
 from raflora.worker.trainer.hub_code import refuse_hub_code
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 from raflora.worker.trainer.model.task_files import locate_reference, read_drift, read_remainder, read_slice
@@ -73,6 +74,7 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.dry_run import DryRunSetup
     from raflora.worker.trainer.model.adapter import AdaptedModel
     from raflora.worker.trainer.tasks.data import LocalData
+    from raflora.worker.trainer.tasks.site_records import SiteRecords
     from raflora.worker.trainer.tasks.task import Preparation
     from raflora.worker.trainer.training import WorkOutcome
 
@@ -91,6 +93,7 @@ class _Session:
     model: "AdaptedModel"
     preparation: "Preparation"
     data: "LocalData"
+    records: "SiteRecords"
     seed: int  # the federation's seed
     training: MicroBatch
     evaluating: MicroBatch
@@ -189,6 +192,11 @@ class _Trainer:
     def _size(self) -> int:
         return 1 if self._group is None else self._group.size
 
+    @property
+    def _is_first(self) -> bool:
+        """Whether this process writes the files."""
+        return self._group is None or self._group.is_first
+
     def _synchronized(self, work: Callable[[Given], Result]) -> Callable[[Given], Result]:
         """Wrap `work` so that, in a process group, a failure in one process fails it in all of them."""
         group = self._group
@@ -197,7 +205,7 @@ class _Trainer:
     def _load(self, request: Load) -> Loaded:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
-        from raflora.worker.trainer.legacy_labels import prepare_data  # noqa: PLC0415
+        from raflora.worker.trainer.legacy_labels import load_site_data  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.model.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
 
@@ -219,9 +227,7 @@ class _Trainer:
         launched.log_ignored_options(asked, model, self._group)
         model.folder = with_chat_template(model.folder, request.order.chat_template, config.state_dir / "tokenizer")
         config = with_chat_default(config, request.order, model.folder)
-        preparation, data = prepare_data(
-            config, model, request.order.seed, is_independent=is_private and request.order.has_noised_sums
-        )
+        preparation, data, records = load_site_data(config, model, request.order, is_first=self._is_first)
         preprocessing = data.preprocessing
         if config.model.keep_frozen:
             from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415
@@ -229,7 +235,7 @@ class _Trainer:
             preparation, data = keep_frozen(model, preparation, data, self._size)
         limits = MicroBatch(config.batch_size), MicroBatch()
         self._session = _Session(
-            config, model, preparation, data, request.order.seed, *limits, request.order.has_reference
+            config, model, preparation, data, records, request.order.seed, *limits, request.order.has_reference
         )
         # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
@@ -247,6 +253,8 @@ class _Trainer:
             summary=data.summary,
             preprocessing=preprocessing,
             opt_outs=data.opt_outs,
+            num_records=data.count_units(per_person=False),
+            num_groups=data.count_units(per_person=True),
         )
 
     def _preview(self, request: Preview) -> Previewed:
@@ -258,7 +266,7 @@ class _Trainer:
             if template := request.order.chat_template:
                 folder = with_chat_template(resolve_folder(config.model), template, Path(scratch))
                 config = config.model_copy(update={"model": config.model.model_copy(update={"path": str(folder)})})
-            return Previewed(preview_data(config, request.order))
+            return preview_data(config, request.order)
 
     def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:
         """Release the loaded model and data, and apply these settings."""
@@ -298,6 +306,7 @@ class _Trainer:
         if session.config.evaluator:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
         train = training_for(request.privacy, session.data)
+        session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
         options: dict[str, object] = {"decays": True} if request.decays else {}
         if request.privacy is None:
@@ -331,7 +340,7 @@ class _Trainer:
         adapter = read_update(session.model, extra_core_rank=request.extra_core_rank)
         content = codec.encode(adapter, codec.WireDtype(request.wire_dtype))
         reach("result.writing")
-        if self._group is None or self._group.is_first:
+        if self._is_first:
             given = read_slice(request, session.model.spec)
             warn_if_unchanged(given, adapter, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
             Path(request.update_path).write_bytes(content)
@@ -386,6 +395,7 @@ class _Trainer:
         layer = output_layer_for(model.spec, model.task.name, len(model.labels))
         if layer is None or session.config.evaluator:
             raise InvalidRequest("trainer: Collect, but this worker has no output layer or no training data")
+        session.records.note(Use.TRAINED, 0)
         progress = Progress(self._say, "collecting statistics", self._stopping, model.device)
 
         def at_once(micro_batch: int) -> HeadStatistics:
@@ -421,6 +431,9 @@ class _Trainer:
         device = session.model.device
         whitening = path.with_suffix(".whitening").read_bytes()
         examples, units = (data.test, data.test_units) if query is Query.TEST else (data.train, data.train_units)
+        is_test = query is Query.TEST
+        if not is_test or session.config.policy.privacy is not None:
+            session.records.note(Use.TESTED if is_test else Use.TRAINED, request.given.round)
         by_unit = units.of(len(examples), per_person=request.per_person)
         summed = Summed(examples, by_unit, session.preparation.collator, request.given.quantities)
         progress = Progress(self._say, f"summing {query}", self._stopping, device)
@@ -435,19 +448,20 @@ class _Trainer:
 
     def _leakage(self, request: Collect) -> Collected:
         from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
-        from raflora.worker.trainer.measuring.leakage import measure_leakage  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.leakage import measure_leakage, with_members  # noqa: PLC0415
 
         session = self._load_slice(request.given)
         model = session.model
         collator = session.preparation.collator
+        data = with_members(session.data, session.records.members(request.given.round))
         progress = Progress(self._say, "testing for leakage", self._stopping, model.device)
         found, _ = session.evaluating.fit(
-            self._synchronized(lambda batch: measure_leakage(model, session.data, collator, batch, progress)),
+            self._synchronized(lambda batch: measure_leakage(model, data, collator, batch, progress)),
             batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
             doing="testing for leakage",
             device=str(model.device),
         )
-        if self._group is None or self._group.is_first:
+        if self._is_first:
             write_durably(Path(request.statistics_path), MEASUREMENTS.dump_json(found), mode=0o600)
         return Collected()
 

@@ -1,6 +1,5 @@
 """Digests of a site's data files, which decide whether stored personalization results still apply."""
 
-import hashlib
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,9 +8,9 @@ from raflora.common.system.durable import write_durably
 from raflora.common.system.file_stamp import FileStamp, file_stamp_of
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import split_sheet
+from raflora.worker.readers.source_digest import DIGEST_LENGTH, content_digest
 
 _FILE = "trained-on"  # in the work folder: the digest of the data on which its adapters were trained
-_LENGTH = 16
 
 
 @dataclass(frozen=True)
@@ -28,7 +27,7 @@ def digests_of(data: DataConfig) -> DataDigests:
     train = content_digest(data.train)
     test = content_digest(data.test)
     # A Hub dataset has no digest, but its opt-outs do.
-    return DataDigests(train.ljust(_LENGTH, "-") + opt_outs if opt_outs else train, test and test + opt_outs)
+    return DataDigests(train.ljust(DIGEST_LENGTH, "-") + opt_outs if opt_outs else train, test and test + opt_outs)
 
 
 def opt_out_stamp(data: DataConfig) -> FileStamp:
@@ -38,7 +37,7 @@ def opt_out_stamp(data: DataConfig) -> FileStamp:
 
 def has_other_opt_outs(earlier: str, later: str) -> bool:
     """Return whether two digests, of which the later one is known, were taken with different lists of opt-outs."""
-    return bool(later) and earlier[_LENGTH:] != later[_LENGTH:]
+    return bool(later) and earlier[DIGEST_LENGTH:] != later[DIGEST_LENGTH:]
 
 
 def differs(one: str, other: str) -> bool:
@@ -55,19 +54,3 @@ def discard_stale_runs(work: Path, train_digest: str) -> None:
             shutil.rmtree(folder)
     if train_digest not in ("", stored):
         write_durably(marker, train_digest.encode())
-
-
-def content_digest(source: str | None) -> str:
-    """Return the digest of a file or a folder, or "" for anything else."""
-    if not source:
-        return ""
-    path, sheet = split_sheet(Path(source).expanduser())
-    total = hashlib.sha256(sheet.encode())
-    try:
-        for each in sorted(filter(Path.is_file, path.rglob("*"))) if path.is_dir() else [path]:
-            total.update(bytes(each.relative_to(path)))  # in a folder of images, the path holds the label
-            with each.open("rb") as file:
-                total.update(hashlib.file_digest(file, "sha256").digest())
-    except OSError:  # a Hub dataset, or a file whose absence the trainer reports
-        return ""
-    return total.hexdigest()[:_LENGTH]

@@ -14,7 +14,6 @@ import structlog
 from raflora.common.privacy.noise import DEFAULT_DELTA, with_noise
 from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
-from raflora.worker.agent.personalization.data_digest import content_digest
 from raflora.worker.agent.privacy.budget import sum_noise
 from raflora.worker.agent.privacy.ledger import (
     COUNT,
@@ -29,6 +28,7 @@ from raflora.worker.agent.privacy.ledger import (
 )
 from raflora.worker.agent.privacy.spending import split_digest
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.trainer_protocol import Loaded
 
 CLAIMS_BUDGET = "; claims a privacy budget"  # these two mark a join in the egress log, so they must not change

@@ -4,9 +4,9 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.preprocessing import with_chat_default
 from raflora.worker.trainer.model.shapes import _on_meta
-from raflora.worker.trainer.site_records import history_of
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.tasks.site_records import history_of
 from raflora.worker.trainer_protocol import ModelOrder, Previewed
 
 

@@ -58,7 +58,7 @@ def split_records(
         rule = rule if used else stable_split.first_rule(rule, sides[0], config, has_budget=has_budget)
         if is_held_out:
             sides = stable_split.hold_out(sides[0], config, rule)
-            stable_split.check_sides(sides, config, rule)
+            stable_split.check_sides(sides, config)
         elif has_budget or history.state_dir is not None:
             sides = stable_split.without_overlap(sides, rule, has_budget=has_budget)
     digest = _digest_of(sides)

@@ -15,9 +15,9 @@ import structlog
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import SplitRule
+from raflora.worker.split_rule import SplitRule, Use
 from raflora.worker.trainer.tasks.site_data.record_keys import KeyedRow
-from raflora.worker.trainer.tasks.site_data.used_records import Use, UsedRecords
+from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
 
 Sides: TypeAlias = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
 
@@ -51,17 +51,21 @@ def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -
     return sides
 
 
-def check_sides(sides: Sides, config: DataConfig, rule: SplitRule) -> None:
+def check_sides(sides: Sides, config: DataConfig) -> None:
     """Raise DataError if the training file cannot be split."""
     train, test = sides
     records = [*train, *test]
-    if len({_place(one, rule) for one in records}) == 1 and records[0].given:
+    if len(records) == 1:
+        raise DataError(
+            f"{config.train}: 1 record(s) are too few to hold out {config.holdout:.0%} for evaluation; provide more "
+            "data or a test file"
+        )
+    if records[0].person and len({one.person for one in records}) == 1:
         by = f"data.group_column {config.group_column!r}" if config.group_column else "data.group_by"
-        same = f"{by} has the same group" if records[0].person else "the model's input is the same"
-        found = f"{same} for all {len(records)} records, so none can be held out"
-        if len(records) == 1:
-            found = f"1 record(s) are too few to hold out {config.holdout:.0%} for evaluation"
-        raise DataError(f"{config.train}: {found}; provide more data, or set data.test to a test file")
+        raise DataError(
+            f"{config.train}: {by} has the same group for all {len(records)} records, so none can be held out; set "
+            "data.test to a test file"
+        )
     if not train:
         raise DataError(f"{config.train}: all {len(records)} records were held out; add records, or set data.test")
 

@@ -5,25 +5,16 @@ The file is a line that names its format, and then one entry per digest and use.
 
 import struct
 from collections.abc import Iterable
-from enum import IntEnum
 from hashlib import blake2b
 from pathlib import Path
 
 from raflora.common.system.durable import write_durably
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import USED_FILE, SplitRule
+from raflora.worker.split_rule import USED_FILE, SplitRule, Use
 from raflora.worker.trainer.tasks.site_data.record_keys import KeyedRow
 
 _HEADER = b"raflora used records 1\n"
 _ENTRY = struct.Struct("<16sBI")  # the digest, the use, and the first round of that use
-
-
-class Use(IntEnum):
-    """What a record was used for."""
-
-    TRAINED = 0  # the global adapter
-    PERSONALIZED = 1  # an adapter that stays at the site
-    TESTED = 2  # noised test counts, which have a privacy budget of their own
 
 
 class UsedRecords:

@@ -11,10 +11,11 @@ import structlog
 from raflora.worker import egress
 from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.reading import file_of
-from raflora.worker.split_rule import FILE, SplitRule, read_rule, write_rule
+from raflora.worker.readers.rows import DataError
+from raflora.worker.split_rule import FILE, SplitRule, Use, read_rule, write_rule
 from raflora.worker.trainer.tasks.data import LocalData
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSplit
-from raflora.worker.trainer.tasks.site_data.used_records import Use, UsedRecords
+from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
 from raflora.worker.trainer_protocol import ModelOrder
 
 _RESULTS = ("update", egress.STATISTICS)  # the kinds of egress entries that come from training records
@@ -37,7 +38,12 @@ class SiteRecords:
             self._noted.add(use)
 
     def members(self, round_number: int) -> list[bool]:
-        """Return for each training record whether the global adapter of this round has seen it. 0: the latest."""
+        """Return for each training record whether the global adapter of this round has seen it. 0: the latest.
+
+        Raises DataError if that is unknown.
+        """
+        if self.split.rule.changed_digest:
+            raise DataError("the data has changed since this site first trained, so its training records are unknown")
         is_known = bool(self.used) and not self.split.rule.is_legacy  # a legacy site trained before it kept digests
         return [not is_known or self.used.is_in_adapter(one, round_number) for one in self.split.train]
 
