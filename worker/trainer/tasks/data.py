@@ -111,7 +111,7 @@ class LocalData:
     train_units: Units = field(default_factory=Units)
     test_units: Units = field(default_factory=Units)
     opt_outs: str = ""  # their count in words; empty without `data.opt_out`
-    split: SiteSplit = field(default_factory=SiteSplit)  # the records behind `train` and `test`
+    split: SiteSplit = field(default_factory=SiteSplit, compare=False)  # the records behind `train` and `test`
 
     @property
     def num_examples(self) -> int:

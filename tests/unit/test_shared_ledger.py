@@ -1,0 +1,84 @@
+"""Ledgers that several workers share, and the noised counts in them."""
+
+import statistics
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pytest
+from test_privacy_budget import TASK
+
+from raflora.cli.support.multi_worker import _with_shared_ledgers
+from raflora.worker import egress
+from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.privacy.counts import CLAIMS_BUDGET, noised_counts
+from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, entries_in, share_ledger, spend, unit_of_ledger
+from raflora.worker.agent.privacy.report import report_on
+from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.trainer_protocol import Loaded
+
+BUDGET = PrivacyPolicy(epsilon=8, rounds=8)
+LOADED = Loaded("", (), (), 9000, "cpu", 0, 1000, num_records=(9000, 1000), num_groups=(3000, 300))
+
+
+def site(folder, name="a", **data):
+    (folder / name).mkdir(exist_ok=True)
+    config = DataConfig(train=str(folder / "notes.csv"), **data)
+    policy = SitePolicy(privacy=BUDGET)
+    return WorkerConfig(state_dir=folder / name, model=ModelConfig(path="m"), data=config, policy=policy)
+
+
+def test_workers_that_spend_at_once_lose_no_entry(tmp_path):
+    folders = [site(tmp_path, name).state_dir for name in "abc"]
+    for folder in folders[1:]:
+        spend(folder, BUDGET, replace(TASK, manifest_digest=folder.name), 500, "before")
+    share_ledger(folders[2], folders[1] / FILE)
+    share_ledger(folders[1], folders[0] / FILE)
+    share_ledger(folders[0], folders[2] / FILE)  # which is its own by now
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(lambda folder: spend(folder, BUDGET, TASK, 500, folder.name), folders * 2))
+    assert [len(entries_in(folder)) for folder in folders] == [8] * 3
+    assert 7.7 < report_on(folders[2], BUDGET).spent <= 8
+    (folders[0] / FILE).unlink()
+    with pytest.raises(LedgerDamaged, match="the shared privacy ledger .* is missing"):
+        entries_in(folders[2])
+
+
+def test_one_service_shares_the_ledger_of_the_same_data(tmp_path):
+    workers = {name: site(tmp_path, name) for name in "abcd"}
+    workers["c"] = workers["c"].model_copy(update={"privacy_ledger": "own"})
+    workers["d"] = workers["d"].model_copy(update={"data": DataConfig(train="other.csv")})
+    spend(tmp_path / "b", BUDGET, TASK, 500, "before")
+    shared = [config.privacy_ledger for config in _with_shared_ledgers(workers).values()]
+    assert shared == [tmp_path / "b" / FILE, None, "own", None]
+
+
+def test_a_count_has_the_noise_that_the_ledger_says_and_is_drawn_once_per_data(tmp_path):
+    errors = []
+    for number in range(40):
+        config = site(tmp_path, f"site-{number}", group_column="patient_id")
+        counts = noised_counts(config, LOADED, "now")
+        train, test = entries_in(config.state_dir)
+        errors += [(counts.train - 3000) / train.noise, (counts.test - 300) / test.noise]
+    assert 0.5 < statistics.stdev(errors) < 1.5, "six standard errors"
+    assert noised_counts(config, replace(LOADED, num_groups=(2999, 300)), "after an opt-out") == counts
+    (tmp_path / "notes.csv").write_text("other data")
+    assert noised_counts(config, replace(LOADED, num_groups=(6000, 600)), "later").train > 5000
+    for _ in range(8):
+        spend(config.state_dir, BUDGET, TASK, counts.train, "later")
+    assert report_on(config.state_dir, BUDGET).spent <= 8
+
+
+def test_a_site_that_has_told_rounded_counts_goes_on(tmp_path):
+    config = site(tmp_path)
+    egress.record(config.state_dir, egress.EgressEntry("join", words=CLAIMS_BUDGET), time="then")
+    assert noised_counts(config, LOADED, "now") is None
+    assert (
+        "the number of this site's records, which was sent without noise"
+        in report_on(config.state_dir, BUDGET).not_covered
+    )
+
+
+def test_a_budget_per_visit_does_not_become_one_per_person(tmp_path):
+    noised_counts(site(tmp_path, group_column="visit_id"), LOADED, "now")
+    with pytest.raises(PolicyRefused, match="the privacy ledger is per visit_id"):
+        unit_of_ledger(entries_in(tmp_path / "a"), site(tmp_path, group_column="patient_id"))
