@@ -5,11 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
-from test_privacy_budget import TASK
 
 from raflora.cli.support.multi_worker import _with_shared_ledgers
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
+from raflora.worker.agent.messages import Blob, Task, TaskKind
 from raflora.worker.agent.privacy.counts import CLAIMS_BUDGET, noised_counts
 from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, entries_in, share_ledger, spend, unit_of_ledger
 from raflora.worker.agent.privacy.report import report_on
@@ -17,6 +18,7 @@ from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePo
 from raflora.worker.trainer_protocol import Loaded
 
 BUDGET = PrivacyPolicy(epsilon=8, rounds=8)
+TASK = Task(TaskKind.TRAIN, 1, 1, 1, 4, 1.0, Blob("", 0), TrainingPlan(0.01, 2, 0, 8, 0, 1, 0, 0), "m")
 LOADED = Loaded("", (), (), 9000, "cpu", 0, 1000, num_records=(9000, 1000), num_groups=(3000, 300))
 
 
@@ -39,7 +41,7 @@ def test_workers_that_spend_at_once_lose_no_entry(tmp_path):
     assert [len(entries_in(folder)) for folder in folders] == [8] * 3
     assert 7.7 < report_on(folders[2], BUDGET).spent <= 8
     (folders[0] / FILE).unlink()
-    with pytest.raises(LedgerDamaged, match="the shared privacy ledger .* is missing"):
+    with pytest.raises(LedgerDamaged, match=r"the shared privacy ledger .* is missing"):
         entries_in(folders[2])
 
 

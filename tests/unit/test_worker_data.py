@@ -318,7 +318,7 @@ def test_a_data_sets_numbers_mean_its_own_names(tmp_path: Path, monkeypatch: pyt
 def test_a_data_set_with_other_names_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str) -> None:
     monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
     folder = save_moods(tmp_path / "set", ["cheerful", "gloomy"], [0, 1] * 4)
-    with pytest.raises(DataError, match="holds '(cheerful|gloomy)', which is none of the federation's 3 labels"):
+    with pytest.raises(DataError, match=r"holds '(cheerful|gloomy)', which is none of the federation's 3 labels"):
         load(happy_as, train=str(folder / source))
 
 
