@@ -125,6 +125,12 @@ def test_an_unclear_list_is_refused(text, message, tmp_path):
         removed_by(written(tmp_path, text))
 
 
+def test_a_line_without_an_id_is_counted(tmp_path):
+    with capture_logs() as logs:
+        assert removed_by(written(tmp_path, "17\n#N/A\nNA\n\n")) == {17}
+    assert [(line["event"], line["lines"]) for line in logs] == [("opt-outs without an ID", 2)]
+
+
 def test_a_list_may_be_empty_and_a_register_may_match_nobody(tmp_path):
     assert removed_by(written(tmp_path, "")) == removed_by(written(tmp_path, "patient_id\n")) == set()
     assert removed_by(written(tmp_path, "943 476 5919\n"), opt_out_may_match_nobody=True) == set()

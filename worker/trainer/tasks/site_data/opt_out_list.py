@@ -14,7 +14,7 @@ from raflora.worker.readers.person_ids import (
     subject_of,
     written_id,
 )
-from raflora.worker.readers.rows import DataError, Line
+from raflora.worker.readers.rows import DataError, Line, spelling_of
 
 _ROW_NUMBERS = re.compile(r"|unnamed0|index|row(s|id|no|number|names?)?|1")  # readr calls an unnamed column "...1"
 _PLAIN_HEADINGS = re.compile(r"x|v1|ids?|0|optouts?")  # "0" is what pandas calls an unnamed series
@@ -65,12 +65,14 @@ def _cleaned(line: Line, known: KnownIds) -> _Line | None:
     """Return a line's cells, or None for an empty line or a comment."""
     cells = [written_id(cell) or "" for cell in line.cells]
     filled = list(filter(None, cells))
-    if not filled or (len(filled) == 1 and re.match(r"#(?![0-9])", filled[0]) and not known.has(filled[0])):
+    if not filled:  # a line such as #N/A stands for somebody whose ID is missing
+        return _Line(line.where, ("",)) if any(map(spelling_of, line.cells)) else None
+    if len(filled) == 1 and re.match(r"#(\s|$)", filled[0]):
         return None
     for separator in (", ", ",", ";"):  # an ID such as "Doe, J" may hold the separator without quotes
         if len(filled) > 1 and not any(map(str.isdigit, filled)) and known.has(whole := separator.join(filled)):
             return _Line(line.where, (whole,))
-    words = [word for word in filled[0].split() if word]
+    words = filled[0].split()
     is_spaced = len(filled) == 1 and not known.has(filled[0]) and padded_id(filled[0]) == filled[0]
     if is_spaced and len(words) > 1 and all(re.search("[0-9]", word) for word in words):  # as R's write.table has them
         return _Line(line.where, tuple(words))
@@ -120,8 +122,8 @@ def _id_column(header: Sequence[str], body: Sequence[_Line], known: KnownIds) ->
         if len(exact) > 1:
             raise _ambiguous(body[0], exact, known)
         return exact[0]
-    if len(filled) == 1:
-        return filled[0]
+    if len(filled) <= 1:
+        return filled[0] if filled else 0
     if filled[0] < len(header) and _ROW_NUMBERS.fullmatch(bare_name(header[filled[0]])) and any(header[filled[1] :]):
         filled = filled[1:]
     named = [n for n in filled if ranks.get(n) == 1]

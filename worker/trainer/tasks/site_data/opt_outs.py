@@ -99,6 +99,8 @@ def _read_list(config: DataConfig, files: Sequence[_File]) -> set[str]:
         if num_empty == len(listed):
             raise DataError(f"data.opt_out: {config.opt_out}: the column of IDs is empty in all {num_empty} lines")
         log.warning("opt-outs without an ID", lines=num_empty, of=len(listed), why="nobody is left out for them")
+    if not listed:
+        log.warning("the list of opt-outs is empty", file=str(config.opt_out), why="nobody is left out")
     return set(map(padded_id, filter(None, listed)))
 
 
