@@ -39,6 +39,7 @@ class ModelOrder:
     chat_template: str = ""  # replaces the base model's; empty: none
     has_reference: bool = False  # DPO's reference is the adapter that REFERENCE_FILE names, not the base model
     has_noised_sums: bool = False  # the federation is private
+    computes_head: bool = False  # the federation computes the head in closed form and then keeps it frozen
 
     @property
     def first_rank(self) -> int:

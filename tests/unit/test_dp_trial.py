@@ -197,3 +197,4 @@ async def test_a_head_that_is_computed_needs_no_gradient(tmp_path: Path) -> None
     case.write(tmp_path / "data.jsonl", range(40))
     order = replace(case.order(IMAGES), modules_to_save=("classifier", "layernorm"))
     await load_with_a_budget(tmp_path, replace(order, has_noised_sums=True))
+    await load_with_a_budget(tmp_path, replace(order, computes_head=True))

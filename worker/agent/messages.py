@@ -136,6 +136,7 @@ class HandshakeResult:
             chat_template=model.chat_template,
             has_reference=model.has_reference,
             has_noised_sums=self.protection is Protection.PRIVATE,
+            computes_head=self.wants_statistics,
         )
 
 

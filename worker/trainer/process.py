@@ -483,7 +483,7 @@ def _tried_for_privacy(config: WorkerConfig, model: "AdaptedModel", order: Model
     from raflora.worker.trainer.dp.trial import needs_single_examples  # noqa: PLC0415
     from raflora.worker.trainer.model.frozen_head import head_frozen  # noqa: PLC0415
 
-    with head_frozen(model) if order.has_noised_sums else nullcontext():
+    with head_frozen(model) if order.has_noised_sums or order.computes_head else nullcontext():
         is_single = load_within_memory(
             lambda: needs_single_examples(model, config.data), lora_rank=order.lora_rank, device=config.model.device
         )
