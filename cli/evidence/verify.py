@@ -2,7 +2,8 @@
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from itertools import pairwise
 from math import inf
 from pathlib import Path
 from typing import Annotated
@@ -22,6 +23,10 @@ from raflora.worker import egress
 from raflora.worker.agent.auth.certificates import identity_in
 
 _MAX_SHOWN = 10  # problems
+_ABOUT_NEW_KEYS = (
+    "A site gets a new key when it enrolls again, but the holder of the CA can also issue one and rewrite the log from "
+    "that line on. Have the site confirm each key."
+)
 
 
 @dataclass(frozen=True)
@@ -32,6 +37,19 @@ class Receipts:
     updates: Mapping[int, str]  # each digest's first digits, by round
     rounds: Sequence[int]  # about which the source can tell
     evaluations: Sequence[int] = ()
+
+
+@dataclass(frozen=True)
+class KeyChange:
+    """The first entry that is signed with another key than the entries before it."""
+
+    line: int
+    time: str  # as the entry states it
+    old_key: str  # SHA-256, as in `Certificate.key_digest`
+    new_key: str
+
+    def __str__(self) -> str:
+        return f"line {self.line} ({self.time}) is signed with the key {self.new_key}, in place of {self.old_key}"
 
 
 async def verify(
@@ -45,7 +63,8 @@ async def verify(
     """Check that a site's egress log is complete and unchanged.
 
     Checks the hash chain and the signatures. With --identity or --coordinator, also compares the log with the
-    coordinator's record. The exit code is 1 if an entry was changed, removed or never received.
+    coordinator's record. The exit code is 1 if an entry was changed, removed or never received. A log whose
+    signing key changes gets the verdict `key changed`, with the exit code 0.
     """
     file = log / egress.REPORT if log.is_dir() else log
     identity = connection.shown_identity or identity_in(file.parent)
@@ -72,14 +91,30 @@ async def verify(
     differences = sorted(difference for receipts in sources for difference in _differences(lines, receipts))
     ordered = [plain(words) for words in (*problems, *(words for _, words in differences))]
     notes = list(_notes(lines, sources, has_authority=ca_file is not None))
-    is_signed = all(line.signer for line in lines if line.entry)
-    verdict = "failed" if ordered else "verified" if is_signed else "unsigned"
-    if format == "json":
-        print(json.dumps({"verdict": verdict, "problems": ordered, "notes": notes}, indent=2))
-    else:
-        first = f"{ordered[0]} ({counted(len(ordered), 'problem')} in all)" if ordered else "no difference was found"
-        print("\n".join([f"{plain(str(file))}: {verdict}: {first}", *ordered[1:_MAX_SHOWN], *map(plain, notes)]))
+    _print_report(file, lines, ordered, notes, format=format)
     return ExitCode.FAILED if ordered else ExitCode.OK
+
+
+def _print_report(file: Path, lines: Sequence[Line], problems: list[str], notes: list[str], *, format: Format) -> None:
+    changes = list(_key_changes(lines))
+    notes = [_ABOUT_NEW_KEYS, *notes] if changes else notes
+    is_signed = all(line.signer for line in lines if line.entry)
+    verdict = "failed" if problems else "key changed" if changes else "verified" if is_signed else "unsigned"
+    if format == "json":
+        report = {"verdict": verdict, "problems": problems, "key_changes": list(map(asdict, changes)), "notes": notes}
+        print(json.dumps(report, indent=2))
+        return
+    found = [f"{problems[0]} ({counted(len(problems), 'problem')} in all)", *problems[1:_MAX_SHOWN]] if problems else []
+    first, *rest = [*found, *(plain(str(change)) for change in changes)] or ["no difference was found"]
+    print("\n".join([f"{plain(str(file))}: {verdict}: {first}", *rest, *map(plain, notes)]))
+
+
+def _key_changes(lines: Sequence[Line]) -> Iterator[KeyChange]:
+    """Yield each change of the signing key. A renewed certificate has the same key."""
+    signed = ((line, line.signer.key_digest) for line in lines if line.signer)
+    for (_, old_key), (line, new_key) in pairwise(signed):
+        if new_key != old_key:
+            yield KeyChange(line.number, str(line.entry.get("time", "no time")), old_key, new_key)
 
 
 def _published(rounds: Sequence[status_pb2.RoundSummary]) -> set[tuple[int, str | None]]:

@@ -12,10 +12,10 @@ import pytest
 from raflora.cli.admin.authority import open_authority
 from raflora.cli.evidence.verify import Receipts, _differences
 from raflora.cli.main import main
-from raflora.common.auth.certificates import sign_content
+from raflora.common.auth.certificates import new_key, private_key, sign_content
 from raflora.common.auth.chained_log import _signed_content, lines_of
 from raflora.common.auth.identity import Role
-from raflora.coordinator.identity.authority import CERTIFICATE_FILE, KEY_FILE, new_authority
+from raflora.coordinator.identity.authority import CERTIFICATE_FILE, KEY_FILE, load_authority, new_authority
 from raflora.worker import egress
 
 OLD = {"attempt": 1, "digest": "0" * 64, "kind": "update", "metrics": {}, "round": 1, "size_bytes": 1, "words": ""}
@@ -94,6 +94,31 @@ def test_a_log_signed_under_another_ca_fails(log, tmp_path, capsys):
     signature = sign_content((other / "identity/key.pem").read_bytes(), _signed_content(entry))
     log.write_text(log.read_text() + json.dumps({**entry, "signature": b64encode(signature).decode()}) + "\n")
     assert "not issued by this federation's CA" in verdict(capsys, log)
+
+
+def test_each_change_of_key_is_reported_but_a_renewal_is_not(log, tmp_path, capsys):
+    authority = load_authority(tmp_path / "authority", time.time)
+    own_key = (tmp_path / "identity/key.pem").read_bytes()
+    other_key = new_key()
+    first = next(lines_of(log.read_bytes())).signer
+
+    def signer(key):
+        return authority.issue(first.subject, private_key(key).public_key(), 3600), key
+
+    write(tmp_path, [6], signer(own_key))
+    assert verdict(capsys, log) == "verified"
+    write(tmp_path, [7, 8], signer(other_key))
+    write(tmp_path, [9], signer(own_key))
+    assert main(["verify", str(log), "--format", "json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    there, back = report["key_changes"]
+    assert (report["verdict"], there["line"], back["line"]) == ("key changed", 7, 9)
+    assert first.key_digest == there["old_key"] == back["new_key"] != there["new_key"] == back["old_key"]
+    main(["verify", str(log)])
+    said = capsys.readouterr().out
+    assert f"key changed: line 7 (2026-01-01T00:00:00+00:00) is signed with the key {there['new_key']}" in said
+    assert "\nline 9 " in said
+    assert "verified" not in said
 
 
 def test_old_and_torn_lines_stay_readable_and_are_sealed_by_the_next_entry(tmp_path, capsys):
