@@ -10,11 +10,11 @@ import structlog
 from raflora.common.auth.certificates import Certificate
 from raflora.common.errors import NotAuthenticated
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.actions import SECURITY
 from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.identity.issuer import Issuer
 from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.membership.rate_limit import RateLimiter
+from raflora.coordinator.syslog_forwarder import SECURITY
 from raflora.v1 import identity_pb2 as pb
 from raflora.v1 import identity_pb2_grpc
 

@@ -25,9 +25,9 @@ from raflora.common.errors import (
 from raflora.common.system.durable import shortage_of
 from raflora.common.text.formatting import plain
 from raflora.common.transport.channel import COMMITTED_BYTES_KEY, REASON_KEY
-from raflora.coordinator.actions import SECURITY
 from raflora.coordinator.identity.caller import presented_subject
 from raflora.coordinator.log_throttle import LogThrottle
+from raflora.coordinator.syslog_forwarder import SECURITY
 
 log = structlog.get_logger()
 MAX_MESSAGE_CHARS = 600  # gRPC escapes each to at most 12 bytes, which stays under its 8 KiB limit for trailers

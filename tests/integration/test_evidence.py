@@ -5,6 +5,7 @@
 import asyncio
 import json
 import math
+import re
 import shutil
 import socket
 from contextlib import closing
@@ -87,9 +88,7 @@ async def test_an_overfitted_model_is_flagged_and_a_site_withdraws(flags, run):
             await logs_are_verified(run)
             await site_a_withdraws(run, config, sites, is_secure=bool(flags))
             while b"RemoveSite" not in (event := await asyncio.to_thread(syslog.recv, 4096)):
-                assert event.startswith(
-                    (b"<38>raflora: action {", b"<38>raflora: enrolled worker", b"<36>raflora: den")
-                )
+                assert re.match(rb"<(38>1 .* - - - (action \{|enrolled worker)|36>1 .* - - - denied)", event)
     actions = json.loads(await run("access", "log", "--folder", "fed", *JSON))["actions"]
     people = {action["action"].split()[0]: action["person"].split()[0] for action in actions}
     assert people == {"site": "user"} | dict.fromkeys(people.keys() - {"site"}, "operator")
