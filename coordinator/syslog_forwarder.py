@@ -61,8 +61,10 @@ class SyslogForwarder(logging.Handler):
 
     async def run(self) -> None:
         """Forward until canceled, beginning with what an earlier run has not sent."""
-        with suppress(OSError, ValueError):
+        try:
             self._sent_bytes = max(0, int((self._state_dir / _FORWARDED_FILE).read_text()))
+        except (OSError, ValueError):
+            self._mark(0)
         with suppress(OSError, ValueError, TypeError):
             self._saved = [_Message(*each) for each in json.loads((self._state_dir / _WAITING_FILE).read_bytes())]
         self._waiting.extend(self._saved)
@@ -98,9 +100,7 @@ class SyslogForwarder(logging.Handler):
         while time.monotonic() < deadline:
             if lines := self._unsent_actions(size):
                 self._send([_of_action(line) for line in lines])
-                self._sent_bytes += sum(map(len, lines))
-                with suppress(OSError):  # on a full disk, the next start sends these again
-                    (self._state_dir / _FORWARDED_FILE).write_text(str(self._sent_bytes))
+                self._mark(self._sent_bytes + sum(map(len, lines)))
             elif count := min(size, len(self._waiting)):
                 self._send([self._waiting[number] for number in range(count)])
                 for _ in range(count):
@@ -108,10 +108,15 @@ class SyslogForwarder(logging.Handler):
             else:
                 return
 
+    def _mark(self, sent_bytes: int) -> None:
+        self._sent_bytes = sent_bytes
+        with suppress(OSError):  # on a full disk, the next start sends some actions again
+            (self._state_dir / _FORWARDED_FILE).write_text(str(sent_bytes))
+
     def _unsent_actions(self, count: int) -> list[bytes]:
         size = self._actions_file.stat().st_size if self._actions_file.exists() else 0
         if self._sent_bytes > size:  # the log was replaced
-            self._sent_bytes = 0
+            self._mark(0)
         if self._sent_bytes == size:
             return []
         with self._actions_file.open("rb") as actions:
