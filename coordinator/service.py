@@ -62,6 +62,7 @@ from raflora.coordinator.membership.rate_limit import RateLimiter
 from raflora.coordinator.membership.removal import Removal
 from raflora.coordinator.membership.revocation import Revocation
 from raflora.coordinator.membership.sessions import Sessions, conflict_of
+from raflora.coordinator.round_zero import initial_slice
 from raflora.coordinator.secure_aggregation.relay import MaskedRounds, MaskedTask
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.journal import Journal
@@ -369,13 +370,20 @@ class CoordinatorService:
         cohort = max(rounds.min_clients, part_of(rounds.fraction, len(clients)))
         return forecast_collapse([(c.rank, c.profile.num_examples) for c in clients], cohort)
 
-    async def published_slice(self, rank: int, *, best: bool = False, round: int = 0) -> PublishedSlice:
-        """Return the latest, the best or a kept round's adapter, truncated to `rank` (0 for the global rank).
+    async def published_slice(
+        self, rank: int, *, best: bool = False, round: int = 0, initial: bool = False
+    ) -> PublishedSlice:
+        """Return the latest, best, initial or a kept round's adapter, truncated to `rank` (0 for the global rank).
 
         Raises NothingPublished, NoBestAdapter, InvalidRequest or WrongRank.
         """
         manifest = self.context.known_manifest
         state = self.engine.state
+        rank = rank or manifest.adapter.global_rank
+        if initial and (best or round):
+            raise InvalidRequest("`initial` cannot be combined with `best` or `round`")
+        if initial:
+            return PublishedSlice(await initial_slice(self.context, rank), rank, 0)
         if state.round == 0 and manifest.warm_start is None:
             raise NothingPublished("round 1 is not finished, so there is no trained adapter yet")
         if best and state.best is None:
@@ -391,7 +399,6 @@ class CoordinatorService:
                 raise InvalidRequest(f"round {round} is not among the kept rounds, {listed} (store.keep_rounds)")
             digest = state.history[round - 1].adapter_digest
             number = round
-        rank = rank or manifest.adapter.global_rank
         return PublishedSlice(await self.context.slices.to_keep(digest, rank), rank, number)
 
     # ------------------------------------------------------------ inside

@@ -144,6 +144,8 @@ def _of_coordinator(rounds: Sequence[status_pb2.RoundSummary], lines: Sequence[L
 def _of_export(origin: Origin, lines: Sequence[Line]) -> Receipts:
     if origin.privacy is None or (sites := origin.privacy.updates) is None:
         raise ConfigError("--export: this folder lists no updates; make it again with `raflora export`")
+    if not origin.round:
+        raise ConfigError("--export: the initial adapter holds no updates to compare; pass a later round's export")
     digests = {digest for _, _, digest in _sent(lines, "update")}
     own = max(sites, key=lambda site: len(digests.intersection(site.values())), default={})
     rounds = sorted({number for site in sites for number in site})

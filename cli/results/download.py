@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import grpc.aio
@@ -34,13 +35,16 @@ class Download:
 
 
 async def fetch_adapter(
-    connection: Connection, rank: int, *, beside: Path, best: bool = False, round: int = 0
+    connection: Connection, rank: int, *, beside: Path, best: bool = False, round: int = 0, initial: bool = False
 ) -> Download:
-    """Download the latest, best or a round's adapter, truncated to `rank` (0: all), to a hidden file next to `beside`.
+    """Download the latest, best, initial or a round's adapter at `rank` (0: all), to a hidden file next to `beside`.
 
     Raises Unavailable, CorruptTransfer, Failed, or the coordinator's error (NothingPublished, WrongRank).
     """
-    header = await _fetch_header(connection, status_pb2.FetchAdapterRequest(lora_rank=rank, best=best, round=round))
+    wanted = partial(status_pb2.FetchAdapterRequest, lora_rank=rank, best=best, round=round, initial=initial)
+    header = await fetch_header(connection, wanted())
+    if initial and header.round:
+        raise Failed(f"--initial: coordinator {connection.address} does not hand out the initial adapter; upgrade it")
     if round not in (0, header.round):
         raise Failed(
             f"--round: coordinator {connection.address} hands out only its latest and best adapter; upgrade it"
@@ -49,12 +53,11 @@ async def fetch_adapter(
     whole = beside.with_name(f".{beside.name}.{header.digest}")
     expected = ExpectedBlob(header.digest, header.size_bytes, whose="published adapter")
     failures = 0
+    has_begun = False
     while True:
         part = PartFile(whole.with_name(whole.name + ".part"), expected)
         start = part.committed_bytes
-        request = status_pb2.FetchAdapterRequest(
-            lora_rank=rank, digest=header.digest, offset=start, best=best, round=round
-        )
+        request = wanted(digest=header.digest, offset=start, starts_export=not has_begun)
         try:
             await _fill(part, connection, request)
             part.finish(whole)
@@ -63,6 +66,7 @@ async def fetch_adapter(
             raise Failed("a newer adapter was published during the download; run the command again") from None
         except Unavailable:
             part.sync()
+            has_begun = has_begun or part.committed_bytes > start
             failures = 1 if part.committed_bytes > start else failures + 1
             if failures > len(RETRY_SECONDS):
                 raise
@@ -82,8 +86,9 @@ def read_adapter(download: Download) -> Adapter:
         raise Failed(f"the adapter from the coordinator does not match its header: {error}") from None
 
 
-async def _fetch_header(connection: Connection, request: status_pb2.FetchAdapterRequest) -> status_pb2.AdapterHeader:
+async def fetch_header(connection: Connection, request: status_pb2.FetchAdapterRequest) -> status_pb2.AdapterHeader:
     """Fetch only the adapter's header. The data is requested in a separate call, which can be retried."""
+    request.header_only = True
     async with reach(connection) as channel, aclosing(_parts(channel, connection, request)) as parts:
         async for part in parts:
             if part.HasField("header"):

@@ -16,13 +16,13 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import UInt32
 
 from raflora.cli.results.card import CARD_FILE, CURVE_FILES, ExportDetails, card_of, figures_of
-from raflora.cli.results.download import fetch_adapter, read_adapter
+from raflora.cli.results.download import fetch_adapter, fetch_header, read_adapter
 from raflora.cli.results.hub import check_can_push, push
 from raflora.cli.results.loading import (
     CUSTOM_TASK,
@@ -105,6 +105,8 @@ class ExportOptions:
     """A site's worker.toml, for a language model's prompt format if the sites did not report it or differ in it."""
     round: UInt32 = 0
     """Export this round's adapter, one of the kept rounds that `raflora status` lists. 0 exports the latest."""
+    initial: bool = False
+    """Export round 0: the initial adapter, with its computed head if the federation has one."""
 
 
 @Parameter(name="*")
@@ -192,14 +194,23 @@ async def export(
         print(f"uploaded to {pushed}")
 
 
+async def describe_export(folder: Path, connection: Connection, *, best: bool) -> dict[str, Any]:
+    """Return the JSON report of a plain export without downloading the adapter: no files, but the weights' size."""
+    form = ExportOptions()
+    header = await fetch_header(connection, status_pb2.FetchAdapterRequest(best=best))
+    origin = await _fetch_origin(connection, header, form, best=best)
+    place = ModelLocation(folder.name, origin.base_model, form.merged)
+    today = datetime.now(UTC).date()
+    details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
+    made = ExportResult(folder, (), origin, details, _usage(folder, origin, details, form, BaseModelOptions()))
+    return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
+
+
 def _check_flags(
     form: ExportOptions, *, best: bool, from_: Path | None, base: BaseModelOptions, hub: HubOptions
 ) -> None:
     """Validate the options before any network request. Raises ConfigError or Failed."""
-    if best and from_ is not None:
-        raise ConfigError("--best needs a coordinator, so it cannot be combined with --from")
-    if form.round and (best or from_ is not None):
-        raise ConfigError("--round cannot be combined with --best or --from")
+    _check_source(form, best=best, from_=from_)
     if form.merged and base.model is None:
         raise ConfigError("--merged needs --model BASE, the folder or hub id of the base model")
     if form.merged and form.pad_to:
@@ -215,6 +226,15 @@ def _check_flags(
         raise Failed('--merged needs torch and peft; install them with: pip install "raflora[worker]"')
     if hub.push_to is not None:
         check_can_push(hub.push_to)
+
+
+def _check_source(form: ExportOptions, *, best: bool, from_: Path | None) -> None:
+    if best and from_ is not None:
+        raise ConfigError("--best needs a coordinator, so it cannot be combined with --from")
+    if form.round and (best or from_ is not None):
+        raise ConfigError("--round cannot be combined with --best or --from")
+    if form.initial and (form.round or best or from_ is not None):
+        raise ConfigError("--initial cannot be combined with --round, --best or --from")
 
 
 def _check_form(form: ExportOptions, origin: Origin) -> None:
@@ -233,13 +253,23 @@ def _check_form(form: ExportOptions, origin: Origin) -> None:
 
 
 async def _from_coordinator(connection: Connection, form: ExportOptions, *, best: bool, beside: Path) -> LoadedAdapter:
-    download = await fetch_adapter(connection, form.rank, beside=beside, best=best, round=form.round)
+    download = await fetch_adapter(
+        connection, form.rank, beside=beside, best=best, round=form.round, initial=form.initial
+    )
     try:
         adapter = read_adapter(download)
     except AdapterMismatch as error:
         raise Failed(str(error)) from None
     finally:
         download.path.unlink(missing_ok=True)
+    origin = await _fetch_origin(connection, download.header, form, best=best)
+    adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
+    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), download.header.scaling, origin)
+
+
+async def _fetch_origin(
+    connection: Connection, header: status_pb2.AdapterHeader, form: ExportOptions, *, best: bool
+) -> Origin:
     async with reach(connection) as channel:
         stub = status_pb2_grpc.StatusServiceStub(channel)
         answer = await stub.GetStatus(status_pb2.GetStatusRequest(), timeout=connection.timeout_seconds)
@@ -249,10 +279,7 @@ async def _from_coordinator(connection: Connection, form: ExportOptions, *, best
             "best adapter and sent the latest one; omit --best"
         )
     rounds = await list_rounds(connection)
-    header = download.header
-    origin = origin_of(header, answer.status, rounds.rounds, with_client_names=form.with_client_names)
-    adapter = with_temperature(adapter, len(origin.labels), origin.temperature)
-    return LoadedAdapter(in_target_units(adapter, origin.task, origin.labels), header.scaling, origin)
+    return origin_of(header, answer.status, rounds.rounds, with_client_names=form.with_client_names)
 
 
 def _from_folder(folder: Path, rank: int) -> LoadedAdapter:

@@ -181,7 +181,7 @@ def origin_of(
         groups=_groups(contributors),
         contributors=contributors if with_client_names else (),
         measured=_measured(evaluated[-1]) if evaluated else None,
-        best=_best(status.best) if status.HasField("best") else None,
+        best=_best(status.best) if status.HasField("best") and (header.round or not status.best.round) else None,
         reports=tuple(
             _report_record(report, with_client_names=with_client_names)
             for report in status.reports

@@ -7,6 +7,7 @@ contain no secrets.
 import asyncio
 import gzip
 import json
+import os
 import re
 import secrets
 import signal
@@ -215,29 +216,32 @@ class _Handler(BaseHTTPRequestHandler):
         except ExportFailed as error:
             return self._send_text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
         body = {key: export.report[key] for key in ("round", "rank", "base_model", "warnings", "privacy")}
-        body |= {"digest": export.digest, "name": export.name, "size": export.path.stat().st_size, "load": export.load}
+        body |= {"digest": export.digest, "name": export.name, "size": export.report["size_bytes"], "load": export.load}
         self._send(HTTPStatus.OK, json.dumps(body).encode(), {"Content-Type": "application/json"})
 
     def _send_adapter(self, digest: str) -> None:
         export = self.server.adapters.kept(digest)
         if export is None:
             return self._send_text(HTTPStatus.NOT_FOUND, "This download is no longer available. Reload the page.")
-        with export.path.open("rb") as file:
-            headers = {
-                "Content-Type": "application/zip",
-                "Content-Disposition": f'attachment; filename="{export.name}"',
-                "Content-Length": str(export.path.stat().st_size),
-            }
-            self._send(HTTPStatus.OK, b"", headers)
-            while self.command != "HEAD" and (part := file.read(_SENT_BYTES)):
-                self.wfile.write(part)
+        headers = {"Content-Type": "application/zip", "Content-Disposition": f'attachment; filename="{export.name}"'}
+        if self.command == "HEAD":  # which must not cause an export
+            return self._send(HTTPStatus.OK, b"", headers)
+        try:
+            with self.server.adapters.download(export) as file:
+                self._send(HTTPStatus.OK, b"", headers | {"Content-Length": str(file.seek(0, os.SEEK_END))})
+                file.seek(0)
+                while part := file.read(_SENT_BYTES):
+                    self.wfile.write(part)
+        except ExportFailed as error:
+            self._send_text(HTTPStatus.SERVICE_UNAVAILABLE, str(error))
 
     def _send_text(self, status: HTTPStatus, message: str) -> None:
         self._send(status, f"{message}\n".encode(), {"Content-Type": "text/plain; charset=utf-8"})
 
     def _send(self, status: HTTPStatus, body: bytes, headers: dict[str, str]) -> None:
         self.send_response(status)
-        length = {} if status is HTTPStatus.NOT_MODIFIED else {"Content-Length": str(len(body))}
+        is_unknown = status is HTTPStatus.NOT_MODIFIED or (self.command == "HEAD" and not body)
+        length = {} if is_unknown else {"Content-Length": str(len(body))}
         for name, value in (length | headers).items():
             self.send_header(name, value)
         self.end_headers()

@@ -1,6 +1,7 @@
 """StatusService: read-only RPCs for monitoring a federation and fetching its adapter."""
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator
 from dataclasses import asdict
 from typing import Any, TypeAlias
@@ -8,6 +9,7 @@ from typing import Any, TypeAlias
 import grpc.aio
 
 from raflora.common.errors import InvalidRequest, UnknownBlob
+from raflora.common.lora.codec import Layout
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.actions import ActionLog
@@ -15,8 +17,8 @@ from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.global_adapter.publishing import protection_of, temperature_of
 from raflora.coordinator.identity.caller import presented_subject
-from raflora.coordinator.log_throttle import LogThrottle
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
+from raflora.coordinator.round_zero import without_late_statistics
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, rounds_of
@@ -25,6 +27,7 @@ from raflora.v1 import status_pb2 as pb
 
 MAX_PAGE = 100
 _DEFAULT_PAGE = 20
+_MAX_EXPORTS = 1000  # remembered, so that the call that continues one is not recorded as another
 _WATCH_PAUSE_SECONDS = 0.5  # at most twice a second
 _WATCH_IDLE_SECONDS = 2.0  # refresh this often anyway, since progress within a round produces no event
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
@@ -36,7 +39,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
     def __init__(self, service: CoordinatorService, actions: ActionLog | None = None) -> None:
         self._service = service
         self._actions = actions or ActionLog(service.config)
-        self._downloads = LogThrottle()  # one export makes several calls
+        self._exports: deque[str] = deque(maxlen=_MAX_EXPORTS)  # each one's caller and digest
         self._status = SharedStatus(service)
 
     async def GetStatus(self, request: pb.GetStatusRequest, context: _Context) -> pb.GetStatusResponse:
@@ -85,24 +88,41 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
         self, request: pb.FetchAdapterRequest, context: _Context
     ) -> AsyncIterator[pb.FetchAdapterResponse]:
         """Stream a published adapter truncated to a rank: first a header, then the bytes from the offset."""
-        found = await self._service.published_slice(request.lora_rank, best=request.best, round=request.round)
+        found = await self._service.published_slice(
+            request.lora_rank, best=request.best, round=request.round, initial=request.initial
+        )
         if request.digest and check_digest(request.digest, "FetchAdapter") != found.reference.digest:
             which = "best" if request.best else "newest"
             raise UnknownBlob(f"adapter {request.digest[:12]} is no longer the {which}; start again without a digest")
-        if self._downloads.unsaid(f"{presented_subject()} {found.reference.digest}", self._service.engine.now) >= 0:
-            await self._actions.record(f"export round {found.round} at rank {found.rank}")
+        if request.header_only:
+            yield pb.FetchAdapterResponse(header=self._header(found))
+            return
+        await self._record_download(request, found)
         yield pb.FetchAdapterResponse(header=self._header(found))
         path = await self._service.context.path_of(found.reference.digest)
         async for data in one_ahead(chunks_of(path, request.offset)):
             self._service.counters.bytes_sent += len(data)
             yield pb.FetchAdapterResponse(data=data)
 
+    async def _record_download(self, request: pb.FetchAdapterRequest, found: PublishedSlice) -> None:
+        """Record a call that gets adapter bytes. Its fields can change the words of the entry, but not prevent it."""
+        export = f"{presented_subject()} {found.reference.digest}"
+        what = f"round {found.round} at rank {found.rank}"
+        if request.digest and not request.starts_export and export in self._exports:
+            await self._actions.record(f"continue the download of {what} from byte {request.offset}")
+        else:
+            self._exports.append(export)
+            await self._actions.record(f"export {what}")
+
     def _header(self, found: PublishedSlice) -> pb.AdapterHeader:
+        state = self._service.engine.state
+        state = state if found.round else without_late_statistics(state)
         manifest = self._service.context.known_manifest
-        used, differs = trained_preprocessing(self._service.engine.state, prefers_chat=manifest.model.prefer_chat)
+        used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
         return pb.AdapterHeader(
             digest=found.reference.digest,
             size_bytes=found.reference.size_bytes,
+            float32_bytes=Layout(manifest.spec, found.rank).size_bytes,
             lora_rank=found.rank,
             scaling=manifest.scaling(found.rank),
             round=found.round,
@@ -114,11 +134,11 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             labels=manifest.model.labels,
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
-            protection=federation_pb2.Protection(**asdict(protection_of(manifest, self._service.engine.state))),
-            privacy=pb.PrivacyRecord(**asdict(privacy_record(self._service.engine.state, found.round))),
+            protection=federation_pb2.Protection(**asdict(protection_of(manifest, state))),
+            privacy=pb.PrivacyRecord(**asdict(privacy_record(state, found.round))),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
-            temperature=temperature_of(manifest, self._service.engine.state, found.round),
-            skipped_rounds=sorted(set(range(1, found.round)) - self._service.engine.state.lineage_of(found.round)),
+            temperature=temperature_of(manifest, state, found.round),
+            skipped_rounds=sorted(set(range(1, found.round)) - state.lineage_of(found.round)),
         )
 
 

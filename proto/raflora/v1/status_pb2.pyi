@@ -722,18 +722,24 @@ class GainsSummary(_message.Message):
     def __init__(self, sites: _Optional[int] = ..., better: _Optional[int] = ..., worse: _Optional[int] = ..., mean: _Optional[float] = ..., metric_name: _Optional[str] = ..., mean_sites: _Optional[int] = ...) -> None: ...
 
 class FetchAdapterRequest(_message.Message):
-    __slots__ = ("lora_rank", "digest", "offset", "best", "round")
+    __slots__ = ("lora_rank", "digest", "offset", "best", "round", "initial", "header_only", "starts_export")
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     BEST_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_FIELD_NUMBER: _ClassVar[int]
+    HEADER_ONLY_FIELD_NUMBER: _ClassVar[int]
+    STARTS_EXPORT_FIELD_NUMBER: _ClassVar[int]
     lora_rank: int
     digest: str
     offset: int
     best: bool
     round: int
-    def __init__(self, lora_rank: _Optional[int] = ..., digest: _Optional[str] = ..., offset: _Optional[int] = ..., best: bool = ..., round: _Optional[int] = ...) -> None: ...
+    initial: bool
+    header_only: bool
+    starts_export: bool
+    def __init__(self, lora_rank: _Optional[int] = ..., digest: _Optional[str] = ..., offset: _Optional[int] = ..., best: bool = ..., round: _Optional[int] = ..., initial: bool = ..., header_only: bool = ..., starts_export: bool = ...) -> None: ...
 
 class FetchAdapterResponse(_message.Message):
     __slots__ = ("header", "data")
@@ -744,7 +750,7 @@ class FetchAdapterResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[AdapterHeader, _Mapping]] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class AdapterHeader(_message.Message):
-    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs", "protection", "chat_template", "skipped_rounds", "temperature", "privacy")
+    __slots__ = ("digest", "size_bytes", "lora_rank", "scaling", "round", "base_model", "base_model_digest", "task", "modules", "modules_to_save", "labels", "preprocessing", "preprocessing_differs", "protection", "chat_template", "skipped_rounds", "temperature", "privacy", "float32_bytes")
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -763,6 +769,7 @@ class AdapterHeader(_message.Message):
     SKIPPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     TEMPERATURE_FIELD_NUMBER: _ClassVar[int]
     PRIVACY_FIELD_NUMBER: _ClassVar[int]
+    FLOAT32_BYTES_FIELD_NUMBER: _ClassVar[int]
     digest: str
     size_bytes: int
     lora_rank: int
@@ -781,7 +788,8 @@ class AdapterHeader(_message.Message):
     skipped_rounds: _containers.RepeatedScalarFieldContainer[int]
     temperature: float
     privacy: PrivacyRecord
-    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., protection: _Optional[_Union[_federation_pb2.Protection, _Mapping]] = ..., chat_template: _Optional[str] = ..., skipped_rounds: _Optional[_Iterable[int]] = ..., temperature: _Optional[float] = ..., privacy: _Optional[_Union[PrivacyRecord, _Mapping]] = ...) -> None: ...
+    float32_bytes: int
+    def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ..., base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., labels: _Optional[_Iterable[str]] = ..., preprocessing: _Optional[_Union[_federation_pb2.Preprocessing, _Mapping]] = ..., preprocessing_differs: _Optional[_Iterable[str]] = ..., protection: _Optional[_Union[_federation_pb2.Protection, _Mapping]] = ..., chat_template: _Optional[str] = ..., skipped_rounds: _Optional[_Iterable[int]] = ..., temperature: _Optional[float] = ..., privacy: _Optional[_Union[PrivacyRecord, _Mapping]] = ..., float32_bytes: _Optional[int] = ...) -> None: ...
 
 class PrivacyRecord(_message.Message):
     __slots__ = ("sites", "leakage")
