@@ -110,8 +110,9 @@ def _summary(origin: Origin, details: ExportDetails) -> str:
     clients = f" by {counted(sum(group.clients for group in origin.groups), 'client')}" if origin.groups else ""
     truncated = "" if details.rank == origin.global_rank else f", truncated to rank {details.rank}"
     padded = "" if details.written_rank == details.rank else f" and zero-padded to rank {details.written_rank}"
+    how = f"was fine-tuned{clients} with" if origin.round else "is the initial one, before any round of"
     return (
-        f"{unchecked}This model was fine-tuned{clients} with federated LoRA ({escaped(origin.method)}) at global rank "
+        f"{unchecked}This model {how} federated LoRA ({escaped(origin.method)}) at global rank "
         f"{origin.global_rank}{truncated}{padded}. The training data stayed with the clients. Trained with `raflora` "
         "([paper](https://arxiv.org/abs/2602.13486))."
     )

@@ -68,6 +68,7 @@ async def test_round_0_has_the_computed_head_and_its_own_record(rollbacks: int, 
     assert (origin.measured and origin.measured.round) == (0 if rollbacks else None)
     assert not any(report.round for report in origin.metrics_reports())
     card = (tmp_path / "initial/README.md").read_text()
+    assert "This model is the initial one, before any round of federated LoRA" in card
     assert "| Round | 0 of 2 |" in card
     assert "| ada | head statistics | none | not tested |" in card
 
