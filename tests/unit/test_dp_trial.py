@@ -1,6 +1,5 @@
 """The trial of a model on synthetic inputs, and the sums and DP-SGD steps of models that must not see a batch."""
 
-import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -9,12 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-import transformers
+from model_families import CONVBERT, DECODER, FAMILIES, IMAGES, LONGROPE, TEXTS, save_model
 from task_cases import CASES
 from tiny_models import PLAN, VIT_ORDER, random_adapter, save_vit
 
 from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
-from raflora.common.tasks import TASKS
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
@@ -31,41 +29,11 @@ from raflora.worker.trainer_protocol import Load, ModelOrder, Privacy
 
 pytestmark = pytest.mark.torch
 
-TEXTS = "sequence-classification"
-IMAGES = "image-classification"
-LAYERS = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 24}
-OPT = {**LAYERS, "ffn_dim": 24, "word_embed_proj_dim": 16}
-DECODER = {**LAYERS, "num_key_value_heads": 2}
-EXPERTS = {"num_experts": 2, "num_sparse_encoder_layers": 1, "num_sparse_decoder_layers": 1, "num_decoder_layers": 2}
-T5 = {"d_model": 16, "d_kv": 8, "d_ff": 24, "num_layers": 2, "num_heads": 2, "decoder_start_token_id": 2}
-SWIN = {"image_size": 8, "patch_size": 1, "embed_dim": 8, "depths": [2], "num_heads": [2], "window_size": 4}
-CONVBERT = {**LAYERS, "embedding_size": 16}
-LONGROPE = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
-# The model type, its task, its configuration and its head.
-FAMILIES: dict[str, tuple[str, str, dict[str, Any], tuple[str, ...]]] = {
-    "windows": ("swin", IMAGES, SWIN, ("classifier",)),
-    "windows with a shared position network": ("swinv2", IMAGES, SWIN, ("classifier",)),
-    "flattened tokens": ("opt", TEXTS, OPT, ("score",)),
-    "flattened tokens of a language model": ("opt", "causal-lm", OPT, ()),
-    "flattened tokens of preferences": ("opt", "dpo", OPT, ()),
-    "tokens before examples": ("longformer", TEXTS, {**LAYERS, "attention_window": 4}, ("classifier",)),
-    "experts": ("switch_transformers", "seq2seq", T5 | EXPERTS, ()),
-    "a shared expert": ("qwen2_moe", "causal-lm", {**DECODER, "num_experts": 4, "moe_intermediate_size": 8}, ()),
-    "a convolution over the padding": ("convbert", TEXTS, CONVBERT, ("classifier",)),
-    "a convolution over the padding of words": ("convbert", "token-classification", CONVBERT, ("classifier",)),
-    "no attention mask": ("fnet", TEXTS, LAYERS, ("classifier",)),
-}
-
 
 def model_of(folder: Path, kind: str, task: str, sizes: dict[str, Any], head: tuple[str, ...], **more: Any) -> Any:
-    """Load a tiny model of this type, which has the tokenizer or the image processor of the task's case."""
-    case = CASES[task]
-    own = json.loads((case.save(folder) / "config.json").read_text())
-    shared = {name: own[name] for name in ("vocab_size", "pad_token_id", "eos_token_id", "num_channels") if name in own}
-    torch.manual_seed(0)
-    config = transformers.AutoConfig.for_model(kind, **shared, **sizes)
-    getattr(transformers, TASKS[task].auto_class).from_config(config).save_pretrained(folder)
-    order = replace(case.order(task), modules_to_save=head, lora_rank=1, trains_core=True)  # a gate has one output
+    save_model(folder, kind, task, sizes)
+    # An expert's gate has one output, which limits the rank.
+    order = replace(CASES[task].order(task), modules_to_save=head, lora_rank=1, trains_core=True)
     return load_model(ModelConfig(path=str(folder), device="cpu", **more), order)
 
 
@@ -141,8 +109,9 @@ def test_a_weak_coupling_of_the_examples_is_found_in_every_task(task: str, tmp_p
     assert needs_single_examples(model)
 
 
-def test_a_model_that_reads_its_padding_is_found_in_bfloat16(tmp_path: Path) -> None:
-    assert needs_single_examples(model_of(tmp_path, "convbert", TEXTS, CONVBERT, ("classifier",), dtype="bfloat16"))
+@pytest.mark.parametrize("kind", ["convbert", "canine"])
+def test_a_model_that_reads_its_padding_is_found_in_bfloat16(kind: str, tmp_path: Path) -> None:
+    assert needs_single_examples(model_of(tmp_path, kind, TEXTS, CONVBERT, ("classifier",), dtype="bfloat16"))
 
 
 @pytest.mark.parametrize(("max_length", "is_single"), [(256, False), (257, True)])

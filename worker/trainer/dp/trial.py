@@ -67,8 +67,9 @@ def _batch_obstacle(model: AdaptedModel, data: DataConfig) -> str:
             if why:
                 _check_single(model, work, examples[-1])
                 return why
-        if _reach(model, preparation.collator, examples) > _reach(model, preparation.collator, examples[:1]):
-            return "an example reads its padding or the other examples"
+        # A reach of 0 proves nothing, as for a model without an embedding table.
+        if not 0 < _reach(model, preparation.collator, examples) <= _reach(model, preparation.collator, examples[:1]):
+            return "an example may read its padding or the other examples"
     return _long_input_obstacle(model.base.config.get_text_config().to_dict(), data.max_length)
 
 
