@@ -19,7 +19,7 @@ from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
-from raflora.worker.trainer.dp.dp_sgd import check_model
+from raflora.worker.trainer.dp.dp_sgd import check_model, check_quantization
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
@@ -51,6 +51,7 @@ def needs_single_examples(model: AdaptedModel, data: DataConfig | None = None) -
 
 def _batch_obstacle(model: AdaptedModel, data: DataConfig) -> str:
     """Return why examples may not share a batch, or an empty string. Raises NotPrivate."""
+    check_quantization(model.live)  # before the preparation computes with the model
     config = DataConfig(image_size=data.image_size)  # with the default names of the columns
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
     words = _words_of(model) if task_spec(model.task.name).input in (Input.TEXT, Input.PROMPT) else []
@@ -150,7 +151,7 @@ def _reach(model: AdaptedModel, collator: Collator, examples: list[Example]) -> 
     in bfloat16.
     """
     inputs = {name: value.to(model.device) for name, value in collator(examples).items()}
-    vectors = [
+    vectors: list[torch.Tensor] = [
         value.requires_grad_() for name, value in inputs.items() if name != "labels" and value.is_floating_point()
     ]
 
