@@ -254,9 +254,12 @@ class PrivacyPolicy(Section):
     """How the number of records, which the privacy budget does not cover, is reported to the coordinator: rounded
     down to two significant digits, or exactly."""
     shared_noise: bool = False
-    """In a private federation, add only a part of the noise and rely on the other sites for the rest. The model gets
-    better, but the guarantee then holds only if the coordinator follows the protocol and fewer than a third of the
-    sites in each sum collude with it."""
+    """In a private federation, add only a part of the noise, at least a quarter of its variance, and rely on the other
+    sites for the rest. The model gets better, but the guarantee then holds only if fewer than a third of the sites in
+    each sum collude with the coordinator and, without `require_consistency_round`, if it follows the protocol."""
+    require_consistency_round: bool = False
+    """With `shared_noise`, do not rely on the coordinator: the worker needs `policy.allowed_keys`, and adds the whole
+    noise to any sum whose members do not all sign the list of arrivals. Joining sets it with `shared_noise`."""
 
     @property
     def withholds_metrics(self) -> bool:
