@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from raflora.cli.results.origin import Origin
 from raflora.common.reports import leakage
 from raflora.common.reports.leakage import Attack, Findings, Verdict
-from raflora.common.reports.protection import SiteRecord
+from raflora.common.reports.protection import SiteRecord, unit_in_words
 from raflora.common.reports.report import Estimate
 
 SITE_COLUMNS = ("Site", "Its data in this adapter", "Claimed privacy budget", "Leakage test")
@@ -73,9 +73,9 @@ def site_rows(sites: Sequence[SiteRecord]) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = []
     for site in sites:
         held = [f"updates of {site.updates} of its rounds"] * bool(site.updates) + ["head statistics"] * site.is_in_head
-        budget = "not recorded" if site.has_withdrawn else "none"
+        budget = "none" if site.holds_data else _UNKNOWN
         if site.epsilon is not None:
-            unit = f"per {site.unit}" if site.unit else "unit not disclosed"
+            unit = unit_in_words(site.unit, site.group_by)
             budget = f"epsilon {site.epsilon:g}, delta {site.delta:.2g}, {unit}{', shared noise' * site.shares_noise}"
         name = site.client_id + ", withdrawn" * site.has_withdrawn
         tested = "tested" if site.is_tested else "not tested"

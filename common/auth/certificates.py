@@ -21,6 +21,7 @@ from raflora.common.text.formatting import plain
 from raflora.common.text.timestamps import format_timestamp
 
 MAX_REQUEST_BYTES = 8_192
+DATE_TOLERANCE_SECONDS = 3600.0  # for another machine's clock, and for the time between a signature and its check
 _MAX_COMMON_NAME = 64  # the X.520 limit; the URI carries the full name
 # The exceptions that `cryptography` raises for malformed input. Most cases are a ValueError.
 MALFORMED = (ValueError, TypeError, UnsupportedAlgorithm, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
@@ -158,6 +159,14 @@ def check_issued(certificate_pem: bytes, authority_pem: bytes) -> None:
             certificate.verify_directly_issued_by(authority)
             return
     raise NotAuthenticated("the certificate was not issued by this federation's CA")
+
+
+def check_dates(certificate: Certificate, now: float) -> None:
+    """Raise NotAuthenticated unless the certificate is valid at `now`, to within DATE_TOLERANCE_SECONDS."""
+    if not certificate.not_before - DATE_TOLERANCE_SECONDS <= now <= certificate.not_after + DATE_TOLERANCE_SECONDS:
+        found = "has expired" if now > certificate.not_after else "is not valid yet"
+        dates = CertificateDescription((), "", certificate.not_before, certificate.not_after).validity(now)
+        raise NotAuthenticated(f"the certificate {found} ({dates})")
 
 
 _LONGEST_NAME = 100  # characters of a name from an untrusted certificate that a message may quote

@@ -24,6 +24,7 @@ from raflora.common.secure_aggregation.roster import Member, threshold_of
 from raflora.common.secure_aggregation.wide_sum import STEP
 
 DEFAULT_DELTA = 1e-5
+MIN_PART = 0.25  # of the variance that its budget needs, a site adds at least this much, however many others there are
 _SLACK = 1.001  # for clipping in float32, and for the variance that randomized rounding takes
 _BLOCK = 1 << 16  # proposals per hash call
 
@@ -72,7 +73,7 @@ def honest_members(members: Sequence[Member], client_id: str) -> int:
     """Return how many members of an unmasked sum surely kept their noise secret, this one included.
 
     A sum is unmasked only with the vectors of more than two thirds. Fewer than a third may collude, or any one other
-    organization if it has more members. A coordinator that tells members different lists can do more.
+    organization if it has more members. Without the consistency round, the coordinator can do more.
     """
     own = next(member.organisation for member in members if member.client_id == client_id)
     largest = max(Counter(member.organisation for member in members if member.organisation != own).values(), default=0)
@@ -84,12 +85,13 @@ def noise_part(members: Sequence[Member], member: Member) -> float:
 
     Every member adds at least its `_promised` variance. One that shares the noise adds what the least generous of the
     honest members leave missing, so members without a budget, or with a larger one, never weaken its guarantee.
+    No member relies on another's MIN_PART, which workers of earlier releases do not add.
     """
-    if not member.shares_noise:
+    if not member.shares_noise or (member.needs_confirmation and not all(each.confirms for each in members)):
         return member.noise**2
     others = sorted(_promised(each, len(members)) for each in members if each.client_id != member.client_id)
     relied_on = sum(others[: honest_members(members, member.client_id) - 1])
-    return max(_promised(member, len(members)), member.noise**2 - relied_on)
+    return max(_promised(member, len(members)), member.noise**2 - relied_on, MIN_PART * member.noise**2)
 
 
 def total_variance(members: Sequence[Member], arrived: Sequence[Member] | None = None) -> float:
@@ -109,16 +111,28 @@ def whole_variance(budgets: Sequence[Budget | None]) -> float:
 
 def gaussian_mu(epsilon: float, delta: float) -> float:
     """Return the largest distance mu between two unit Gaussians for which (epsilon, delta)-DP holds."""
-    cdf = NormalDist().cdf
     low = 1e-6
     high = 100.0
     while high / low > 1.001:
         middle = sqrt(low * high)
-        implied_delta = cdf(middle / 2 - epsilon / middle) - exp(min(epsilon, 700.0)) * cdf(
-            -middle / 2 - epsilon / middle
-        )
-        low, high = (low, middle) if implied_delta > delta else (middle, high)
+        low, high = (low, middle) if _delta_of(middle, epsilon) > delta else (middle, high)
     return low
+
+
+def worst_epsilon(epsilon: float, delta: float) -> float:
+    """Return the epsilon of a site that shares its noise and spends this budget, if only its MIN_PART stays secret."""
+    mu = 1.001 * gaussian_mu(epsilon, delta) / sqrt(MIN_PART)
+    low = epsilon
+    high = 1e4
+    while high / low > 1.001:
+        middle = sqrt(low * high)
+        low, high = (middle, high) if _delta_of(mu, middle) > delta else (low, middle)
+    return high
+
+
+def _delta_of(mu: float, epsilon: float) -> float:
+    cdf = NormalDist().cdf
+    return cdf(mu / 2 - epsilon / mu) - exp(min(epsilon, 700.0)) * cdf(-mu / 2 - epsilon / mu)
 
 
 def _promised(member: Member, num_members: int) -> float:

@@ -2,6 +2,23 @@
 
 from dataclasses import dataclass
 
+from raflora.common.text.formatting import plain
+
+MAX_GROUP_BY_CHARS = 100
+
+
+def unit_in_words(unit: str, group_by: str) -> str:
+    """Say what a claimed budget protects: "per person (patient_id)", "per encounter_id" or "per record".
+
+    `group_by` is a site's text. The result is one printable line, which any markup must still escape.
+    """
+    column = plain(group_by, MAX_GROUP_BY_CHARS)
+    if unit == "person":
+        return f"per person ({column})" if column else "per person"
+    if unit == "group":
+        return f"per {column or 'group'}"
+    return "per record" if unit == "record" else "unit not disclosed"
+
 
 @dataclass(frozen=True)
 class ProtectionSummary:
@@ -9,8 +26,8 @@ class ProtectionSummary:
 
     secure_aggregation: bool
     min_organisations: int  # in every sum; 0 without secure aggregation
-    num_sites: int  # that have trained
-    num_private_sites: int  # that claim a budget, which the coordinator cannot verify
+    num_sites: int  # whose data the adapter holds
+    num_private_sites: int  # that claimed a budget for all of these data, which the coordinator cannot verify
     max_epsilon: float | None = None  # None if no site claims a budget
     max_delta: float | None = None
 
@@ -41,10 +58,11 @@ class SiteRecord:
     is_in_head: bool = False  # its head statistics
     has_withdrawn: bool = False
     is_tested: bool = False  # for leakage
-    epsilon: float | None = None  # this field and the rest are as the site claims them
+    epsilon: float | None = None  # this field and the rest are the weakest that the site claimed for these data
     delta: float | None = None
     unit: str = ""
     shares_noise: bool = False
+    group_by: str = ""
 
     @property
     def holds_data(self) -> bool:

@@ -29,6 +29,9 @@ _OFFERED = {
     "signature": str,
 }
 _FLAGS = ("has_cores", "has_loss")  # written only if false, because earlier releases reject them
+# Marks at the end of an offer's plan, which is signed, and where earlier releases ignore them.
+CONFIRMS = " confirms"
+NEEDS_CONFIRMATION = " needs confirmation"
 
 
 @dataclass(frozen=True)
@@ -46,6 +49,16 @@ class Offer:
     noise: float = 0.0
     shares_noise: bool = False
     has_loss: bool = True
+
+    @property
+    def confirms(self) -> bool:
+        """As in Member. A promise without a certificate is void."""
+        return bool(self.certificate) and self.plan.endswith(CONFIRMS)
+
+    @property
+    def needs_confirmation(self) -> bool:
+        """As in Member."""
+        return self.plan.removesuffix(CONFIRMS).endswith(NEEDS_CONFIRMATION)
 
     def to_bytes(self) -> bytes:
         """Serialize the message."""

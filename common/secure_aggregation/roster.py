@@ -32,7 +32,13 @@ class MaskedStep(StrEnum):
     WORK = "work"  # train or evaluate; with secure aggregation, a client replies with its keys
     SHARE = "share"  # secret-share among the clients that have trained
     MASK = "mask"  # send the masked changes
+    CONFIRM = "confirm"  # sign the list of arrivals; only if the roster `is_confirmed`
     OPEN = "open"  # reveal the shares that unmask the sum
+
+    @property
+    def is_unmasking(self) -> bool:
+        """Whether the list of arrivals is fixed and announced."""
+        return self in (MaskedStep.CONFIRM, MaskedStep.OPEN)
 
 
 @dataclass(frozen=True)
@@ -59,13 +65,16 @@ class Member:
     noise: float = 0.0  # in a noised sum, the noise multiplier that its privacy budget requires
     shares_noise: bool = False  # it adds only a part of that noise, and relies on the others for the rest
     has_loss: bool = True  # False: it withholds its training loss, and its federation's workers say so
+    confirms: bool = False  # it promises the consistency round, which a sum has if all its members do
+    needs_confirmation: bool = False  # it shares its noise only in such a sum
+    key_digest: str = ""  # of its certificate
 
 
 def threshold_of(members: int) -> int:
     """Return the number of members that must reveal shares to unmask a sum: more than two thirds.
 
-    Each member answers only one list of arrivals. Two different lists can therefore be unmasked only if a third of the
-    members break this rule.
+    Each member signs only one list of arrivals. Two different lists can therefore get this many signatures only if a
+    third of the members break this rule.
     """
     return 2 * members // 3 + 1
 
@@ -100,6 +109,7 @@ class Roster:
         if self.core_limit:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
         header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]
+        header += [m.key_digest for m in self.members if self.is_confirmed]  # all must accept the same signatures
         members = [
             [
                 m.client_id,
@@ -113,6 +123,11 @@ class Roster:
             for m in self.members
         ]
         return sha256(json.dumps([header, members], separators=(",", ":")).encode()).digest()
+
+    @cached_property
+    def is_confirmed(self) -> bool:
+        """Whether shares are revealed only for a list of arrivals that `threshold` of its members have signed."""
+        return all(member.confirms for member in self.members)
 
     @property
     def scaled_limit(self) -> float:

@@ -1,14 +1,18 @@
 """Authentication of secure aggregation keys: each member signs its key offer with its certificate's private key.
 
+In the consistency round, it signs the list of arrivals with the same key.
 Without certificates, offers are unsigned and each client counts as its own organization.
 """
 
+import json
+import time
+from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from raflora.common.auth.certificates import Certificate, check_issued, check_signed, sign_content
+from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
 from raflora.common.secure_aggregation.messages import Offer
-from raflora.common.secure_aggregation.roster import Attempt, Member
+from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
 
 def sign_offer(offer: Offer, attempt: Attempt, client_id: str, certificate: bytes, key: bytes) -> Offer:
@@ -17,10 +21,18 @@ def sign_offer(offer: Offer, attempt: Attempt, client_id: str, certificate: byte
     return replace(offer, certificate=certificate.decode(), signature=signature)
 
 
-def signer_of(offer: Offer, attempt: Attempt, client_id: str, authority: bytes | None = None) -> Certificate | None:
+def signer_of(
+    offer: Offer,
+    attempt: Attempt,
+    client_id: str,
+    authority: bytes | None = None,
+    *,
+    clock: Callable[[], float] | None = time.time,
+) -> Certificate | None:
     """Verify an offer and return its signer's certificate, or None if the offer is unsigned.
 
-    Raises InvalidRequest if the signature, the name or the CA is wrong. If `authority` is None, any CA is accepted.
+    Raises InvalidRequest if the signature, the name, the CA or the certificate's dates are wrong. If `authority` is
+    None, any CA is accepted. `clock` is None once the roster is fixed, so that no expiry ends a sum that has begun.
     """
     if not offer.certificate:
         return None
@@ -29,6 +41,8 @@ def signer_of(offer: Offer, attempt: Attempt, client_id: str, authority: bytes |
         if authority is not None:
             check_issued(certificate, authority)
         signer = check_signed(certificate, offer.signature, _content(offer, attempt, client_id))
+        if clock is not None:
+            check_dates(signer, clock())
     except NotAuthenticated as error:
         raise InvalidRequest(f"secure aggregation: the keys of {client_id!r}: {error}") from None
     if signer.subject.name != client_id:
@@ -41,7 +55,33 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
     organisation = client_id if signer is None else signer.subject.organisation
     keys = offer.channel_key, offer.mask_key
     member = Member(client_id, organisation, rank, offer.num_examples, offer.scaling, *keys, offer.has_cores)
-    return replace(member, noise=offer.noise, shares_noise=offer.shares_noise, has_loss=offer.has_loss)
+    return replace(
+        member,
+        noise=offer.noise,
+        shares_noise=offer.shares_noise,
+        has_loss=offer.has_loss,
+        confirms=offer.confirms,
+        needs_confirmation=offer.needs_confirmation,
+        key_digest="" if signer is None else signer.key_digest,
+    )
+
+
+def sign_arrivals(roster: Roster, arrived: Collection[str], key: bytes) -> bytes:
+    """Return a member's confirmation: its signature of the list of members whose vectors arrived."""
+    return sign_content(key, _arrivals(roster, arrived))
+
+
+def has_confirmed(offer: Offer, confirmation: bytes, roster: Roster, arrived: Collection[str]) -> bool:
+    """Return whether the signer of this offer has confirmed exactly this list for this roster."""
+    try:
+        check_signed(offer.certificate.encode(), confirmation, _arrivals(roster, arrived))
+    except NotAuthenticated:
+        return False
+    return True
+
+
+def _arrivals(roster: Roster, arrived: Collection[str]) -> bytes:
+    return f"raflora arrivals {roster.digest.hex()} {json.dumps(sorted(arrived))}".encode()
 
 
 def _content(offer: Offer, attempt: Attempt, client_id: str) -> bytes:

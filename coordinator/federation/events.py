@@ -7,7 +7,9 @@ cannot rewrite a federation's history. Event names are permanent, and an unknown
 from dataclasses import dataclass, replace
 from typing import TypeAlias, assert_never
 
+from raflora.common.modes import Protection
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.gains import GainReported
 from raflora.coordinator.federation.head import Head, Retraining
 from raflora.coordinator.federation.leaving import (
@@ -122,11 +124,12 @@ class UpdateAccepted:
 
 @dataclass(frozen=True)
 class StepAnswered:
-    """A client answered a secure aggregation step with its keys, its secret shares, or its unmasking response."""
+    """A client answered a secure aggregation step with its keys, secret shares, signature or unmasking response."""
 
     client_id: str
     step: MaskedStep
     digest: str
+    confirms: bool = False  # as in Assignment
 
 
 @dataclass(frozen=True)
@@ -334,7 +337,9 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
             assignment = replace(_assignment(state, client_id), lease_token=token, slice_digest=slice_digest)
             return replace(state.with_assignment(assignment), last_lease_token=token)
         case UpdateAccepted(client_id, update):
-            return state.with_assignment(replace(_assignment(state, client_id), update=update))
+            return state.with_assignment(replace(_with_claim(state, client_id), update=update))
+        case StepAnswered(client_id, MaskedStep.WORK, digest, confirms):
+            return state.with_assignment(replace(_with_claim(state, client_id), keys=digest, confirms=confirms))
         case StepAnswered(client_id, step, digest):
             return state.with_assignment(_assignment(state, client_id).with_answer(step, digest))
         case StepOpened(step, deadline_at):
@@ -408,6 +413,13 @@ def _assignment(state: State, client_id: str) -> Assignment:
     assignment = _open(state).assignment_of(client_id)
     assert assignment is not None, f"{client_id} has no assignment in the open round"  # noqa: S101
     return assignment
+
+
+def _with_claim(state: State, client_id: str) -> Assignment:
+    """Return a client's assignment with its privacy claim. It may rejoin with another between training and masking."""
+    assignment = _assignment(state, client_id)
+    claim = state.clients[client_id].profile.privacy
+    return replace(assignment, claim=weakest(assignment.claim, claim) if assignment.keys else claim)
 
 
 def _without_round(state: State) -> State:
@@ -500,6 +512,7 @@ def _published(state: State, event: AdapterPublished) -> State:
         report_json=event.report_json,
         num_rounds=opened.num_rounds,
         training=opened.training,
+        claims=opened.claims,
     )
     clients = dict(state.clients)
     for contribution in contributions:
@@ -537,6 +550,8 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
         skew_factor=event.skew_factor,
         failure="",
         answered=state.known_rules.head_queries[: len(head.answered) + 1],
+        # Any other federation gets exact statistics, whatever their site claims.
+        claims=head.claims_with(_open(state)) if state.known_rules.protection is Protection.PRIVATE else {},
     )
     if state.initial is not None and not state.adapter_round:
         state = replace(state, initial=replace(state.initial, adapter_digest=event.adapter_digest))

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from raflora.coordinator.federation.claims import PrivacyClaim, weakest
 from raflora.coordinator.federation.rounds import OpenRound
 
 DECLINED = "policy_refused:"  # the prefix of a failure that asking again cannot fix
@@ -46,6 +47,7 @@ class Head:
     ended_at: float = 0.0  # of the latest exchange
     is_outdated: bool = False  # a rollback restored an adapter whose head may lack some of the counted statistics
     answered: tuple[str, ...] = ()  # a private head's sums so far; `statistics_digest` then names their whitening
+    claims: Mapping[str, PrivacyClaim] = field(default_factory=dict)  # of the clients whose statistics all had noise
 
     @property
     def since(self) -> Mapping[str, int]:
@@ -65,6 +67,14 @@ class Head:
         return replace(
             self, asked={**self.asked, **asked}, exchanges=opened.attempt, after_round=after_round, in_a_row=in_a_row
         )
+
+    def claims_with(self, summed: OpenRound) -> Mapping[str, PrivacyClaim]:
+        """Return `claims` once the noised sum of this exchange is in the head."""
+        counted = set(self.counted)
+        found = dict[str, PrivacyClaim | None](self.claims)
+        for name, claim in ((a.client_id, a.claim) for a in summed.assignments if a.update is not None):
+            found[name] = weakest(found.get(name), claim) if name in counted else claim
+        return {name: claim for name, claim in found.items() if claim is not None}
 
     def after(self, ended: OpenRound) -> "Head":
         """Return a copy that records which clients of a finished exchange must not be asked again."""

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import asdict
 
 from raflora.common.reports.protection import PrivacyRecord, SiteRecord
 from raflora.coordinator.federation.rounds import Audit
@@ -11,17 +12,6 @@ from raflora.coordinator.federation.state import Membership, State
 def updates_in(state: State, number: int) -> Mapping[str, int]:
     """Return each client's number of updates in a round's adapter."""
     return Counter(c.client_id for each in state.lineage_of(number) for c in state.history[each - 1].contributions)
-
-
-def statistics_in(state: State, number: int) -> frozenset[str]:
-    """Return the clients whose head statistics are in a round's adapter, or in a head that it was trained below."""
-    lineage = state.lineage_of(number)
-    since = state.head.since if state.head else {}
-    found = {name for name, last_without in since.items() if not number or number > last_without}
-    for each in state.retrainings:
-        newest = max((one for one in lineage if one <= each.after_round), default=0)
-        found |= {name for name, last_without in each.dropped_head.items() if newest > last_without}
-    return frozenset(found)
 
 
 def may_return_to(state: State, number: int) -> bool:
@@ -41,16 +31,16 @@ def audit_of(state: State, number: int) -> Audit | None:
 def privacy_record(state: State, number: int) -> PrivacyRecord:
     """Return the record of a round's adapter, with every site whose data it holds or that has withdrawn."""
     updates = updates_in(state, number)
-    in_head = statistics_in(state, number)
+    in_head = state.statistics_in(number)
+    claims = state.claims_in(number)
     audit = audit_of(state, number)
     sites = []
     tested = set(audit.tested if audit else ())
     for name, client in sorted(state.clients.items()):
         has_withdrawn = client.membership is Membership.WITHDRAWN
-        claim = client.profile.privacy
-        budget = (claim.epsilon, claim.delta, claim.unit, claim.shares_noise) if claim else (None, None, "", False)
-        if updates.get(name) or name in in_head or has_withdrawn:
+        budget = asdict(claim) if (claim := claims.get(name)) else {}
+        if name in claims or has_withdrawn:
             sites.append(
-                SiteRecord(name, updates.get(name, 0), name in in_head, has_withdrawn, name in tested, *budget)
+                SiteRecord(name, updates.get(name, 0), name in in_head, has_withdrawn, name in tested, **budget)
             )
     return PrivacyRecord(tuple(sites), audit.values if audit else ())

@@ -94,6 +94,7 @@ class AnswerStep:
     step: MaskedStep
     digest: str
     of_evaluation: bool = False
+    confirms: bool = False  # as in Assignment
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.sums import Sums
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.schedule import Training
 
 Cohort: TypeAlias = tuple[tuple[str, int], ...]  # (client ID, rank), sorted by client ID
@@ -78,7 +79,12 @@ class Pooled:
 
 
 # The field of `Assignment` that holds the answer to each step.
-_ANSWERS = {MaskedStep.WORK: "keys", MaskedStep.SHARE: "shares", MaskedStep.OPEN: "opening"}
+_ANSWERS = {
+    MaskedStep.WORK: "keys",
+    MaskedStep.SHARE: "shares",
+    MaskedStep.CONFIRM: "confirmation",
+    MaskedStep.OPEN: "opening",
+}
 
 
 @dataclass(frozen=True)
@@ -99,6 +105,9 @@ class Assignment:
     keys: str = ""
     shares: str = ""
     opening: str = ""
+    confirmation: str = ""
+    confirms: bool = False  # its keys promise MaskedStep.CONFIRM
+    claim: PrivacyClaim | None = None  # the weakest under which the client sent `keys` and `update`
 
     @property
     def is_done(self) -> bool:
@@ -110,12 +119,15 @@ class Assignment:
                 return bool(self.shares)
             case MaskedStep.MASK:
                 return self.update is not None
+            case MaskedStep.CONFIRM:
+                return bool(self.confirmation)
             case MaskedStep.OPEN:
                 return bool(self.opening)
 
     def asked_for(self, step: MaskedStep) -> "Assignment":
         """Advance the assignment to `step`. If it did not complete the current step, fail it and drop that answer."""
-        if self.is_done and not self.is_failed and (self.evaluation is None or self.keys):
+        may_go_on = self.is_done or self.step is MaskedStep.CONFIRM  # the others' signatures suffice
+        if may_go_on and not self.is_failed and (self.evaluation is None or self.keys):
             return replace(self, step=step, failures=0)  # the lease stays valid
         answer: dict[str, Any] = {_ANSWERS[self.step]: ""} if self.step in _ANSWERS else {"update": None}
         return replace(self, step=step, lease_token=0, is_failed=True, **answer)
@@ -199,6 +211,11 @@ class OpenRound:
         """The number of clients that have submitted keys for secure aggregation."""
         return sum(bool(assignment.keys) for assignment in self.assignments)
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the secure sum has the consistency round, as in `Roster`."""
+        return self.roster_size > 0 and all(assignment.confirms for assignment in self.assignments if assignment.keys)
+
     def at(self, step: MaskedStep, deadline_at: float) -> "OpenRound":
         """Return a copy that has advanced to `step`."""
         assignments = tuple(assignment.asked_for(step) for assignment in self.assignments)
@@ -227,6 +244,11 @@ class OpenRound:
     def contributions(self) -> "tuple[Contribution, ...]":
         """The accepted updates, ordered by client id."""
         return tuple(Contribution(a.client_id, a.rank, a.update) for a in self.assignments if a.update is not None)
+
+    @property
+    def claims(self) -> Mapping[str, PrivacyClaim]:
+        """The privacy claims of the accepted updates that have one, by client id."""
+        return {a.client_id: a.claim for a in self.assignments if a.update is not None and a.claim is not None}
 
 
 @dataclass(frozen=True)
@@ -258,6 +280,7 @@ class RoundRecord:
     is_discarded: bool = False  # after a rollback, the global adapter does not build on this round
     sums: Sums = field(default_factory=dict)  # over the sites that evaluated this round
     withheld: str = ""  # as in SecureSum
+    claims: Mapping[str, PrivacyClaim] = field(default_factory=dict)  # of the contributions that had one
 
     @property
     def has_its_reports(self) -> bool:

@@ -17,6 +17,7 @@ from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.common.modes import Protection
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.coordinator.federation.claims import PrivacyClaim, weakest
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.head import Head, Retraining
 from raflora.coordinator.federation.rounds import (
@@ -159,16 +160,6 @@ class MeasuredMemory:
 
 
 @dataclass(frozen=True)
-class PrivacyClaim:
-    """The differential privacy parameters that a site reports. The coordinator cannot verify them."""
-
-    epsilon: float
-    delta: float
-    shares_noise: bool = False
-    unit: str = ""  # "person" or "record"; empty: not reported
-
-
-@dataclass(frozen=True)
 class Profile:
     """A client's self-reported capacity and dataset size."""
 
@@ -305,6 +296,36 @@ class State:
             number = self.start_of(number)
         return frozenset(found)
 
+    def statistics_in(self, number: int) -> frozenset[str]:
+        """Return the clients whose head statistics are in a round's adapter, or in a head that it was trained below."""
+        lineage = self.lineage_of(number)
+        since = self.head.since if self.head else {}
+        found = {name for name, last_without in since.items() if not number or number > last_without}
+        for each in self.retrainings:
+            newest = max((one for one in lineage if one <= each.after_round), default=0)
+            found |= {name for name, last_without in each.dropped_head.items() if newest > last_without}
+        return frozenset(found)
+
+    def claims_in(self, number: int) -> Mapping[str, PrivacyClaim | None]:
+        """Return for each client whose data a round's adapter holds the weakest claim under which it sent them."""
+        of_head = self.head.claims if self.head else {}
+        found = {name: of_head.get(name) for name in self.statistics_in(number)}
+        for record in (self.history[each - 1] for each in self.lineage_of(number)):
+            for name in (contribution.client_id for contribution in record.contributions):
+                claim = record.claims.get(name)
+                found[name] = weakest(found.get(name, claim), claim)
+        return found
+
+    def claim_of(self, client: Client) -> PrivacyClaim | None:
+        """Return the claim that covers what the global adapter holds of a client and what it would send next."""
+        claim = client.profile.privacy
+        return claim and weakest(claim, self.adapter_claims.get(client.client_id, claim))
+
+    @cached_property
+    def adapter_claims(self) -> Mapping[str, PrivacyClaim | None]:
+        """`claims_in` for the global adapter."""
+        return self.claims_in(self.adapter_round)
+
     def record_of(self, number: int) -> RoundRecord | None:
         """Return a published round, or round 0 if it is kept."""
         return self.history[number - 1] if 0 < number <= len(self.history) else None if number else self.initial
@@ -418,6 +439,7 @@ class State:
         if self.open is not None:
             required |= {c.update.digest for c in self.open.contributions}
             required |= {d for a in self.open.assignments for d in (a.slice_digest, a.keys, a.shares, a.opening)}
+            required |= {a.confirmation for a in self.open.assignments}
         return frozenset(required - {""})
 
     def with_client(self, client: Client) -> "State":

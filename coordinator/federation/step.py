@@ -223,7 +223,7 @@ def _submit_update(state: State, request: SubmitUpdate, _now: float) -> Decision
             f"client {request.client_id!r}, round {request.number}: update {request.update.digest[:12]}, but "
             f"{assignment.update.digest[:12]} was already accepted; the first one is kept"
         )
-    is_over = state.phase is Phase.AGGREGATING or assignment.step is MaskedStep.OPEN
+    is_over = state.phase is Phase.AGGREGATING or assignment.step.is_unmasking
     if is_over:
         return Outcome.ROUND_CLOSED, ()
     if state.known_rules.masks_updates and assignment.step is not MaskedStep.MASK:

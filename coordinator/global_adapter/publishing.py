@@ -61,10 +61,10 @@ def temperature_of(manifest: Manifest, state: State, number: int) -> float | Non
     return temperature if temperature and output_layer_of(manifest.spec, len(manifest.model.labels)) else None
 
 
-def protection_of(manifest: Manifest, state: State) -> ProtectionSummary:
-    """Return the protection of the updates so far, with the budgets that their sites claimed when they last joined."""
-    sites = [client for client in state.clients.values() if client.rounds_contributed]
-    claims = [site.profile.privacy for site in sites if site.profile.privacy is not None]
+def protection_of(manifest: Manifest, state: State, number: int | None = None) -> ProtectionSummary:
+    """Return the protection of a round's adapter, by default the global one, with each site's weakest claim in it."""
+    sites = state.adapter_claims if number is None else state.claims_in(number)
+    claims = [claim for claim in sites.values() if claim is not None]
     return ProtectionSummary(
         secure_aggregation=manifest.protection.is_masked,
         min_organisations=manifest.aggregation.min_organisations if manifest.protection.is_masked else 0,
@@ -309,7 +309,7 @@ class Publisher:
             state = context.engine.state
             used, differs = trained_preprocessing(state, prefers_chat=manifest.model.prefer_chat)
             num_rounds = state.known_rules.num_rounds
-            protection = protection_of(manifest, state)
+            protection = protection_of(manifest, state, number)
             published = PublishedAdapter(
                 adapter,
                 manifest,

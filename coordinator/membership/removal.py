@@ -7,7 +7,6 @@ from dataclasses import dataclass
 import structlog
 
 from raflora.common.errors import UnknownClient
-from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.engine import Engine
 from raflora.coordinator.federation.requests import Outcome, Withdraw
 from raflora.coordinator.federation.rounds import Kind
@@ -96,4 +95,4 @@ def _is_in_masked_sum(state: State) -> bool:
     """Return whether secure aggregation has already summed the open round's updates, so none can be removed."""
     if state.open is None or not state.known_rules.masks_updates:
         return False
-    return state.phase is Phase.AGGREGATING or state.open.step is MaskedStep.OPEN
+    return state.phase is Phase.AGGREGATING or state.open.step.is_unmasking

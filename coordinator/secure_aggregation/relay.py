@@ -13,19 +13,27 @@ from typing import Any
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.codec import digest_of
+from raflora.common.modes import Protection
 from raflora.common.secure_aggregation.messages import Shares, read_offer, read_revealed_shares, read_shares
 from raflora.common.secure_aggregation.report_roster import ReportRoster, read_holdings
 from raflora.common.secure_aggregation.roster import MaskedStep, Roster, room_for_keys
-from raflora.common.secure_aggregation.signatures import signer_of
+from raflora.common.secure_aggregation.signatures import has_confirmed, signer_of
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.requests import AbortRound, AnswerStep, Outcome, PublishSums, SubmitEvaluation
 from raflora.coordinator.federation.rounds import Kind, OpenRound, SecureSum
-from raflora.coordinator.federation.state import Client
+from raflora.coordinator.federation.state import Client, State
 from raflora.coordinator.federation.transitions.masked_rounds import is_masked
 from raflora.coordinator.identity.caller import current_caller
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.secure_aggregation.roster import arrived_of, attempt_of, roster_of, sharers_of, shares_of
+from raflora.coordinator.secure_aggregation.roster import (
+    arrived_of,
+    attempt_of,
+    offer_of,
+    roster_of,
+    sharers_of,
+    shares_of,
+)
 from raflora.coordinator.stores.blobs import BlobStore
 
 
@@ -38,6 +46,7 @@ class RelayedMessage:
     offer: bytes  # the member's public keys, exactly as sent
     sealed: bytes = b""  # the member's secret shares, encrypted for the recipient; empty if not available
     has_arrived: bool = False  # whether the member's masked update arrived; set once the list of updates is fixed
+    confirmation: bytes = b""  # the member's signature of that list; empty if not available
 
 
 @dataclass(frozen=True)
@@ -47,6 +56,7 @@ class MaskedTask:
     step: MaskedStep
     min_organisations: int
     relayed_messages: tuple[RelayedMessage, ...] = ()  # one per member, once the roster is fixed
+    offers_confirmation: bool = False  # the client is to promise the consistency round with its keys
 
 
 class MaskedRounds:
@@ -72,7 +82,7 @@ class MaskedRounds:
             return None
         task = MaskedTask(opened.step, manifest.aggregation.min_organisations)
         if opened.step is MaskedStep.WORK:
-            return task
+            return replace(task, offers_confirmation=_has_shared_noise(state, opened))
         cache = self._cache_for(opened)
         relayed_messages = await asyncio.to_thread(cache.relayed_messages, client_id, opened)  # also loads the roster
         if isinstance(cache.roster, ReportRoster) and not cache.roster.parts:
@@ -101,6 +111,8 @@ class MaskedRounds:
             if opened is not None and is_asked and request.of_evaluation == (opened.kind is Kind.EVALUATE):
                 await self._context.on_disk(self._store_answer, request, content, opened, client)
                 reach("step.stored")
+                if request.step is MaskedStep.WORK:
+                    request = replace(request, confirms=read_offer(content, client.client_id).confirms)
             outcome = (await self._context.engine.submit(request)).outcome
         reach("step.recorded")
         return outcome
@@ -179,6 +191,10 @@ class MaskedRounds:
         elif request.step is MaskedStep.MASK and isinstance(roster, ReportRoster):
             if len(content) != (size := WIDE_WORD_BYTES * sum(part.size for part in roster.parts)):
                 raise InvalidRequest(f"{whose}: a masked report of {len(content)} bytes; expected {size}")
+        elif request.step is MaskedStep.CONFIRM:
+            part = opened.assignment_of(request.client_id)
+            if not part or not has_confirmed(offer_of(part, self._context.blobs), content, roster, arrived_of(opened)):
+                raise InvalidRequest(f"{whose}: not its signature of the list of updates that have arrived")
         else:
             read_revealed_shares(content, roster, sharers_of(opened), arrived_of(opened), whose)
 
@@ -200,7 +216,7 @@ class _MessageCache:
         self.of = of
         self._read_roster = read_roster
         self._blobs = blobs
-        self._keys: dict[str, bytes] = {}
+        self._contents: dict[str, bytes] = {}
         self._shares: dict[str, Shares] = {}
 
     @cached_property
@@ -215,17 +231,29 @@ class _MessageCache:
         for part in opened.assignments:
             if not part.keys:
                 continue
-            if part.keys not in self._keys:
-                self._keys[part.keys] = self._blobs.open(part.keys).read_bytes()
-            relayed = RelayedMessage(part.client_id, part.rank, self._keys[part.keys])
+            relayed = RelayedMessage(part.client_id, part.rank, self._content(part.keys))
             if opened.step is not MaskedStep.SHARE and part.shares:
                 if part.shares not in self._shares:
                     self._shares[part.shares] = shares_of(part, roster, self._blobs)
                 sealed = self._shares[part.shares].sealed[client_id]
-                has_arrived = opened.step is MaskedStep.OPEN and part.update is not None
+                has_arrived = opened.step.is_unmasking and part.update is not None
                 relayed = replace(relayed, sealed=sealed, has_arrived=has_arrived)
+            if opened.step is MaskedStep.OPEN and part.confirmation:
+                relayed = replace(relayed, confirmation=self._content(part.confirmation))
             relayed_messages.append(relayed)
         return tuple(relayed_messages)
+
+    def _content(self, digest: str) -> bytes:
+        if digest not in self._contents:
+            self._contents[digest] = self._blobs.open(digest).read_bytes()
+        return self._contents[digest]
+
+
+def _has_shared_noise(state: State, opened: OpenRound) -> bool:
+    """Return whether a client of this round relies on the noise of the others. Test counts get the whole noise."""
+    claims = (state.clients[part.client_id].profile.privacy for part in opened.assignments)
+    is_noised = state.known_rules.protection is Protection.PRIVATE and opened.kind is not Kind.EVALUATE
+    return is_noised and any(claim and claim.shares_noise for claim in claims)
 
 
 def too_few_organizations_warning(low: int, high: int, owners: int, fewest: int) -> str:

@@ -20,8 +20,9 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
     plans = []
     for part in opened.assignments:
         if part.keys:
-            offer = _offer(part, blobs)
-            members.append(member_of(offer, part.client_id, part.rank, signer_of(offer, attempt, part.client_id)))
+            offer = offer_of(part, blobs)
+            signer = signer_of(offer, attempt, part.client_id, clock=None)  # its dates were checked on arrival
+            members.append(member_of(offer, part.client_id, part.rank, signer))
             plans.append(offer.plan)
     if opened.kind is Kind.EVALUATE:
         return report_roster(attempt, members, plans, manifest.aggregation.min_organisations)
@@ -48,7 +49,8 @@ def attempt_of(manifest: Manifest, opened: OpenRound) -> Attempt:
     return (report_attempt if opened.kind is Kind.EVALUATE else Attempt)(manifest.digest, opened.number, opened.attempt)
 
 
-def _offer(part: Assignment, blobs: BlobStore) -> Offer:
+def offer_of(part: Assignment, blobs: BlobStore) -> Offer:
+    """Read a member's keys. Blocking."""
     return read_offer(blobs.verify(part.keys).read_bytes(), f"client {part.client_id!r}")
 
 

@@ -21,6 +21,7 @@ from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.data_summary import DataSummary, check_summary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
+from raflora.common.reports.protection import MAX_GROUP_BY_CHARS
 from raflora.common.reports.quantities import checked_sums
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
@@ -30,11 +31,12 @@ from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST, software_version
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.federation.claims import UNITS, PrivacyClaim
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
 from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
-from raflora.coordinator.federation.state import MeasuredMemory, Phase, PrivacyClaim, Profile
+from raflora.coordinator.federation.state import MeasuredMemory, Phase, Profile
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
@@ -72,11 +74,13 @@ _STEPS = {
     MaskedStep.WORK: pb.MASKED_STEP_WORK,
     MaskedStep.SHARE: pb.MASKED_STEP_SHARE,
     MaskedStep.MASK: pb.MASKED_STEP_MASK,
+    MaskedStep.CONFIRM: pb.MASKED_STEP_CONFIRM,
     MaskedStep.OPEN: pb.MASKED_STEP_OPEN,
 }
 _ANSWERED = {
     pb.MASKED_STEP_WORK: MaskedStep.WORK,
     pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
+    pb.MASKED_STEP_CONFIRM: MaskedStep.CONFIRM,
     pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
 }
 _ANSWERED_IN_EVALUATION = {number: step for step, number in _STEPS.items() if step is not MaskedStep.WORK}
@@ -455,6 +459,7 @@ def message_of(task: MaskedTask) -> pb.MaskedTask:
     return pb.MaskedTask(
         step=_STEPS[task.step],
         min_organisations=task.min_organisations,
+        offers_confirmation=task.offers_confirmation,
         members=[
             pb.MaskedMember(
                 client_id=member.client_id,
@@ -462,6 +467,7 @@ def message_of(task: MaskedTask) -> pb.MaskedTask:
                 keys=member.offer,
                 sealed=member.sealed,
                 has_arrived=member.has_arrived,
+                confirmation=member.confirmation,
             )
             for member in task.relayed_messages
         ],
@@ -498,8 +504,9 @@ def _claim(profile: pb.RankProfile) -> PrivacyClaim | None:
             f"profile.privacy: epsilon {claim.epsilon:g} and delta {claim.delta:g}; expected a finite epsilon above 0 "
             "and a delta between 0 and 1"
         )
-    unit = claim.unit if claim.unit in ("person", "record") else ""
-    return PrivacyClaim(claim.epsilon, claim.delta, claim.shares_noise, unit)
+    unit = claim.unit if claim.unit in UNITS else ""
+    group_by = plain(claim.group_by, MAX_GROUP_BY_CHARS) if unit in ("person", "group") else ""
+    return PrivacyClaim(claim.epsilon, claim.delta, claim.shares_noise, unit, group_by)
 
 
 def _measured(profile: pb.RankProfile) -> MeasuredMemory | None:

@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from math import inf, nan
 
+from raflora.common.reports.protection import unit_in_words
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.version import is_older, software_version
 from raflora.coordinator.aggregation.clipping import Clipped
@@ -154,11 +155,14 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig, organisation
             "the coordinator sees every site's update, although there are enough organizations to hide them with "
             "`raflora init --secure-aggregation`"
         )
-    claimed = [site.profile.privacy.epsilon for site in sites if site.profile.privacy is not None]
+    if not any(client.profile.privacy for client in state.clients.values()):
+        return masked
+    names = {site.client_id for site in sites}.union(state.adapter_claims)
+    claimed = [claim.epsilon for name in names if (claim := state.claim_of(state.clients[name]))]
     if not claimed:
         return masked
     return (f"{masked}; " if masked else "") + (
-        f"{len(claimed)} of {len(sites)} sites claim differential privacy, epsilon "
+        f"{len(claimed)} of {len(names)} sites claim differential privacy, epsilon "
         f"{min(claimed):g}{f' to {max(claimed):g}' if max(claimed) > min(claimed) else ''}; this cannot be verified"
     )
 
@@ -203,6 +207,7 @@ def initial_round(state: State) -> pb.RoundSummary | None:
 def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSummary:
     """Summarize one client."""
     manifest = service.context.manifest
+    claim = service.engine.state.claim_of(client)
     return pb.ClientSummary(
         client_id=client.client_id,
         max_rank=client.profile.max_rank,
@@ -224,8 +229,9 @@ def client_summary(service: CoordinatorService, client: Client) -> pb.ClientSumm
         slice_bytes=manifest.layout(client.rank).size_bytes if manifest else 0,
         remainder_bytes=manifest.remainder_bytes(client.rank) if manifest else 0,
         organisation=service.security.organisation_of(client.client_id),
-        claimed_epsilon=client.profile.privacy.epsilon if client.profile.privacy else 0.0,
-        claimed_delta=client.profile.privacy.delta if client.profile.privacy else 0.0,
+        claimed_epsilon=claim.epsilon if claim else 0.0,
+        claimed_delta=claim.delta if claim else 0.0,
+        claimed_unit=unit_in_words(claim.unit, claim.group_by) if claim else "",
         gain=pb.Gain(**asdict(client.gain)) if client.gain else None,
     )
 

@@ -68,6 +68,11 @@ _OMITTED_DEFAULTS = (
     ',"wants_audit":false,"audits":[],"retrainings":[]',
     ',"retraining":null',
     ',"unit":""',
+    ',"group_by":""',
+    ',"confirmation":""',
+    ',"confirms":false',
+    ',"claim":null',
+    ',"claims":{}',
     ',"quantity":""',
     f',"quantity":"{LEAKAGE}"',  # see `_with_quantity`
 )
@@ -111,6 +116,14 @@ def state_of(snapshot: str) -> State:
         raise CorruptStore(f"journal snapshot: not a state {_describe_mismatch(error)}") from None
     _check_round_trip(snapshot, snapshot_of(state), "journal snapshot")
     return state if state.open is None else replace(state, open=_with_quantity(state.open))
+
+
+def may_lack_claims(state: State) -> bool:
+    """Return whether a snapshot may come from a release that kept only each client's latest privacy claim."""
+    assignments = state.open.assignments if state.open else ()
+    has_any = any(record.claims for record in state.history) or any(each.claim for each in assignments)
+    has_any = has_any or bool(state.head and state.head.claims)
+    return not has_any and any(client.profile.privacy for client in state.clients.values())
 
 
 def _with_quantity(opened: _Round) -> _Round:

@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from raflora.coordinator.federation.events import evolve
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.stores.event_codec import event_of, state_of
+from raflora.coordinator.stores.event_codec import event_of, may_lack_claims, state_of
 from raflora.coordinator.stores.journal import Journal
 
 
@@ -25,9 +25,9 @@ def replay(federation: str, journal: Journal) -> Replayed:
     sequence = 0
     at = 0.0
     snapshot = journal.latest_snapshot(federation)
-    if snapshot is not None:
+    if snapshot is not None and not may_lack_claims(stored := state_of(snapshot[1])):
         sequence = snapshot[0]
-        state = state_of(snapshot[1])
+        state = stored
     for entry in journal.read(federation, after=max(0, sequence - 1)):
         at = entry.at
         if entry.sequence > sequence:

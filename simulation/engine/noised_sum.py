@@ -12,7 +12,8 @@ from raflora.common.privacy.noise import noise_part, total_variance, with_noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query
 from raflora.common.recipe.rules import head_shares
 from raflora.common.secure_aggregation.roster import Member
-from raflora.coordinator.federation.state import PrivacyClaim, State
+from raflora.coordinator.federation.claims import PrivacyClaim
+from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.noised_sums import Unmasked, announced, signal_of_head
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.experiment import PrivacySection

@@ -207,7 +207,7 @@ def _needed(state: State) -> set[str]:
         needed.add(state.best.adapter_digest)
     if state.open is not None:
         needed |= {contribution.update.digest for contribution in state.open.contributions}
-        needed |= {digest for a in state.open.assignments for digest in (a.keys, a.shares, a.opening)}
+        needed |= {digest for a in state.open.assignments for digest in (a.keys, a.shares, a.confirmation, a.opening)}
     return needed - {""}
 
 

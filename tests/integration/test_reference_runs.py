@@ -8,6 +8,7 @@ egress logs, refusal logs and privacy ledgers. Only these are left out:
 - The bytes of secure aggregation messages, whose keys are fresh. Their digests are replaced by the egress entry that
   lists them, so the journal must still name the same message. Their sum is compared through the adapter.
 - Which sites unmask a secure sum, since the fastest ones suffice. What such a site logs is compared.
+- The consistency round, which 0.5.0 lacks: its step in the journal and the egress logs, and the promises of it.
 - What follows from fresh noise in the private federation. The sum that was open at the stop takes its noise from
   stored secrets, so its result is compared. Of later sums and of noised counts, only the amount of noise is.
 """
@@ -33,6 +34,7 @@ BY_CHANCE = {"time", "aggregation_seconds", "lease_token", "previous", "signatur
 BY_CHANCE |= {"rounds_contributed"}  # of a site that joins again, before or after the open round has closed
 RESULTS = ("HeadComputed", "AdapterPublished")
 UNMASKING = "open"  # the last step of a secure sum
+CONFIRMING = "confirm"  # the consistency round of a sum with shared noise
 
 
 @pytest.fixture(scope="module")
@@ -68,7 +70,8 @@ def written_in(folder, num_stored, *, is_private):
     written = defaultdict(list)
     for event in events:
         site = event.get("client", event).get("client_id")
-        if not (site and event.get("step") == UNMASKING):
+        event.pop("confirms", None)
+        if event.get("step") != CONFIRMING and not (site and event.get("step") == UNMASKING):
             written[f"journal of {site}" if site else "journal"].append(event)
     unmaskings = set()
     for site, rank in RANKS.items():
@@ -78,6 +81,8 @@ def written_in(folder, num_stored, *, is_private):
             aliases[sha256(json.dumps(entry, sort_keys=True).encode()).hexdigest()] = f"{site}'s ledger entry {number}"
         egress = []
         for entry in lines_in(state / "egress.jsonl"):
+            if entry["words"] == CONFIRMING:
+                continue
             if entry["words"] != UNMASKING:
                 aliases |= drop_fresh_bytes(entry, f"{site}'s egress entry {len(egress)}")
                 egress.append(entry)

@@ -13,7 +13,7 @@ from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_
 WHOLE = TypeAdapter(State)
 UNUSED = {  # the fields that a federation without the newer features does not write
     **dict.fromkeys(("head", "changes", "initial", "oldest_target", "accepted_members", "invited"), True),
-    "open": {"training", "quantity"},
+    "open": {"training": True, "quantity": True, "assignments": {"__all__": {"confirmation", "confirms", "claim"}}},
     "rules": {
         "exchanges_statistics": True,
         "min_organisations": True,
@@ -22,7 +22,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "stopping": {"fallback_metric"},
     },
     **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings"), True),
-    "history": {"__all__": {"pooled", "training", "is_discarded", "sums", "withheld"}},
+    "history": {"__all__": {"pooled", "training", "is_discarded", "sums", "withheld", "claims"}},
     "clients": {
         "__all__": {
             "profile": {"sends_statistics", "organisation", "data", "preprocessing"},

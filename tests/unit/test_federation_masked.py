@@ -39,7 +39,9 @@ from raflora.coordinator.federation.requests import (
     CloseRound,
     Outcome,
     Resume,
+    Retrain,
     RollBack,
+    Withdraw,
 )
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Training
@@ -242,3 +244,39 @@ def test_a_dropout_after_a_rollback_pauses_before_unmasking_until_the_operator_a
     again = after(returns(EVE), Resume(), start=paused)
     assert members(again) == sorted(FIVE)
     assert after(*does_step(*FIVE[:4]), lost(EVE), start=again).is_paused, "resuming with the site accepted nothing"
+
+
+def test_after_a_retraining_the_operator_is_not_told_to_restore_the_removed_site() -> None:
+    state = summed(five(min_clients=5), *FIVE)
+    state = after(ChangeRules(replace(state.known_rules, min_clients=3, quorum=3)), start=state)
+    removal = (Withdraw(EVE), Retrain(TRAINING, (EVE,), (1,), "start"))
+    paused = after(*removal, start=state)
+    assert "No sum without eve can avoid this" in explain(paused, 0)
+    assert "Restore" not in paused.pause_reason
+    assert summed(after(Resume(), start=paused), *FIVE[:4]).round == 2
+    assert "Wait for dan to return. No sum without eve" in after(lost(DAN), *removal, start=state).pause_reason
+
+
+def promised(*client_ids: str) -> State:
+    """Return the round of five after its masked updates, if these clients promise the consistency round."""
+    state = five()
+    for client_id in FIVE:
+        state = after(claims(client_id), answers(client_id, confirms=client_id in client_ids), start=state)
+    return after(*does_step(*FIVE), *does_step(*FIVE), start=state)
+
+
+def test_a_sum_has_the_consistency_round_only_if_all_members_promise_it() -> None:
+    assert opened(promised(*FIVE[:4])).step is MaskedStep.OPEN
+    state = after(*does_step(*FIVE[:3]), tick(101), tick(202), start=promised(*FIVE))
+    assert "3 of at least 4 signatures of the list of updates" in explain(state, 202)
+    assert "confirm by ada" in state.required_blobs
+    state = after(revokes(ADA), *does_step(DAN), start=state)
+    assert opened(state).step is MaskedStep.CONFIRM
+    state = after(*does_step(EVE), *does_step(*FIVE[1:]), start=state)
+    assert [each.client_id for each in pending(state)[0].inputs] == sorted(FIVE)
+
+
+def test_a_member_that_was_too_slow_to_sign_still_helps_to_unmask() -> None:
+    state = after(*does_step(*FIVE[:4]), start=promised(*FIVE))
+    assert opened(state).step is MaskedStep.OPEN
+    assert after(lost(ADA), *does_step(*FIVE[1:]), start=state).phase is Phase.AGGREGATING

@@ -9,7 +9,7 @@ from rounds import started
 
 from raflora.common.secure_aggregation.crypto import SEAL_BYTES
 from raflora.common.secure_aggregation.messages import Offer, Shares
-from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, largest_roster, room_for_keys
+from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, largest_roster, room_for_keys, threshold_of
 from raflora.common.secure_aggregation.shamir import SHARE_BYTES
 from raflora.common.secure_aggregation.signatures import sign_offer
 from raflora.common.transport.channel import MAX_MESSAGE_BYTES
@@ -32,7 +32,9 @@ def test_the_messages_of_the_largest_cohort_fit_into_one_grpc_message(tmp_path: 
 
     sealed = bytes((1 + num_ranks) * SHARE_BYTES + SEAL_BYTES)
     letter = RelayedMessage(name, 4096, bytes(room_for_keys(members, num_ranks)), sealed, has_arrived=True)
-    task = pb.Task(masked=message_of(MaskedTask(MaskedStep.OPEN, 3, (letter,) * members)))
+    signers = threshold_of(members)  # the consistency round ends with this many signatures
+    letters = (replace(letter, confirmation=bytes(72)),) * signers + (letter,) * (members - signers)
+    task = pb.Task(masked=message_of(MaskedTask(MaskedStep.OPEN, 3, letters)))
     assert 0.7 * MAX_MESSAGE_BYTES < task.ByteSize() < MAX_MESSAGE_BYTES - 10_000, "the rest of the task needs room too"
 
     answer = Shares({f"{number:050}": sealed for number in range(members)}, (bytes(32),) * num_ranks)

@@ -72,7 +72,7 @@ def test_a_site_relies_only_on_those_that_are_surely_honest_and_present(sites, h
     members = [member(f"{n}") for n in range(sites)]
     honest -= sites == 3  # any one other organization may collude
     assert honest_members(members, "0") == honest
-    assert noise_part(members, members[0]) == pytest.approx(1 / honest if sites > 3 else 2 / 3)
+    assert noise_part(members, members[0]) == pytest.approx(max(1 / honest, 1 / 4) if sites > 3 else 2 / 3)
 
 
 def test_one_organization_with_many_workers_counts_as_one_colluder():

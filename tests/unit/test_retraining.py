@@ -4,7 +4,7 @@ import pytest
 from rounds import ADA, BOB, CEM, after, founded, joins, one_round, opened, outcome, started, trains
 
 from raflora.common.errors import InvalidRequest
-from raflora.coordinator.federation.provenance import privacy_record, statistics_in
+from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.requests import Join, Outcome, PublishHead, Retrain, RollBack, Withdraw
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Training
@@ -38,12 +38,12 @@ def late_joiner():
 @pytest.mark.parametrize(("kept", "target", "digest"), [((1, 2), 1, "adapter-1"), ((2,), 0, "start")])
 def test_training_goes_on_from_the_last_kept_adapter_without_the_site_and_with_a_new_head(kept, target, digest):
     before = late_joiner()
-    assert [statistics_in(before, number) for number in (1, 2)] == [{ADA, BOB}, {ADA, BOB, CEM}]
+    assert [before.statistics_in(number) for number in (1, 2)] == [{ADA, BOB}, {ADA, BOB, CEM}]
     state = after(*without(CEM, kept), start=before)
     assert (state.adapter_round, state.start_digest, state.known_rules.num_rounds) == (target, digest, 6 - target)
     assert (opened(state).kind, [each.client_id for each in opened(state).assignments]) == (Kind.STATISTICS, [ADA, BOB])
     assert "sum-2" not in state.required_blobs
-    assert statistics_in(state, target) == ({ADA, BOB} if target else set())
+    assert state.statistics_in(target) == ({ADA, BOB} if target else set())
     state = after(*exchange(ADA, BOB), *one_round(ADA, BOB), start=state_of(snapshot_of(state)))
     held = [(site.updates, site.is_in_head, site.has_withdrawn) for site in privacy_record(state, 3).sites]
     assert held == [(1 + target, True, False)] * 2 + [(0, False, True)]

@@ -224,6 +224,7 @@ class MaskedMember:
     keys: bytes
     sealed: bytes
     has_arrived: bool
+    confirmation: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -233,6 +234,7 @@ class MaskedTask:
     step: MaskedStep
     min_organisations: int
     members: tuple[MaskedMember, ...]
+    offers_confirmation: bool = False
 
 
 @dataclass(frozen=True)

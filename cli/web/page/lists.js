@@ -71,7 +71,7 @@ export function siteView({ sites, parts, id, rounds, look }) {
         ["Training rank", `${site.rank} (maximum ${site.max_rank})`],
         site.rank_reason && ["Reason for this rank", capital(site.rank_reason)],
         ["Examples", count(site.examples)],
-        ["Differential privacy", site.claimed_epsilon > 0 ? `Claimed by the site: epsilon ${site.claimed_epsilon}, delta ${site.claimed_delta}, per record` : "None claimed"],
+        ["Differential privacy", site.claimed_epsilon > 0 ? `Claimed by the site: epsilon ${site.claimed_epsilon}, delta ${site.claimed_delta}, ${site.claimed_unit || "unit not disclosed"}` : "None claimed"],
         ["Device", site.memory_bytes ? `${site.device}, ${bytes(site.memory_bytes)}` : site.device],
         site.gain && ["Gain over local-only training", gainWords(site.gain)],
         site.speed > 0 && ["Speed", `${decimals(site.speed)} examples per second`],

@@ -9,10 +9,9 @@ from dataclasses import replace
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.modes import Protection
-from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import RolledBack, RulesChanged, TrainingChanged
 from raflora.coordinator.federation.head import Head, Retraining
-from raflora.coordinator.federation.provenance import may_return_to, statistics_in, updates_in
+from raflora.coordinator.federation.provenance import may_return_to, updates_in
 from raflora.coordinator.federation.requests import (
     NOTHING,
     ChangeRules,
@@ -93,7 +92,7 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
         raise InvalidRequest("head statistics are being exchanged; try again once the next round has opened")
 
     def is_clean(number: int) -> bool:
-        return names.isdisjoint({*updates_in(state, number), *statistics_in(state, number)})
+        return names.isdisjoint({*updates_in(state, number), *state.statistics_in(number)})
 
     drops_head = not names.isdisjoint(head.counted)
     is_in_open_sum = opened is not None and any(each.client_id in names for each in opened.contributions)
@@ -133,11 +132,12 @@ def _training_after(state: State, target: RoundRecord, initial: Training) -> Tra
 
 def paused_if_unmasking(state: State, event: RolledBack) -> RolledBack:
     """Make a rollback pause the federation if it ends a round whose unmasking has begun, as `abandon_attempt` does."""
-    if state.open is None or state.open.step is not MaskedStep.OPEN or state.open.kind is Kind.EVALUATE:
+    if state.open is None or not state.open.step.is_unmasking or state.open.kind is Kind.EVALUATE:
         return event
-    sentence = (
-        f"{event.change.sentence}; unmasking of round {state.open.number} had begun, so resume only with the same sites"
+    advice = (
+        "a second sum may reveal the removed site's update" if event.retraining else "resume only with the same sites"
     )
+    sentence = f"{event.change.sentence}; unmasking of round {state.open.number} had begun, so {advice}"
     return replace(event, change=replace(event.change, sentence=sentence), is_pausing=True)
 
 

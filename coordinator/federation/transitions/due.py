@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from math import inf
 
-from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import (
     Event,
     FederationReopened,
@@ -155,7 +154,7 @@ def _due_in_training(state: State, opened: OpenRound, now: float, *, had_no_room
     have = opened.tally.done
     what = ANSWERS[opened.step]
     is_late = now >= opened.deadline_at
-    is_opening = opened.step is MaskedStep.OPEN
+    is_opening = opened.step.is_unmasking
     if have >= fewest and (is_late or is_opening or not _is_awaiting(state, opened)):
         return after_step(rules, opened, now)
     if have + opened.tally.outstanding < fewest:

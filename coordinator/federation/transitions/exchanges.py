@@ -61,7 +61,7 @@ def due_in_exchange(
     rules = state.known_rules
     is_late = now >= opened.deadline_at
     shortfall = _shortfall_of_step(state, opened)
-    if not shortfall and (not is_awaiting or opened.step is MaskedStep.OPEN):
+    if not shortfall and (not is_awaiting or opened.step.is_unmasking):
         return after_step(rules, opened, now)
     if is_late and is_awaiting and had_no_room:
         return RoundExtended(now + rules.round_deadline_seconds)

@@ -12,11 +12,17 @@ from raflora.coordinator.federation.requests import NOTHING, AnswerStep, Decisio
 from raflora.coordinator.federation.rounds import Kind, OpenRound, kind_of_upload
 from raflora.coordinator.federation.state import Phase, Rules, State, check_lease_was_issued
 
-_NEXT = {MaskedStep.WORK: MaskedStep.SHARE, MaskedStep.SHARE: MaskedStep.MASK, MaskedStep.MASK: MaskedStep.OPEN}
+_NEXT = {
+    MaskedStep.WORK: MaskedStep.SHARE,
+    MaskedStep.SHARE: MaskedStep.MASK,
+    MaskedStep.MASK: MaskedStep.OPEN,
+    MaskedStep.CONFIRM: MaskedStep.OPEN,
+}
 ANSWERS = {  # what each step collects, as shown in status messages
     MaskedStep.WORK: "updates",
     MaskedStep.SHARE: "sets of secret shares",
     MaskedStep.MASK: "masked updates",
+    MaskedStep.CONFIRM: "signatures of the list of updates",
     MaskedStep.OPEN: "unmasking responses",
 }
 
@@ -36,7 +42,8 @@ def needed(rules: Rules, opened: OpenRound) -> int:
 def after_step(rules: Rules, opened: OpenRound, now: float) -> RoundClosed | StepOpened:
     """Return the event that follows a completed step: the next step opens, or the round closes with frozen inputs."""
     if is_masked(rules, opened) and opened.step in _NEXT:
-        return StepOpened(_NEXT[opened.step], now + rules.round_deadline_seconds)
+        confirms = opened.step is MaskedStep.MASK and opened.is_confirmed
+        return StepOpened(MaskedStep.CONFIRM if confirms else _NEXT[opened.step], now + rules.round_deadline_seconds)
     return RoundClosed(opened.contributions, now)
 
 
@@ -46,7 +53,7 @@ def abandon_attempt(rules: Rules, opened: OpenRound, reason: str) -> RoundAbando
     It pauses immediately if unmasking has begun. A second sum over different members would reveal the update of a
     client that is in only one of the sums, so an operator must decide whether to retry.
     """
-    is_pausing = opened.attempt % rules.max_attempts == 0 or opened.step is MaskedStep.OPEN
+    is_pausing = opened.attempt % rules.max_attempts == 0 or opened.step.is_unmasking
     return RoundAbandoned(reason, is_pausing)
 
 
@@ -78,4 +85,4 @@ def answer_step(state: State, request: AnswerStep, _now: float) -> Decision:
     check_lease_was_issued(assignment, request.lease_token, whose, newest=state.last_lease_token)
     if request.lease_token != assignment.lease_token:
         return Outcome.SUPERSEDED, ()
-    return Outcome.ACCEPTED, (StepAnswered(request.client_id, request.step, request.digest),)
+    return Outcome.ACCEPTED, (StepAnswered(request.client_id, request.step, request.digest, request.confirms),)

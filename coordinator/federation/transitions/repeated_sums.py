@@ -4,6 +4,7 @@ The difference between two such sums says something about a site that is in only
 pause the federation before anything is unmasked, and resuming it accepts exactly those members.
 """
 
+from collections.abc import Set
 from dataclasses import replace
 
 from raflora.common.secure_aggregation.roster import MaskedStep
@@ -36,14 +37,30 @@ def pause_for_other_members(state: State) -> RoundAbandoned | None:
     members = tuple((a.client_id, a.rank) for a in opened.assignments if a.update or not a.is_failed)
     if not members or members in (earlier, state.accepted_members):
         return None
-    names = sorted({client_id for client_id, _ in set(members) ^ set(earlier)})
-    listed = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
+    names = {client_id for client_id, _ in set(members) ^ set(earlier)}
     reason = (
         f"round {opened.number} would take a second secure sum from the adapter of round {state.adapter_round}, and "
-        f"the two would reveal something about {listed}, in which they differ. Restore those sites and ranks before "
-        "`raflora resume`; resuming without them accepts this"
+        f"the two would reveal something about {_listed(names)}, in which they differ. "
+        f"{_advice(state, members, earlier)}"
     )
     return RoundAbandoned(reason, is_pausing=True, other_members=members)
+
+
+def _advice(state: State, members: Cohort, earlier: Cohort) -> str:
+    """Say what the operator can do about the difference. A site that was shut out is not to be brought back."""
+    missing = dict(earlier).keys() - dict(members).keys()
+    removed = {name for name in missing if name in state.clients and state.clients[name].is_shut_out}
+    if not removed:
+        return "Restore those sites and ranks before `raflora resume`; resuming without them accepts this"
+    wait = f"Wait for {_listed(missing - removed)} to return. " if missing - removed else ""
+    return (
+        f"{wait}No sum without {_listed(removed)} can avoid this, and only the coordinator's operator could compare "
+        "the two. Tell whoever was removed; resuming accepts this"
+    )
+
+
+def _listed(names: Set[str]) -> str:
+    return ", ".join(sorted(names)[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
 
 
 def _discarded_members(state: State) -> Cohort:

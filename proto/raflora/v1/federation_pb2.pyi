@@ -21,6 +21,7 @@ class MaskedStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     MASKED_STEP_SHARE: _ClassVar[MaskedStep]
     MASKED_STEP_MASK: _ClassVar[MaskedStep]
     MASKED_STEP_OPEN: _ClassVar[MaskedStep]
+    MASKED_STEP_CONFIRM: _ClassVar[MaskedStep]
 
 class SubmitOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -50,6 +51,7 @@ MASKED_STEP_WORK: MaskedStep
 MASKED_STEP_SHARE: MaskedStep
 MASKED_STEP_MASK: MaskedStep
 MASKED_STEP_OPEN: MaskedStep
+MASKED_STEP_CONFIRM: MaskedStep
 SUBMIT_OUTCOME_UNSPECIFIED: SubmitOutcome
 SUBMIT_OUTCOME_ACCEPTED: SubmitOutcome
 SUBMIT_OUTCOME_DUPLICATE: SubmitOutcome
@@ -456,28 +458,32 @@ class Task(_message.Message):
     def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
-    __slots__ = ("step", "min_organisations", "members")
+    __slots__ = ("step", "min_organisations", "members", "offers_confirmation")
     STEP_FIELD_NUMBER: _ClassVar[int]
     MIN_ORGANISATIONS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    OFFERS_CONFIRMATION_FIELD_NUMBER: _ClassVar[int]
     step: MaskedStep
     min_organisations: int
     members: _containers.RepeatedCompositeFieldContainer[MaskedMember]
-    def __init__(self, step: _Optional[_Union[MaskedStep, str]] = ..., min_organisations: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MaskedMember, _Mapping]]] = ...) -> None: ...
+    offers_confirmation: bool
+    def __init__(self, step: _Optional[_Union[MaskedStep, str]] = ..., min_organisations: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MaskedMember, _Mapping]]] = ..., offers_confirmation: bool = ...) -> None: ...
 
 class MaskedMember(_message.Message):
-    __slots__ = ("client_id", "lora_rank", "keys", "sealed", "has_arrived")
+    __slots__ = ("client_id", "lora_rank", "keys", "sealed", "has_arrived", "confirmation")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     SEALED_FIELD_NUMBER: _ClassVar[int]
     HAS_ARRIVED_FIELD_NUMBER: _ClassVar[int]
+    CONFIRMATION_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     lora_rank: int
     keys: bytes
     sealed: bytes
     has_arrived: bool
-    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., keys: _Optional[bytes] = ..., sealed: _Optional[bytes] = ..., has_arrived: bool = ...) -> None: ...
+    confirmation: bytes
+    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., keys: _Optional[bytes] = ..., sealed: _Optional[bytes] = ..., has_arrived: bool = ..., confirmation: _Optional[bytes] = ...) -> None: ...
 
 class EvaluationPlan(_message.Message):
     __slots__ = ("method", "max_new_tokens", "match", "max_examples", "max_count_bytes", "metric")

@@ -640,7 +640,7 @@ class ListClientsResponse(_message.Message):
     def __init__(self, clients: _Optional[_Iterable[_Union[ClientSummary, _Mapping]]] = ..., more: bool = ...) -> None: ...
 
 class ClientSummary(_message.Message):
-    __slots__ = ("client_id", "max_rank", "lora_rank", "device", "memory_bytes", "num_examples", "membership", "silent_seconds", "rounds_contributed", "software_version", "last_failure", "slice_bytes", "organisation", "rank_reason", "evaluates_only", "quantization", "examples_per_second", "micro_batch", "remainder_bytes", "claimed_epsilon", "claimed_delta", "gain", "unheard")
+    __slots__ = ("client_id", "max_rank", "lora_rank", "device", "memory_bytes", "num_examples", "membership", "silent_seconds", "rounds_contributed", "software_version", "last_failure", "slice_bytes", "organisation", "rank_reason", "evaluates_only", "quantization", "examples_per_second", "micro_batch", "remainder_bytes", "claimed_epsilon", "claimed_delta", "claimed_unit", "gain", "unheard")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     MAX_RANK_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -662,6 +662,7 @@ class ClientSummary(_message.Message):
     REMAINDER_BYTES_FIELD_NUMBER: _ClassVar[int]
     CLAIMED_EPSILON_FIELD_NUMBER: _ClassVar[int]
     CLAIMED_DELTA_FIELD_NUMBER: _ClassVar[int]
+    CLAIMED_UNIT_FIELD_NUMBER: _ClassVar[int]
     GAIN_FIELD_NUMBER: _ClassVar[int]
     UNHEARD_FIELD_NUMBER: _ClassVar[int]
     client_id: str
@@ -685,9 +686,10 @@ class ClientSummary(_message.Message):
     remainder_bytes: int
     claimed_epsilon: float
     claimed_delta: float
+    claimed_unit: str
     gain: Gain
     unheard: bool
-    def __init__(self, client_id: _Optional[str] = ..., max_rank: _Optional[int] = ..., lora_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., membership: _Optional[str] = ..., silent_seconds: _Optional[float] = ..., rounds_contributed: _Optional[int] = ..., software_version: _Optional[str] = ..., last_failure: _Optional[str] = ..., slice_bytes: _Optional[int] = ..., organisation: _Optional[str] = ..., rank_reason: _Optional[str] = ..., evaluates_only: bool = ..., quantization: _Optional[str] = ..., examples_per_second: _Optional[float] = ..., micro_batch: _Optional[int] = ..., remainder_bytes: _Optional[int] = ..., claimed_epsilon: _Optional[float] = ..., claimed_delta: _Optional[float] = ..., gain: _Optional[_Union[Gain, _Mapping]] = ..., unheard: bool = ...) -> None: ...
+    def __init__(self, client_id: _Optional[str] = ..., max_rank: _Optional[int] = ..., lora_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., membership: _Optional[str] = ..., silent_seconds: _Optional[float] = ..., rounds_contributed: _Optional[int] = ..., software_version: _Optional[str] = ..., last_failure: _Optional[str] = ..., slice_bytes: _Optional[int] = ..., organisation: _Optional[str] = ..., rank_reason: _Optional[str] = ..., evaluates_only: bool = ..., quantization: _Optional[str] = ..., examples_per_second: _Optional[float] = ..., micro_batch: _Optional[int] = ..., remainder_bytes: _Optional[int] = ..., claimed_epsilon: _Optional[float] = ..., claimed_delta: _Optional[float] = ..., claimed_unit: _Optional[str] = ..., gain: _Optional[_Union[Gain, _Mapping]] = ..., unheard: bool = ...) -> None: ...
 
 class Gain(_message.Message):
     __slots__ = ("alone", "together", "home", "give_or_take", "kept", "metric_name")
@@ -792,7 +794,7 @@ class PrivacyRecord(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[SiteRecord, _Mapping]]] = ..., leakage: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class SiteRecord(_message.Message):
-    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise")
+    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise", "group_by")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     UPDATES_FIELD_NUMBER: _ClassVar[int]
     IS_IN_HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -802,6 +804,7 @@ class SiteRecord(_message.Message):
     DELTA_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
     SHARES_NOISE_FIELD_NUMBER: _ClassVar[int]
+    GROUP_BY_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     updates: int
     is_in_head: bool
@@ -811,4 +814,5 @@ class SiteRecord(_message.Message):
     delta: float
     unit: str
     shares_noise: bool
-    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ...) -> None: ...
+    group_by: str
+    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ..., group_by: _Optional[str] = ...) -> None: ...

@@ -4,7 +4,8 @@ The calls block and never contact the coordinator. docs/reference/protocol.md de
 """
 
 import json
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
 from hashlib import file_digest, sha256
@@ -14,11 +15,11 @@ import structlog
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.crypto import public_of
-from raflora.common.secure_aggregation.messages import Offer, read_offer
+from raflora.common.secure_aggregation.messages import CONFIRMS, NEEDS_CONFIRMATION, Offer, read_offer
 from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, usual_change
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
-from raflora.common.secure_aggregation.signatures import member_of, sign_offer, signer_of
+from raflora.common.secure_aggregation.signatures import has_confirmed, member_of, sign_arrivals, sign_offer, signer_of
 from raflora.common.secure_aggregation.training_roster import steps_in, training_roster
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.common.transport.channel import Pem
@@ -26,7 +27,15 @@ from raflora.worker.agent.guard import policy
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import MaskedTask, Task, TaskKind
 from raflora.worker.agent.secure_aggregation import record
-from raflora.worker.agent.secure_aggregation.secrets import Secrets, agree_on_sharers, fix_vector, reveal_shares, share
+from raflora.worker.agent.secure_aggregation.secrets import (
+    Secrets,
+    agree_on_arrivals,
+    agree_on_sharers,
+    fix_vector,
+    reveal_shares,
+    share,
+)
+from raflora.worker.agent.secure_aggregation.shared_noise import check_distinct_keys
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, write_vector, write_wide_vector
 from raflora.worker.config import SitePolicy
 
@@ -50,6 +59,7 @@ class Participant:
     asked: MaskedTask
     has_cores: bool = False  # the federation trains core matrices with the slices
     holdings: str = ""  # in an evaluation, the parts that this site offers after its plan
+    clock: Callable[[], float] = time.time  # for the dates of the members' certificates
 
     @property
     def attempt(self) -> Attempt:
@@ -81,11 +91,14 @@ class Participant:
         scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:
-            offer = replace(
-                offer, noise=noise, shares_noise=bool(self.policy.privacy and self.policy.privacy.shared_noise)
-            )
+            budget = self.policy.privacy
+            offer = replace(offer, noise=noise, shares_noise=bool(budget and budget.shared_noise))
+            if budget and budget.shared_noise and budget.require_consistency_round:
+                offer = replace(offer, plan=plan + NEEDS_CONFIRMATION)
         tls_credentials = self.tls_credentials
         if tls_credentials is not None and tls_credentials.certificate is not None and tls_credentials.key is not None:
+            if self.asked.offers_confirmation and self.task.kind is not TaskKind.EVALUATE:
+                offer = replace(offer, plan=offer.plan + CONFIRMS)
             offer = sign_offer(offer, self.attempt, self.client_id, tls_credentials.certificate, tls_credentials.key)
         return offer.to_bytes()
 
@@ -124,10 +137,23 @@ class Participant:
         record.keep(self.state_dir, fix_vector(kept, digest))
         return target
 
+    def confirmation(self) -> bytes:
+        """Return this site's signature of the list of arrivals. It signs and unmasks no other list in this attempt."""
+        key = self.tls_credentials and self.tls_credentials.key
+        if not self.roster.is_confirmed or not key:
+            raise InvalidRequest(f"round {self.task.round}: not all members have promised the consistency round")
+        record.keep(self.state_dir, agree_on_arrivals(self._kept, self.roster, self._sealed, self._arrived))
+        return sign_arrivals(self.roster, self._arrived, key)
+
     def opening(self) -> bytes:
         """Return the shares of the members' secrets that this site reveals for unmasking the sum."""
-        arrived = [member.client_id for member in self.asked.members if member.has_arrived]
-        kept, opening = reveal_shares(self._kept, self.roster, self._sealed, arrived)
+        confirmed_by = [
+            member.client_id
+            for member in self.asked.members
+            if member.confirmation
+            and has_confirmed(read_offer(member.keys, "a member"), member.confirmation, self.roster, self._arrived)
+        ]
+        kept, opening = reveal_shares(self._kept, self.roster, self._sealed, self._arrived, confirmed_by)
         record.keep(self.state_dir, kept)
         return opening.to_bytes()
 
@@ -153,24 +179,30 @@ class Participant:
             raise InvalidRequest(f"round {self.task.round}: an invalid roster of {len(names)} members")
         authority = None if self.tls_credentials is None else self.tls_credentials.authority
         is_signed = self.tls_credentials is not None and self.tls_credentials.certificate is not None
+        clock = None if self._kept.roster else self.clock
         for member in received:
             offer = read_offer(member.keys, f"member {member.client_id!r}")
-            signer = signer_of(offer, self.attempt, member.client_id, authority)
+            signer = signer_of(offer, self.attempt, member.client_id, authority, clock=clock)
             if signer is None and is_signed:
                 raise PolicyRefused(f"secure aggregation: the keys of {member.client_id!r} are not signed")
             if not offer.plan.startswith(self.plan):
                 kind = "evaluation" if self.task.kind is TaskKind.EVALUATE else "training"
                 raise PolicyRefused(f"secure aggregation: {member.client_id!r} received a different {kind} plan")
             found = member_of(offer, member.client_id, member.lora_rank, signer)
-            policy.check_partner(self.policy, found.organisation, "" if signer is None else signer.key_digest)
+            policy.check_partner(self.policy, found.organisation, found.key_digest)
             members.append(found)
             plans.append(offer.plan)
+        check_distinct_keys(self.policy, members)
         if self.task.kind is TaskKind.EVALUATE:
             return report_roster(self.attempt, members, plans, self.asked.min_organisations)
         if self.task.kind is TaskKind.STATISTICS or self.task.sum_request is not None:
             return statistics_roster(self.attempt, members, self.asked.min_organisations)
         fewest = self.asked.min_organisations
         return training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)
+
+    @cached_property
+    def _arrived(self) -> tuple[str, ...]:
+        return tuple(member.client_id for member in self.asked.members if member.has_arrived)
 
     @cached_property
     def _sealed(self) -> Mapping[str, bytes]:

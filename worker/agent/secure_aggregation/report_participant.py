@@ -23,7 +23,7 @@ from raflora.worker.agent.secure_aggregation.vector import masked_wide_words
 
 GROUPS = "sum-groups.json"  # the tag of this site's group, by manifest and fixed part
 _MAX_EXAMPLES = "evaluation.max_examples"  # stored with the tags: it selected the records of the groups' first sum
-_VALUES = "report-sum.json"  # the offer and the values of the current sum
+_VALUES = "report-sum.json"  # the offer and the values of the current sum, and the latest of each fixed part
 _VECTOR = "masked-report"
 
 
@@ -38,16 +38,20 @@ class ReportParticipant(Participant):
 
     def offer_report(self, values: Sums) -> bytes:
         """Store the values and return the offer. Raises PolicyRefused if they were already summed for this adapter."""
-        tags = _read(self.state_dir / GROUPS).get(self.task.manifest_digest, {})
-        if tags.get(_MAX_EXAMPLES) != self.task.evaluation.max_examples:
-            tags |= dict.fromkeys(tags.keys() & OF_TEST_RECORDS, RESAMPLED)
+        tags = self._tags()
         names = sorted(filter(PART_NAME.fullmatch, values))[:MAX_PARTS]
         holdings = {name: (len(values[name]), tags.get(name, "") if name in FIXED else None) for name in names}
         plan = json.dumps(holdings, separators=(",", ":"))
         offer = replace(self, holdings=plan).offer(self.report_name, 1)
-        stored = {"plan": self.plan + plan, "values": values}
+        fixed = {name: values[name] for name in FIXED.intersection(names) if tags.get(name) != RESAMPLED}
+        stored = {"plan": self.plan + plan, "values": values, "fixed": self._fixed_parts() | fixed}
         write_durably(self.state_dir / _VALUES, json.dumps(stored).encode(), mode=0o600)
         return offer
+
+    def summed_fixed_parts(self) -> Sums:
+        """Return the latest values of the fixed parts that are in a group's sums, and can be in this one."""
+        tags = self._tags()
+        return {name: values for name, values in self._fixed_parts().items() if tags.get(name, RESAMPLED) != RESAMPLED}
 
     def report_vector(self) -> bytes:
         """Return the masked values. The groups that they are summed in are stored before they can be sent."""
@@ -74,6 +78,17 @@ class ReportParticipant(Participant):
         (target := self.state_dir / _VECTOR).write_bytes(content := b"".join(pieces))
         self._fixed(kept, target)
         return content
+
+    def _tags(self) -> dict[str, Any]:
+        tags = dict(_read(self.state_dir / GROUPS).get(self.task.manifest_digest, {}))
+        if tags.get(_MAX_EXAMPLES) != self.task.evaluation.max_examples:
+            tags |= dict.fromkeys(tags.keys() & OF_TEST_RECORDS, RESAMPLED)
+        return tags
+
+    def _fixed_parts(self) -> dict[str, tuple[float, ...]]:
+        stored = _read(self.state_dir / _VALUES)
+        latest = stored.get("fixed", stored.get("values", {}))  # earlier releases keep only the latest sum's values
+        return {name: tuple(values) for name, values in latest.items() if name in FIXED}
 
     @cached_property
     def _relayed_plan(self) -> str:

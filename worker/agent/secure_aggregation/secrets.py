@@ -30,7 +30,7 @@ class Secrets:
     shares: bytes = b""  # the shares message, as sent
     sharers: str = ""  # digest of the member list with which the vector was masked
     vector: str = ""  # digest of the masked vector; no other vector may use the same masks
-    arrived: str = ""  # digest of the member list for which the sum was unmasked
+    arrived: str = ""  # digest of the member list that was confirmed, or for which the sum was unmasked
 
     @classmethod
     def new(cls, attempt: Attempt, client_id: str, update: str) -> "Secrets":
@@ -88,20 +88,37 @@ def fix_vector(kept: Secrets, digest: str) -> Secrets:
     return replace(kept, vector=digest)
 
 
+def agree_on_arrivals(kept: Secrets, roster: Roster, sharers: Collection[str], arrived: Collection[str]) -> Secrets:
+    """Fix the members whose vectors are unmasked. Raises PolicyRefused if a list has changed or is too short."""
+    _check_shared(kept, roster)
+    _check_same(kept.sharers, _digest_of(sharers), "the list of members that sent shares", kept.attempt)
+    _check_list(kept.client_id, roster, arrived, among=set(sharers))
+    digest = _digest_of(arrived)
+    if kept.arrived:
+        _check_same(kept.arrived, digest, "the list of members whose vectors arrived", kept.attempt)
+    return replace(kept, arrived=digest)
+
+
 def reveal_shares(
-    kept: Secrets, roster: Roster, sealed: Mapping[str, bytes], arrived: Collection[str]
+    kept: Secrets,
+    roster: Roster,
+    sealed: Mapping[str, bytes],
+    arrived: Collection[str],
+    confirmed_by: Collection[str] = (),
 ) -> tuple[Secrets, RevealedShares]:
     """Return the updated secrets and the shares to reveal for unmasking, given the members whose vectors arrived.
 
     Shares of both the mask key and a seed are never revealed for the same member. Raises PolicyRefused if a list has
-    changed or is too short.
+    changed or is too short, or if the roster `is_confirmed` and too few have signed `arrived`.
     """
-    _check_shared(kept, roster)
-    _check_same(kept.sharers, _digest_of(sealed), "the list of members that sent shares", kept.attempt)
-    _check_list(kept.client_id, roster, arrived, among=set(sealed))
-    digest = _digest_of(arrived)
-    if kept.arrived:
-        _check_same(kept.arrived, digest, "the list of members whose vectors arrived", kept.attempt)
+    kept = agree_on_arrivals(kept, roster, sealed, arrived)
+    # A signer outside the list does not count: its noise and its masks are not in the sum.
+    if roster.is_confirmed and (found := len(set(confirmed_by).intersection(arrived))) < roster.threshold:
+        raise _refusal(
+            kept.attempt,
+            f"{found} members have signed this list of arrivals, but {roster.threshold} are needed; the others may "
+            "have been told another list",
+        )
     shares = {}
     for client_id, content in sealed.items():
         peer = roster.member(client_id)
@@ -112,7 +129,7 @@ def reveal_shares(
             shares[client_id] = tuple(parts[1 + segment] for segment in open_segments(roster, client_id, arrived))
         else:
             shares[client_id] = (parts[0],)
-    return replace(kept, arrived=digest), RevealedShares(shares)
+    return kept, RevealedShares(shares)
 
 
 def _channel(kept: Secrets, peer: Member, roster: Roster) -> bytes:

@@ -25,8 +25,10 @@ from raflora.worker.agent.privacy.ledger import LedgerEntry
 from raflora.worker.agent.privacy.spending import NoisedSumBudget
 from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.secure_aggregation import record
+from raflora.worker.agent.secure_aggregation.fixed_parts import with_earlier_totals
 from raflora.worker.agent.secure_aggregation.participant import Participant
 from raflora.worker.agent.secure_aggregation.report_participant import ReportParticipant
+from raflora.worker.agent.secure_aggregation.shared_noise import warn_of_unconfirmed_sum
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 from raflora.worker.agent.tasks.clipped_sum import ClippedSum
 from raflora.worker.agent.tasks.context import TaskContext
@@ -107,8 +109,17 @@ class SecureSender:
         if isinstance(self.kind, UploadKind) and step is MaskedStep.MASK:
             return await self._mask(self.kind)
         if isinstance(self.kind, ReportKind) and step is MaskedStep.WORK:
-            return await asyncio.to_thread(_offer_report, site, await self.kind.compute(is_summed=True))
+            return await asyncio.to_thread(self._offer_report, await self.kind.compute(is_summed=True))
         return await _answer_from_record(site)
+
+    def _offer_report(self, report: Report) -> Release:
+        """Offer a report that does not show who has opted out since the earlier sums. Blocking."""
+        site = self.site
+        if site.worker.config.data.opt_out is not None:
+            sums = with_earlier_totals(report.sums, _participant(site, ReportParticipant).summed_fixed_parts())
+            if changed := sorted(name for name in sums if tuple(sums[name]) != tuple(report.sums[name])):
+                report = replace(report, sums=sums, logged={**report.logged, "with_earlier_totals": changed})
+        return _offer_report(site, report)
 
     async def _offer(self, kind: UploadKind) -> Release:
         summand = await kind.compute_summand()
@@ -180,6 +191,9 @@ class NoisedSender:
         if (me.noise, me.shares_noise) != (noise, bool(budget and budget.shared_noise)) or (budget and not planned):
             raise PolicyRefused(f"site policy: the roster of round {site.task.round} has another noise for this site")
         participant.check_sharers()  # the ledger must not hold the part of a roster that is refused
+        me = replace(me, needs_confirmation=bool(budget and budget.require_consistency_round))  # whatever is relayed
+        if me.shares_noise and not participant.roster.is_confirmed:
+            warn_of_unconfirmed_sum(me)
         variance = noise_part(participant.roster.members, me)
         cost = None
         if planned:
@@ -259,8 +273,12 @@ async def _answer_from_record(site: TaskContext) -> Release:
         return _answer_release(site, await asyncio.to_thread(_participant(site, ReportParticipant).report_vector))
     site.lease.set_activity(Progress("summing"))
     participant = _participant(site, Participant)
-    content = await asyncio.to_thread(participant.share if step is MaskedStep.SHARE else participant.opening)
-    return _answer_release(site, content)
+    answers = {
+        MaskedStep.SHARE: participant.share,
+        MaskedStep.CONFIRM: participant.confirmation,
+        MaskedStep.OPEN: participant.opening,
+    }
+    return _answer_release(site, await asyncio.to_thread(answers[step]))
 
 
 def _answer_release(site: TaskContext, content: bytes) -> Release:

@@ -173,6 +173,7 @@ _STEPS = {
     pb.MASKED_STEP_WORK: MaskedStep.WORK,
     pb.MASKED_STEP_SHARE: MaskedStep.SHARE,
     pb.MASKED_STEP_MASK: MaskedStep.MASK,
+    pb.MASKED_STEP_CONFIRM: MaskedStep.CONFIRM,
     pb.MASKED_STEP_OPEN: MaskedStep.OPEN,
 }
 _OUTCOMES = {
@@ -229,8 +230,10 @@ def _sum_request(request: pb.SumRequest) -> SumRequest:
 def _masked(task: pb.MaskedTask) -> MaskedTask:
     if task.step not in _STEPS:
         raise InvalidRequest(f"secure aggregation: step {task.step} is unknown to this version")
-    members = (MaskedMember(m.client_id, m.lora_rank, m.keys, m.sealed, m.has_arrived) for m in task.members)
-    return MaskedTask(_STEPS[task.step], task.min_organisations, tuple(members))
+    members = (
+        MaskedMember(m.client_id, m.lora_rank, m.keys, m.sealed, m.has_arrived, m.confirmation) for m in task.members
+    )
+    return MaskedTask(_STEPS[task.step], task.min_organisations, tuple(members), task.offers_confirmation)
 
 
 def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepRequest:
