@@ -48,7 +48,9 @@ def test_class_counts_keep_their_totals_and_describe_the_new_adapter(task, num_c
     revealing, expected = read(exact, task, num_classes)
     totals, report = read(with_earlier_totals(exact, earlier), task, num_classes)
     assert totals == before != revealing
-    assert report.classes[-1].recall.value == pytest.approx(expected.classes[-1].recall.value, abs=0.02)
+    assert report.classes[-1].metrics["sensitivity"].value == pytest.approx(
+        expected.classes[-1].metrics["sensitivity"].value, abs=0.02
+    )
 
 
 @pytest.mark.parametrize("limits", [CountLimits(), CountLimits(min_cell_size=9)])
