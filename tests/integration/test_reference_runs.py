@@ -77,8 +77,9 @@ def written_in(folder, num_stored, *, is_private):
     for site, rank in RANKS.items():
         state = folder / site / "state"
         ledger = json.loads(file.read_text())["trainings"] if (file := state / "privacy.json").exists() else []
+        marks = {}  # apart from `aliases`, because two sites can write the same entry in the same second
         for number, entry in enumerate(ledger):
-            aliases[sha256(json.dumps(entry, sort_keys=True).encode()).hexdigest()] = f"{site}'s ledger entry {number}"
+            marks[sha256(json.dumps(entry, sort_keys=True).encode()).hexdigest()] = f"{site}'s ledger entry {number}"
         egress = []
         for entry in lines_in(state / "egress.jsonl"):
             if entry["words"] == CONFIRMING:
@@ -89,7 +90,7 @@ def written_in(folder, num_stored, *, is_private):
             elif rank == max(RANKS.values()):  # every sum needs one of these sites
                 unmaskings.add(json.dumps(without_chance(entry | {"digest": None, "signer": None}, {})))
         written[f"ledger of {site}"] = ledger
-        written[f"egress log of {site}"] = egress
+        written[f"egress log of {site}"] = without_chance(egress, marks)
         written[f"refusals of {site}"] = lines_in(state / "refusals.jsonl")
     written["unmasking in the egress logs"] = sorted(unmaskings)
     return without_chance(written, aliases)
