@@ -237,7 +237,8 @@ class DataConfig(Section):
 
 class PrivacyPolicy(Section):
     """Differential privacy, per person if the data has groups and otherwise per record. The privacy budget covers
-    everything this worker ever trains: the noised sums of a private federation, and DP-SGD in any other.
+    everything that this worker and those that share its `privacy_ledger` ever train: the noised sums of a private
+    federation, and DP-SGD in any other.
 
     Without this section, training is not differentially private.
     """
@@ -259,8 +260,8 @@ class PrivacyPolicy(Section):
     all, rounded to two significant digits, or exactly. With any value but `withheld`, a private federation gets noised
     test counts instead, which the budget covers; `noised` allows only those."""
     num_examples: Literal["rounded", "exact"] = "rounded"
-    """How the number of records, which the privacy budget does not cover, is reported to the coordinator: rounded
-    down to two significant digits, or exactly."""
+    """How the sizes of the splits are reported to the coordinator. `rounded`: as counts of persons or records, with
+    noise that the budget covers, and rounded down to two significant digits. `exact`: outside the guarantee."""
     shared_noise: bool = False
     """In a private federation, add only a part of the noise, at least a quarter of its variance, and rely on the other
     sites for the rest. The model gets better, but the guarantee then holds only if fewer than a third of the sites in

@@ -20,6 +20,7 @@ from cyclopts.validators import Number
 
 from raflora.cli.diagnosis.hub import require_hub
 from raflora.cli.joining.preview import consent_settings, data_lines, privacy_lines, record_lines, upload_lines
+from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, shared_noise_settings
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import handshake_from_coordinator
 from raflora.cli.results.loading import is_namespaced_hub_id
@@ -115,11 +116,12 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
         return file
     settings = (earlier or {"state_dir": _toml_string(token.site)}) | changed
     needs_probe = False
-    if changed.keys() & {"data.train", "model.path"}:  # the user has not confirmed these
+    # The user has not confirmed these.
+    if changed.keys() & {"data.train", "model.path"} or changed.get("policy.privacy.shared_noise") == "true":
         outdated = {key for cause in changed for key in _FOLLOWING.get(cause, ())} - given.keys()
         kept = {key: value for key, value in settings.items() if key not in outdated}
         settings, needs_probe = await _confirmed(
-            joining, token, kept, earlier.keys() - given.keys(), "data.train" in changed
+            joining, token, kept, earlier.keys() - given.keys(), "data.train" in changed, earlier=earlier
         )
     _write(file, settings, changed)
     print(f"settings    {file}; next time, run: raflora worker --config {file}")
@@ -129,7 +131,13 @@ async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
 
 
 async def _confirmed(
-    joining: JoinOptions, token: JoinToken, settings: Settings, inherited: Collection[str], is_new_data: bool
+    joining: JoinOptions,
+    token: JoinToken,
+    settings: Settings,
+    inherited: Collection[str],
+    is_new_data: bool,
+    *,
+    earlier: Settings,
 ) -> tuple[Settings, bool]:
     """Complete the settings and have the user confirm them. Also return whether the rank must be measured.
 
@@ -149,6 +157,10 @@ async def _confirmed(
     has_declined = joining.epsilon == 0 or (inherited and _EPSILON not in settings)
     if handshake.protection is Protection.PRIVATE and not has_declined and not draft.evaluator:
         settings = {_EPSILON: str(handshake.epsilon), "policy.privacy.metrics": '"noised"'} | settings
+    proposed = with_policy_file(_settings_of({"model.path": '"?"', **settings}))
+    if handshake.protection is Protection.PRIVATE and is_new_consent(proposed, earlier):
+        check_pinned_keys(proposed)
+        settings |= _parsed(shared_noise_settings())
     draft = _settings_of({"model.path": '"?"', **settings})
     effective = with_policy_file(draft)
     task = handshake.model.task

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
+from raflora.cli.joining.shared_noise import shared_noise_lines
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
@@ -129,12 +130,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
     yield f"delta, the probability that the guarantee fails, is {format(budget.delta, 'g') if budget.delta else usual}"
     if is_private:
         yield f"the federation proposes epsilon {handshake.epsilon:g} (for another budget: --epsilon N; 0 for none)"
-        yield (
-            f"this site adds only a part of the noise, so the guarantee holds if {disclosure.SHARED_NOISE}"
-            if budget.shared_noise
-            else "this site adds the whole noise itself (for a better model, if you trust most other sites: --set "
-            "policy.privacy.shared_noise=true)"
-        )
+        yield from shared_noise_lines(config)
         yield "what was sent stays in the model if the site withdraws; leave out opt-outs now, with data.opt_out"
 
 

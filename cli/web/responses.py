@@ -156,6 +156,7 @@ def _site(client: pb.ClientSummary, total: Total | None) -> dict[str, Any]:
         "quantization": client.quantization,
         "claimed_epsilon": json_number(client.claimed_epsilon),
         "claimed_delta": json_number(client.claimed_delta),
+        "claimed_unit": client.claimed_unit,
         "gain": _gain(client),
         "speed": json_number(client.examples_per_second),
         "version": client.software_version,

@@ -134,7 +134,7 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             labels=manifest.model.labels,
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
-            protection=federation_pb2.Protection(**asdict(protection_of(manifest, state))),
+            protection=federation_pb2.Protection(**asdict(protection_of(manifest, state, found.round))),
             privacy=pb.PrivacyRecord(**asdict(privacy_record(state, found.round))),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
             temperature=temperature_of(manifest, state, found.round),

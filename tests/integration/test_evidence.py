@@ -174,7 +174,10 @@ async def test_a_private_run_stays_within_its_bound_and_is_not_tested_at_the_ope
     assert (initial.round, initial.measured.round, initial.best) == (0, 0, None)
     assert [(site.updates, site.is_in_head, site.epsilon) for site in initial.privacy.sites] == [(0, True, 1)] * 3
     assert "holds no updates" in await run("verify", "a", "--export", "initial", code=None)
-    assert "| epsilon 1, delta 1e-05, per person | not tested |" in Path("adapter/README.md").read_text()
+    assert (
+        "| epsilon 1, delta 1e-05, per person \\(patient\\_id\\) | not tested |"
+        in Path("adapter/README.md").read_text()
+    )
     assert not stored(config).clients["a"].is_shut_out
     found = json.loads(await run("audit", "a", "--adapter", "adapter", *JSON, code=1))
     assert all(attack["auc"]["low"] < 1 / (1 + math.exp(-1)) for attack in found["attacks"].values())

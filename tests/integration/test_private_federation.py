@@ -14,11 +14,14 @@ from task_cases import CASES
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
+from raflora.common.auth.certificates import digest_of_key, private_key
+from raflora.common.errors import ConfigError
 from raflora.common.privacy import scores
 from raflora.common.tasks import TASKS
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.secure_aggregation import merging
 from raflora.worker import egress
+from raflora.worker.agent.auth.certificates import identity_in, key_in
 from raflora.worker.agent.loop import Agent
 from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.agent.run import work
@@ -50,7 +53,7 @@ async def founded(task, tmp_path, capsys, *settings):
 async def joined(task, name, capsys, settings=(), epsilon=None):
     """Join with 48 records of 24 patients, and return the site's settings and its consent text."""
     token = (await run(capsys, "site", "add", name, "--folder", "fed")).strip()
-    first = 48 * "abcd".index(name)
+    first = 48 * "abcde".index(name)
     data = CASES[task].write(Path.cwd() / f"data/{name}.jsonl", range(first, first + 48))
     rows = [{**json.loads(line), "patient_id": f"p{n // 2}"} for n, line in enumerate(data.read_text().splitlines())]
     data.write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -87,6 +90,15 @@ async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monke
     assert 7.9 < report["spent"] <= 8
 
 
+async def with_pinned_keys(task, capsys):
+    """Return the settings with which sites a to d may share their noise. Site e shows that it takes their keys."""
+    with pytest.raises(ConfigError, match="This site's key is"):
+        await joined(task, "e", capsys, SHARED)
+    await run(capsys, "site", "remove", "e", "--folder", "fed")
+    keys = [digest_of_key(private_key(key_in(identity_in(Path(name)))).public_key()) for name in "abcd"]
+    return (*SHARED, f"policy.allowed_keys={json.dumps(keys)}")
+
+
 async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(tmp_path, monkeypatch, capsys):
     """Two sites share their noise, one adds its own, and one has no budget. Site a crashes once after it has paid."""
     monkeypatch.chdir(tmp_path)
@@ -112,9 +124,10 @@ async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(
     monkeypatch.setattr(Agent, "leave", lambda _: asyncio.sleep(0))  # a crash, unlike a cancellation, tells nobody
     config = await founded(task, tmp_path, capsys, "rounds.min_clients=4", "rounds.quorum=4")
     async with serving(config):
+        pinned = await with_pinned_keys(task, capsys)
         a, b, c, d = [
             await joined(task, *site)
-            for site in (("a", capsys, SHARED), ("b", capsys, SHARED, 4), ("c", capsys), ("d", capsys, (), 0))
+            for site in (("a", capsys, pinned), ("b", capsys, pinned, 4), ("c", capsys), ("d", capsys, (), 0))
         ]
         first, *others = (asyncio.create_task(work(site)) for site, _ in (a, b, c, d))
         await crashed.wait()
@@ -123,6 +136,8 @@ async def test_the_noise_on_the_wire_is_what_the_ledgers_say_even_after_a_crash(
         await asyncio.gather(work(a[0]), *others)
         status = await run(capsys, "status", *OPERATOR)
     assert "epsilon 8 per person, by patient_id" in a[1]
+    assert "if all other sites collude with it: epsilon 19.2" in a[1]
+    assert a[0].policy.privacy.require_consistency_round
     assert "is at most 1e-05" in " ".join(a[1].split())
     assert "sum of gradients" in await run(capsys, "privacy", "a")
     assert ("only a part of the noise" in b[1], "the whole noise" in c[1], "no privacy budget" in d[1]) == (True,) * 3

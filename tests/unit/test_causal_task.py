@@ -242,7 +242,7 @@ def test_an_example_that_would_lose_its_whole_answer_is_skipped_with_a_warning(
         data = loaded(llama, tmp_path, base, [SHORT, LONG, CUT, SHORT], max_length=16)
     assert data.num_examples == len(data.train) == 3
     assert [len(example["input_ids"]) for example in data.train][1] == 16
-    told = next(line for line in logs if line["log_level"] == "warning")
+    told = next(line for line in logs if line["event"] == "examples longer than data.max_length")
     assert (told["left_out"], told["end_cut_off"], told["of"], told["max_length"]) == (1, 1, 4, 16)
 
 

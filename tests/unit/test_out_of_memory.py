@@ -23,6 +23,8 @@ from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory, largest_divisor, load_within_memory
 from raflora.worker.trainer.process import _Session, _Trainer
 from raflora.worker.trainer.tasks.data import load_data
+from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
+from raflora.worker.trainer.tasks.site_records import SiteRecords
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Train, Trained, to_line
 
 pytestmark = pytest.mark.torch
@@ -149,7 +151,8 @@ def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooMan
     memory = preparation.collator = TooManyAtOnce(preparation.collator, fits)
     trainer = _Trainer(lambda _: None, threading.Event())
     # Avoid a Load request, which would configure logging and warnings for the whole process.
-    session = trainer._session = _Session(config, model, preparation, data, 1, MicroBatch(), MicroBatch())
+    records = SiteRecords(data.split, UsedRecords(data.split.rule))
+    session = trainer._session = _Session(config, model, preparation, data, records, 1, MicroBatch(), MicroBatch())
     write_slice(folder, random_adapter(session.model.spec, 4))
     return trainer, session, memory
 

@@ -80,4 +80,4 @@ def test_the_egress_log_holds_the_whole_template() -> None:
     used = replace(PLAIN, prompt_template="x" * 16_000 + "{prompt}")
     profile = RankProfile(max_rank=8, device="cpu", memory_bytes=0, num_examples=10)
     details = JoinDetails(1, profile, "", AdapterSpec((ModuleShape("q", 2, 2),), ()), preprocessing=used)
-    assert used.prompt_template in _join_entry(details, "").words
+    assert used.prompt_template in _join_entry(details, "", None).words

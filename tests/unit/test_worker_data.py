@@ -266,7 +266,7 @@ def test_an_image_is_rotated_by_its_exif_orientation(images: Preparation) -> Non
 def test_images_of_a_parquet_file_are_read_as_data_sets_write_them(tmp_path: Path, images: Preparation) -> None:
     rows = [{"image": {"bytes": png("L"), "path": "x.png"}, "label": n % 2} for n in range(4)]
     data = load(images.example, train=str(write_parquet(tmp_path / "a.parquet", rows)))
-    assert len(data.train) == 3
+    assert len(data.train) == 4, "copies stay together"
     assert data.train[0]["pixel_values"].shape == (1, 8, 8)
 
 

@@ -26,8 +26,10 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
 from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import LocalData, load_data
+from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 from raflora.worker.trainer.training import Diverged, Pruning, WorkOutcome, evaluate, train
@@ -66,7 +68,8 @@ def site_of(folder: Path, order: ModelOrder, rows: list[Any], dtype: Any = "auto
     (folder / "train.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     config = DataConfig(train=str(folder / "train.jsonl"), holdout=0.25)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
-    return Site(model, preparation, load_data(config, preparation, seed=1, offline=True))
+    exact = SiteHistory(SplitRule(SplitMethod.LEGACY))  # the tests count on the sizes of the splits
+    return Site(model, preparation, load_data(config, preparation, seed=1, offline=True, history=exact))
 
 
 @pytest.fixture(scope="module")

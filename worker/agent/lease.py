@@ -1,7 +1,8 @@
 """Task leases, renewed by heartbeats. Losing the lease cancels the work; finishing the work stops the heartbeats."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from raflora.common.errors import RafloraError, UnknownTask
@@ -103,6 +104,27 @@ class Lease:
             for future in waiting:
                 future.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
+
+
+@asynccontextmanager
+async def keep_alive(client: CoordinatorClient, clock: Clock, heartbeat_seconds: float | None) -> AsyncIterator[None]:
+    """Send heartbeats while a worker loads its data again, so that no round goes on without it.
+
+    `heartbeat_seconds` is None for a worker that has not joined.
+    """
+
+    async def beat() -> None:
+        while heartbeat_seconds is not None:
+            with suppress(RafloraError):  # the join that follows meets the same error, and handles it
+                await client.heartbeat(0, Progress("loading"))
+            await clock.sleep(heartbeat_pause_seconds(heartbeat_seconds, clock.chance()))
+
+    beating = asyncio.create_task(beat())
+    try:
+        yield
+    finally:
+        beating.cancel()
+        await asyncio.gather(beating, return_exceptions=True)
 
 
 def heartbeat_pause_seconds(heartbeat_seconds: float, chance: float) -> float:

@@ -65,7 +65,7 @@ from raflora.worker.agent.guard.report_offer import (
     summary_to_send,
     summary_to_sum,
 )
-from raflora.worker.agent.lease import LeaseLost
+from raflora.worker.agent.lease import LeaseLost, keep_alive
 from raflora.worker.agent.messages import (
     HandshakeResult,
     JoinDetails,
@@ -171,9 +171,11 @@ class Agent:
 
     async def _participate(self) -> None:
         rejoins = 0
+        heartbeat_seconds = None
         while True:
             handshake = await self._context.retrier.run(self._context.client.handshake)
-            settled, loaded = await self._load(handshake)
+            async with keep_alive(self._context.client, self._context.clock, heartbeat_seconds):
+                settled, loaded = await self._load(handshake)
             terms = await self._join(handshake, settled, loaded)
             await self._personalization.joined(terms, loaded, self._opt_outs)
             try:
@@ -182,9 +184,11 @@ class Agent:
             except _OptOutsChanged:
                 log.info("the list of opt-outs has changed; loading the data again")
                 await self._context.trainer.stop()
+                heartbeat_seconds = terms.heartbeat_seconds
             except UnknownClient as error:
                 # The coordinator lost its state, or an operator reset it.
                 rejoins += 1
+                heartbeat_seconds = None
                 log.warning("joining again", why=str(error))
                 await self._context.retrier.pause(rejoins)
 

@@ -21,7 +21,7 @@ from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.dp.training import LEAST_TRIED, train_with_dp_sgd
+from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.data import Example
@@ -106,8 +106,7 @@ def _train(bench: DryRunSetup, run: DryRun, report: Report) -> int:
     if not bench.clip:
         train(bench.model, [bench.example] * (run.steps * run.micro_batch), _plan(run), **arguments)
         return run.micro_batch
-    # Before its first step, DP-SGD training runs a trial batch, which may determine the peak memory.
-    examples = max(LEAST_TRIED, run.micro_batch)
+    examples = run.micro_batch
     # With a sampling rate of 1, every example is in every batch.
     privacy = Privacy(noise=1.0, clip=bench.clip, sampling_rate=1.0, steps=run.steps)
     train_with_dp_sgd(bench.model, [bench.example] * examples, _plan(run), privacy=privacy, **arguments)

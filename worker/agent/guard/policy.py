@@ -333,6 +333,7 @@ def _more_private(one: PrivacyPolicy | None, other: PrivacyPolicy | None) -> Pri
         metrics=min(one.metrics, other.metrics, key=("withheld", "noised", "rounded", "exact").index),
         num_examples="exact" if one.num_examples == other.num_examples == "exact" else "rounded",
         shared_noise=one.shared_noise and other.shared_noise,
+        require_consistency_round=one.require_consistency_round or other.require_consistency_round,
     )
 
 

@@ -21,6 +21,7 @@ from raflora.worker.agent.privacy.ledger import (
     unit_of_ledger,
     with_unit,
 )
+from raflora.worker.agent.secure_aggregation.shared_noise import check_shared_noise
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.split_rule import read_rule
 
@@ -33,6 +34,7 @@ def check_private_site(config: WorkerConfig, proposed: float) -> None:
     """Raise PolicyRefused if this site cannot compute noised sums. Warn about what it leaves out of them."""
     if config.launch.is_group or config.data.packing:
         raise PolicyRefused("a private federation clips each record in one process; remove [launch] and data.packing")
+    check_shared_noise(config.policy)
     if config.policy.privacy is None:
         log.warning(
             "this site adds no noise", why=f"policy.privacy.epsilon is not set; the federation proposes {proposed:g}"

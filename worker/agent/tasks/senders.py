@@ -164,7 +164,7 @@ class NoisedSender:
     @property
     def _budget(self) -> NoisedSumBudget:
         site = self.site
-        return NoisedSumBudget(site.worker.config, site.task, self.kind.request, site.terms.num_examples)
+        return NoisedSumBudget(site.worker.config, site.task, self.kind.request, site.terms.num_public_examples)
 
     async def _offer(self) -> Release:
         """Compute the sum and announce its noise. This site's part of it depends on the roster, so it is added last."""

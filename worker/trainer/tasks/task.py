@@ -80,7 +80,8 @@ def longest_input(model: Any) -> int:
 
     RoBERTa-style models number their positions starting after the padding index, so fewer positions are usable.
     """
-    most = int(getattr(model.config.get_text_config(), "max_position_embeddings", None) or _UNBOUNDED)
+    stated = int(getattr(model.config.get_text_config(), "max_position_embeddings", None) or 0)
+    most = stated if stated > 0 else _UNBOUNDED  # XLNet states -1
     for name, module in model.named_modules():
         is_table = isinstance(module, nn.Embedding) and name.rpartition(".")[2] in _POSITIONS
         if is_table and module.padding_idx is not None:
