@@ -248,7 +248,7 @@ class PrivacyPolicy(Section):
     harder it is to tell whether a record was trained on. Typical values are 1 to 8."""
     delta: float | None = Field(default=None, ge=1e-9, lt=1)
     """Delta of the (epsilon, delta) guarantee: the probability that the guarantee fails. Unset: 1 / (10 x number of
-    training records), and at most 1e-5 in a private federation."""
+    training records), and at most 1e-5 if that number has noise or the federation is private."""
     rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Total number of rounds over which the privacy budget is spread. Unset: the number that the coordinator
     announces."""

@@ -25,6 +25,8 @@ MASKED = "masked: of use in a sum with others alone"  # marks an update sent wit
 MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
 STATISTICS = "statistics"  # the kind of an entry for head statistics
 OPT_OUT = "opt-out"  # the kind of an entry that counts the persons who are left out; it sends nothing
+CLAIMS_BUDGET = "; claims a privacy budget"  # these two mark a join, so they must not change
+NOISED = "; noised counts"
 _PRIVATE_ONES = (PRIVATE, MASKED_PRIVATE)
 _RESULTS = ("update", "evaluation")
 _DAY = timedelta(days=1)
@@ -105,6 +107,13 @@ def read_entries(state_dir: Path) -> tuple[tuple[Mapping[str, Any], ...], int]:
 def is_private(entry: Mapping[str, Any]) -> bool:
     """Return whether an entry is an update or a noised sum that the privacy ledger covers."""
     return (entry["kind"] == "update" and entry["words"] in _PRIVATE_ONES) or bool(entry.get("training"))
+
+
+def has_legacy_budget(state_dir: Path) -> bool:
+    """Return whether the site has joined with a budget but without noised counts, as all sites up to 0.5.0 did."""
+    entries = read_entries(state_dir)[0]
+    joins = "".join(entry["words"] for entry in entries if entry["kind"] == "join")
+    return NOISED not in joins and (CLAIMS_BUDGET in joins or any(map(is_private, entries)))
 
 
 class EgressCount:

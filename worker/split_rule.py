@@ -57,7 +57,7 @@ def read_rule(state_dir: Path) -> SplitRule:
         return _RULE.validate_json((state_dir / FILE).read_bytes())
     except FileNotFoundError:
         if not (state_dir / USED_FILE).exists():
-            has_joined = any(entry["kind"] != egress.OPT_OUT for entry in egress.read_entries(state_dir)[0])
+            has_joined = any(entry["kind"] == "join" for entry in egress.read_entries(state_dir)[0])
             return SplitRule(SplitMethod.LEGACY if has_joined else SplitMethod.STABLE)
     except (OSError, ValidationError):
         pass

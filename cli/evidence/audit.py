@@ -1,6 +1,7 @@
 """`raflora audit`: a leakage test of an adapter on a site's own records, or on those of all sites."""
 
 import json
+import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -30,6 +31,7 @@ from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker.agent.local_audit import Export, measure_at_site
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_test_of
+from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, unit_in
 from raflora.worker.agent.result_cache import blob_of
@@ -175,7 +177,7 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measuremen
     if not measured.has_persons:
         yield "There is no result per person, because neither data.group_column nor data.group_by is set."
     if budget := settings.policy.privacy:
-        yield _what_the_budget_covers(report_on(settings.state_dir, budget, unit=unit_in(settings)))
+        yield _what_the_budget_covers(report_on(settings.state_dir, budget, unit=unit_to_report(settings)))
     if data.opt_out:
         yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
     if data.test:
@@ -185,7 +187,8 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measuremen
 
 
 def _what_the_budget_covers(report: PrivacyReport) -> str:
-    budget = f"This site's privacy budget, epsilon {report.budget:g} per {PrivacyUnit(report.unit, report.group_by)}"
+    epsilon = max(report.budget, math.ceil(100 * report.spent - 1e-6) / 100)  # the site may have lowered its budget
+    budget = f"This site's privacy budget, epsilon {epsilon:g} per {PrivacyUnit(report.unit, report.group_by)}"
     if report.left.other_updates or report.left.head_statistics:
         return f"{budget}, bounds no attack, because the site has also sent updates or head statistics without noise."
     if report.shares_noise:

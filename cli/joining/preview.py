@@ -126,7 +126,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
         return
     yield from map(plain, _budget_lines(config, budget))
-    usual = f"at most {DEFAULT_DELTA:g}" if is_private else "a tenth of 1 / records"
+    usual = f"at most {DEFAULT_DELTA:g}" if is_private or has_noised_counts(config) else "a tenth of 1 / records"
     yield f"delta, the probability that the guarantee fails, is {format(budget.delta, 'g') if budget.delta else usual}"
     if is_private:
         yield f"the federation proposes epsilon {handshake.epsilon:g} (for another budget: --epsilon N; 0 for none)"

@@ -21,9 +21,8 @@ from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.personalization.history import read_history
-from raflora.worker.agent.privacy.ledger import LedgerEntry
+from raflora.worker.agent.privacy.ledger import LedgerEntry, unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
-from raflora.worker.agent.privacy.units import unit_in
 from raflora.worker.config import WorkerConfig
 
 _SHOWN = 25  # the most recent releases in the table
@@ -60,12 +59,13 @@ def privacy(
         if not state.is_dir():
             raise ConfigError(f"{state.absolute()}: there is no such folder; a worker's state_dir is expected")
         last = past.settings if (past := read_history(state)) else None  # the worker's, when it last joined
-        report = report_on(state, last.policy.privacy, unit=unit_in(last)) if last else report_on(state, None)
+        last = last and last.model_copy(update={"state_dir": state})
+        report = report_on(state, last.policy.privacy, unit=unit_to_report(last)) if last else report_on(state, None)
     else:
         set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
         settings, caveats = _with_policy(site_settings_of(config, set_))
         state = existing_folder("state_dir", settings.state_dir, config)
-        report = report_on(state, settings.policy.privacy, unit=unit_in(settings))
+        report = report_on(state, settings.policy.privacy, unit=unit_to_report(settings))
         report = replace(report, not_covered=(*report.not_covered, *caveats))
     if format == "json":
         print(json.dumps({**asdict(report), "state_dir": str(state.absolute())}, indent=2, allow_nan=False))

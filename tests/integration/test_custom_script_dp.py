@@ -16,7 +16,7 @@ from transformers import TrainerCallback
 import raflora
 from raflora.common.errors import Evicted
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.agent.privacy.ledger import trainings_in
+from raflora.worker.agent.privacy.ledger import entries_in, trainings_in
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
@@ -63,7 +63,8 @@ async def test_each_training_is_recorded_before_it_begins_until_the_privacy_budg
 
     assert reader.rounds == [[1]]
     [training] = trainings_in(tmp_path / "ada")
-    assert (training.steps, training.num_examples) == (5, 24)
+    counted, _, _ = entries_in(tmp_path / "ada")
+    assert (training.steps, training.num_examples) == (5, counted.num_examples)
     assert trainer.state.global_step == 5
     assert [contribution.client_id for contribution in first.contributions] == ["ada"]
     left = [json.loads(line) for line in (tmp_path / "ada/egress.jsonl").read_text().splitlines()]

@@ -196,6 +196,8 @@ def test_an_existing_site_is_warned_and_one_that_requires_the_round_needs_pinned
     ]
     with pytest.raises(PolicyRefused, match="needs pinned keys"):
         check_shared_noise(SitePolicy(privacy=STRICT))
+    with pytest.raises(PolicyRefused, match="needs pinned keys"):
+        check_shared_noise(SitePolicy(privacy=SHARING), is_new_site=True)
 
 
 @pytest.mark.parametrize(("hours", "refusal"), [(-26, "has expired"), (-24.5, ""), (0.5, ""), (2, "is not valid yet")])

@@ -11,10 +11,20 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Blob, Task, TaskKind
-from raflora.worker.agent.privacy.counts import CLAIMS_BUDGET, noised_counts
-from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, entries_in, share_ledger, spend, unit_of_ledger
+from raflora.worker.agent.privacy.counts import noised_counts
+from raflora.worker.agent.privacy.ledger import (
+    FILE,
+    LedgerDamaged,
+    LedgerEntry,
+    entries_in,
+    share_ledger,
+    spend,
+    unit_of_ledger,
+)
 from raflora.worker.agent.privacy.report import report_on
+from raflora.worker.agent.privacy.units import settings_digest
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.egress import CLAIMS_BUDGET
 from raflora.worker.trainer_protocol import Loaded
 
 BUDGET = PrivacyPolicy(epsilon=8, rounds=8)
@@ -80,7 +90,21 @@ def test_a_site_that_has_told_rounded_counts_goes_on(tmp_path):
     )
 
 
-def test_a_budget_per_visit_does_not_become_one_per_person(tmp_path):
-    noised_counts(site(tmp_path, group_column="visit_id"), LOADED, "now")
-    with pytest.raises(PolicyRefused, match="the privacy ledger is per visit_id"):
+def test_a_noised_count_does_not_raise_delta(tmp_path):
+    noised_counts(site(tmp_path), LOADED, "now")
+    assert spend(tmp_path / "a", BUDGET, TASK, 1, "later")[1].delta == 1e-5
+
+
+def test_the_unnamed_groups_of_an_earlier_release_count_as_persons_only_under_the_same_settings(tmp_path):
+    visits = site(tmp_path, group_column="visit_id")
+    patients = site(tmp_path, group_column="patient_id")
+    for then, kind in ((visits, "group"), (patients, "person")):
+        entry = LedgerEntry("", "m", 1, 1, 5.0, 1.0, 1.0, 1, 99, 8, 1e-5, True, "mean", settings_digest(then.data))
+        assert unit_of_ledger([entry], patients).kind == kind
+
+
+@pytest.mark.parametrize("column", ["visit_id", "author_id"])
+def test_a_budget_per_visit_or_author_does_not_become_one_per_patient(column, tmp_path):
+    noised_counts(site(tmp_path, group_column=column), LOADED, "now")
+    with pytest.raises(PolicyRefused, match=f"the privacy ledger is per .*{column}"):
         unit_of_ledger(entries_in(tmp_path / "a"), site(tmp_path, group_column="patient_id"))

@@ -3,6 +3,7 @@
 import random
 from types import SimpleNamespace
 
+import numpy as np
 import pandas as pd
 import pytest
 from hypothesis import given, settings
@@ -145,6 +146,43 @@ def test_a_record_with_noised_test_counts_is_never_trained_on(site):
     assert loaded(site, NOTES[:150], test=other, epsilon=8).train == {*range(100), *range(120, 150)}
 
 
+def test_a_test_file_with_other_ids_or_later_records_of_trained_persons(site):
+    renamed = saved(site, [one | {"patient_id": one["patient_id"] + 1000} for one in NOTES[:110]], name="renamed")
+    assert loaded(site, NOTES[:100], test=renamed, group_column="patient_id").test == set(range(100, 110))
+    options = {"group_column": "patient_id", "epsilon": 8}
+    with pytest.raises(DataError, match="as are 99 more"):
+        loaded(site, NOTES[:100], test=renamed, **options)
+    later = saved(site, [one | {"text": f"later {one['n']}"} for one in NOTES[60:120]], name="later")
+    loaded(site, NOTES[:90], test=later, **options).records.note(Use.TRAINED, 1)
+    assert loaded(site, NOTES[:60], test=later, **options).test == set(range(90, 120))
+
+
+def test_a_corrected_answer_moves_no_trained_prompt(site):
+    options = {"task": "causal-lm", "labels": (), "epsilon": 8}
+    first = loaded(site, [{"n": n, "prompt": f"q{n}", "response": f"a{n}"} for n in range(200)], **options)
+    first.records.note(Use.TRAINED, 1)
+    corrected = [{"n": n, "prompt": f"q{n}", "response": f"a{n}."} for n in range(200)]
+    assert loaded(site, corrected, **options).test <= first.test
+
+
+def test_features_keep_their_side_when_a_format_drops_digits(tmp_path):
+    vectors = np.random.default_rng(0).normal(0, 0.05, (200, 384)).astype(np.float32)
+    records = [{"n": n, "features": own.tolist(), "label": n % 2} for n, own in enumerate(vectors)]
+    exact, rounded = (loaded(tmp_path, records, kind, task="feature-classification") for kind in ("parquet", "jsonl"))
+    assert exact.test == rounded.test
+
+
+def test_there_is_no_leakage_test_if_the_trained_records_are_gone(site):
+    loaded(site, NOTES).records.note(Use.TRAINED, 1)
+    with pytest.raises(DataError, match="restore the data of the training"):
+        loaded(site, [one | {"text": f"rewritten {one['n']}"} for one in NOTES]).records.members(0)
+
+
+def test_a_failed_first_start_is_no_join(site):
+    egress.record(site / "state", egress.EgressEntry("failure"), time="then")
+    assert not read_rule(site / "state").is_legacy
+
+
 def test_only_records_that_an_adapter_has_seen_are_its_members(site):
     loaded(site, NOTES[:100]).records.note(Use.TRAINED, 1)
     loaded(site, NOTES[:200]).records.note(Use.TRAINED, 3)
@@ -170,7 +208,7 @@ def test_a_site_that_had_joined_keeps_its_split_and_is_told_of_a_change(site):
     assert len(first.test) == 30
     assert read_rule(site / "state").is_legacy
     with capture_logs() as logs:
-        assert loaded(site, NOTES[::-1]).test != first.test
+        assert loaded(site, NOTES[::-1]).test < first.test
     assert "the data has changed since this site first trained" in [line["event"] for line in logs]
     assert loaded(site, NOTES, "jsonl").test == first.test
     assert not read_rule(site / "state").changed_digest

@@ -76,7 +76,7 @@ from raflora.worker.agent.messages import (
 )
 from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
-from raflora.worker.agent.privacy.counts import CLAIMS_BUDGET, NOISED, NoisedCounts, noised_counts
+from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts, noised_counts
 from raflora.worker.agent.privacy.disclosure import claim_of, reported_examples, reported_speed
 from raflora.worker.agent.privacy.ledger import unit_of
 from raflora.worker.agent.privacy.shared_ledger import set_up_ledger
@@ -89,6 +89,7 @@ from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_scr
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
 from raflora.worker.agent.tasks.runner import TaskRunner
+from raflora.worker.egress import CLAIMS_BUDGET, NOISED
 from raflora.worker.trainer_protocol import Load, Loaded
 
 _SHORTEST_POLL_SECONDS = 1.0  # minimum poll interval, even if the coordinator answers at once without a task
@@ -439,7 +440,11 @@ def _profile_of(
     settled: ResolvedConfig, loaded: Loaded, max_rank: int, *, sends_statistics: bool, of_sums: bool = False
 ) -> RankProfile:
     config = settled.config
-    claim = None if config.evaluator else claim_of(config.policy, loaded.num_examples, of_sums=of_sums)
+    claim = (
+        None
+        if config.evaluator
+        else claim_of(config.policy, loaded.num_examples, of_sums=of_sums, is_noised=has_noised_counts(config))
+    )
     unit = unit_of(config)
     return RankProfile(
         max_rank=max_rank,

@@ -12,7 +12,6 @@ import numpy as np
 import structlog
 
 from raflora.common.privacy.noise import DEFAULT_DELTA, with_noise
-from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.privacy.budget import sum_noise
 from raflora.worker.agent.privacy.ledger import (
@@ -28,11 +27,10 @@ from raflora.worker.agent.privacy.ledger import (
 )
 from raflora.worker.agent.privacy.spending import split_digest
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.egress import has_legacy_budget
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.trainer_protocol import Loaded
 
-CLAIMS_BUDGET = "; claims a privacy budget"  # these two mark a join in the egress log, so they must not change
-NOISED = "; noised counts"
 _SHARE = 0.01  # of the remaining budget, measured in 1 / noise^2
 _MAX_NOISE_RATIO = 5.0  # over the last count's; beyond it, that count says more about changed data than a new one
 
@@ -50,11 +48,7 @@ class NoisedCounts:
 
 def has_noised_counts(config: WorkerConfig) -> bool:
     """Return whether this site's counts get noise. One that has told them rounded under a budget goes on doing so."""
-    if not config.policy.hides_num_examples or config.evaluator:
-        return False
-    entries = egress.read_entries(config.state_dir)[0]
-    joins = "".join(entry["words"] for entry in entries if entry["kind"] == "join")
-    return NOISED in joins or not (CLAIMS_BUDGET in joins or any(map(egress.is_private, entries)))
+    return config.policy.hides_num_examples and not config.evaluator and not has_legacy_budget(config.state_dir)
 
 
 def noised_counts(config: WorkerConfig, loaded: Loaded, time: str) -> NoisedCounts | None:

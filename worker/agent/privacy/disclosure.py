@@ -34,11 +34,13 @@ def reported_progress(policy: SitePolicy, task: Task, progress: Progress) -> Pro
     return replace(progress, step=0, total_steps=0)
 
 
-def claim_of(policy: SitePolicy, num_examples: int, *, of_sums: bool = False) -> PrivacyClaim | None:
+def claim_of(
+    policy: SitePolicy, num_examples: int, *, of_sums: bool = False, is_noised: bool = False
+) -> PrivacyClaim | None:
     """Return the privacy budget to report. Delta has one significant digit and uses the reported record count."""
     if policy.privacy is None:
         return None
-    delta = (sum_delta if of_sums else delta_of)(policy.privacy, reported_examples(policy, num_examples))
+    delta = (sum_delta if of_sums or is_noised else delta_of)(policy.privacy, reported_examples(policy, num_examples))
     return PrivacyClaim(policy.privacy.epsilon, float(f"{delta:.0e}"), of_sums and policy.privacy.shared_noise)
 
 

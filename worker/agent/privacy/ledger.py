@@ -22,9 +22,10 @@ from raflora.worker import egress
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.messages import Task
 from raflora.worker.agent.privacy.accounting import Steps
-from raflora.worker.agent.privacy.budget import PrivacySpent, delta_of, privacy_for, spent_by
-from raflora.worker.agent.privacy.units import PrivacyUnit, unit_in
+from raflora.worker.agent.privacy.budget import PrivacySpent, delta_of, privacy_for, spent_by, sum_delta
+from raflora.worker.agent.privacy.units import PrivacyUnit, settings_digest, unit_in
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.readers.person_ids import names_persons, subject_of
 from raflora.worker.trainer_protocol import Privacy
 
 FILE = "privacy.json"
@@ -98,16 +99,18 @@ def unit_of_ledger(entries: Sequence[LedgerEntry], config: WorkerConfig) -> Priv
     now = unit_in(config)
     if not entries:
         return now
-    first = entries[0]
-    if not first.per_person:
+    if not entries[0].per_person:
         return PrivacyUnit()
-    fixed = PrivacyUnit(first.unit or "person", first.group_by)
-    is_renamed = now.kind == fixed.kind == "person"
-    if now.kind == "record" or (first.group_by not in ("", now.group_by) and not is_renamed):
+    fixed = next((PrivacyUnit(each.unit, each.group_by) for each in entries if each.group_by), PrivacyUnit("person"))
+    subject = subject_of(fixed.group_by)
+    is_renamed = subject is subject_of(now.group_by) and names_persons(fixed.group_by)
+    if now.kind == "record" or (fixed.group_by not in ("", now.group_by) and not is_renamed):
         raise PolicyRefused(
             f"site policy: the privacy ledger is per {fixed}; set data.group_column or data.group_by to that again"
         )
-    return now
+    # 0.5.0 did not name the groups, but a noised sum of it has a digest of the settings that did.
+    earlier = {each.split for each in entries if each.split and not each.unit}
+    return now if earlier <= {settings_digest(config.data)} else PrivacyUnit("group")
 
 
 def unit_of(config: WorkerConfig) -> PrivacyUnit:
@@ -116,6 +119,12 @@ def unit_of(config: WorkerConfig) -> PrivacyUnit:
         return unit_of_ledger(_read(ledger_file(config.state_dir)), config)
     except (LedgerDamaged, PolicyRefused):
         return PrivacyUnit("")
+
+
+def unit_to_report(config: WorkerConfig) -> PrivacyUnit:
+    """Return the unit that `report_on` takes for a site with these settings."""
+    unit = unit_of(config)
+    return unit if unit.kind else PrivacyUnit()
 
 
 def with_unit(entry: LedgerEntry, unit: PrivacyUnit) -> LedgerEntry:
@@ -239,6 +248,8 @@ def spend(
         trainings = [each for each in known if not each.is_count]
         counts = [each.cost for each in known if each.is_count]
         costs = [training.cost for training in trainings]
+        if counts:  # a noised count can be far too small to derive delta from
+            policy = policy.model_copy(update={"delta": sum_delta(policy, num_examples)})
         own = task.manifest_digest, policy.epsilon
         first = next((each.cost for each in trainings if (each.manifest_digest, each.epsilon) == own), None)
         privacy = privacy_for(policy, task, num_examples, costs, first, counts=counts)

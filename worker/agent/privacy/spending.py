@@ -21,8 +21,10 @@ from raflora.worker.agent.privacy.ledger import (
     unit_of_ledger,
     with_unit,
 )
+from raflora.worker.agent.privacy.units import settings_digest
 from raflora.worker.agent.secure_aggregation.shared_noise import check_shared_noise
-from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.config import WorkerConfig
+from raflora.worker.egress import has_legacy_budget
 from raflora.worker.split_rule import read_rule
 
 _MAX_NOISE_RATIO = 5.0  # over the first round's or evaluation's; only what rounding left of a budget needs more
@@ -34,7 +36,7 @@ def check_private_site(config: WorkerConfig, proposed: float) -> None:
     """Raise PolicyRefused if this site cannot compute noised sums. Warn about what it leaves out of them."""
     if config.launch.is_group or config.data.packing:
         raise PolicyRefused("a private federation clips each record in one process; remove [launch] and data.packing")
-    check_shared_noise(config.policy)
+    check_shared_noise(config.policy, is_new_site=not has_legacy_budget(config.state_dir))
     if config.policy.privacy is None:
         log.warning(
             "this site adds no noise", why=f"policy.privacy.epsilon is not set; the federation proposes {proposed:g}"
@@ -114,14 +116,7 @@ def split_digest(config: WorkerConfig) -> str:
     """Return what decides who is in the test split. The ledger adds up both sides of entries that differ in it."""
     rule = read_rule(config.state_dir)
     if rule.is_legacy:
-        return _split_of(config.data) + rule.changed_digest[:16]
-    return sha256(repr((_split_of(config.data), rule.task, rule.with_answers, rule.min_holdout)).encode()).hexdigest()[
-        :16
-    ]
-
-
-def _split_of(data: DataConfig) -> str:
-    """Return a digest of the settings that decide who is in the test split."""
-    sources = ("holdout",) if data.test is None else ("train", "train_split", "test", "test_split", "subset")
-    deciding = [(key, value) for key, value in data if key.endswith("_column") or key in ("group_by", *sources)]
-    return sha256(repr(sorted(pair for pair in deciding if pair[1] is not None)).encode()).hexdigest()[:16]
+        return settings_digest(config.data)
+    return sha256(
+        repr((settings_digest(config.data), rule.task, rule.with_answers, rule.min_holdout)).encode()
+    ).hexdigest()[:16]

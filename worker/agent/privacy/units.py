@@ -1,9 +1,10 @@
 """The unit of privacy in words: what a site's groups are, and what tells them apart."""
 
 from dataclasses import dataclass
+from hashlib import sha256
 
 from raflora.common.reports.leakage import MIN_TEST_UNITS
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.readers.person_ids import names_persons
 
 _GROUP_BY = {"dicom": "DICOM PatientID", "path": "patient folder or file name"}
@@ -40,3 +41,10 @@ def too_few_to_audit(num_tested: int, unit: PrivacyUnit) -> str:
         f"the test split has {num_tested} {unit.kind}{'s' * (num_tested != 1)}, and `raflora audit` needs "
         f"{MIN_TEST_UNITS} to report that it found no leakage"
     )
+
+
+def settings_digest(data: DataConfig) -> str:
+    """Return a digest of the settings that decide who is in the test split."""
+    sources = ("holdout",) if data.test is None else ("train", "train_split", "test", "test_split", "subset")
+    deciding = [(key, value) for key, value in data if key.endswith("_column") or key in ("group_by", *sources)]
+    return sha256(repr(sorted(pair for pair in deciding if pair[1] is not None)).encode()).hexdigest()[:16]

@@ -11,14 +11,14 @@ from raflora.worker.config import SitePolicy
 log = structlog.get_logger()
 
 
-def check_shared_noise(policy: SitePolicy) -> None:
-    """Raise PolicyRefused if the required consistency round lacks pinned keys. Warn if the site requires neither."""
+def check_shared_noise(policy: SitePolicy, *, is_new_site: bool = False) -> None:
+    """Raise PolicyRefused if a new site or the required consistency round lacks pinned keys. Otherwise warn."""
     if policy.privacy is None or not policy.privacy.shared_noise:
         return
     is_required = policy.privacy.require_consistency_round
     if policy.allowed_keys is None:
         why = "the operator can invent the other sites of a sum; list every site's own_key in policy.allowed_keys"
-        if is_required:
+        if is_required or is_new_site:
             raise PolicyRefused(f"site policy: shared noise needs pinned keys, or {why}")
         log.warning("shared noise without pinned keys", why=why)
     if not is_required:

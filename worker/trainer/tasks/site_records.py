@@ -19,6 +19,7 @@ from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
 from raflora.worker.trainer_protocol import ModelOrder
 
 _RESULTS = ("update", egress.STATISTICS)  # the kinds of egress entries that come from training records
+_LEAST_FOUND = 1 / 3  # of the digests, of which those of persons may be half
 
 log = structlog.get_logger()
 
@@ -44,6 +45,11 @@ class SiteRecords:
         """
         if self.split.rule.changed_digest:
             raise DataError("the data has changed since this site first trained, so its training records are unknown")
+        if self.used.share_found(self.split.train) < _LEAST_FOUND:
+            raise DataError(
+                "most of the records that this site has trained on are missing from its data or have another content, "
+                "so a leakage test could miss them; restore the data of the training"
+            )
         is_known = bool(self.used) and not self.split.rule.is_legacy  # a legacy site trained before it kept digests
         return [not is_known or self.used.is_in_adapter(one, round_number) for one in self.split.train]
 
@@ -72,8 +78,19 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
         )
     if may_write and not ((state_dir / FILE).exists() and read_rule(state_dir) == rule):
         write_rule(state_dir, rule)
-    used = UsedRecords(rule, state_dir, is_read_only=not may_write)
-    return SiteRecords(replace(data.split, rule=rule), used)
+    records = SiteRecords(replace(data.split, rule=rule), UsedRecords(rule, state_dir, is_read_only=not may_write))
+    if rule.is_legacy and not records.used and not rule.changed_digest:
+        _note_earlier_uses(records, state_dir)
+    return records
+
+
+def _note_earlier_uses(records: SiteRecords, state_dir: Path) -> None:
+    """Note what a site used before it kept digests, so that a later change of its data moves nobody."""
+    entries = egress.read_entries(state_dir)[0]
+    if any(entry["kind"] in _RESULTS for entry in entries):
+        records.note(Use.TRAINED, 0)
+    if any(entry["kind"] == "evaluation" and egress.is_private(entry) for entry in entries):
+        records.note(Use.TESTED, 0)
 
 
 def _compared(rule: SplitRule, config: WorkerConfig, data: LocalData) -> SplitRule:

@@ -19,9 +19,11 @@ from raflora.worker.readers.rows import DataError, Line, spelling_of
 _ROW_NUMBERS = re.compile(r"|unnamed0|index|row(s|id|no|number|names?)?|1")  # readr calls an unnamed column "...1"
 _PLAIN_HEADINGS = re.compile(r"x|v1|ids?|0|optouts?")  # "0" is what pandas calls an unnamed series
 _DATE = re.compile(r"[0-9]{1,4}([-./])([0-9]{1,2}|[a-z]{3})\1[0-9]{1,4}([ t].*)?")
-_YES = frozenset({"yes", "y", "true", "t", "ja"})
-_NO = frozenset({"no", "n", "false", "f", "nein"})
-_ABOUT_OPTING = re.compile("opt|consent|withdr|object|widerspr|einwillig")
+_YES = frozenset({"yes", "y", "true", "t", "ja", "x", "1", "1.0", "given", "granted"})
+_NO = frozenset({"no", "n", "false", "f", "nein", "0", "0.0", ""})
+_WITHDRAWN = frozenset({"withdrawn", "refused", "revoked"})
+_ABOUT_OPTING_OUT = re.compile("opt(ed)?out|withdr|object|widerspr|exclu")
+_ABOUT_CONSENT = re.compile("consent|opt(ed)?in|einwillig")
 _BETWEEN_WORDS = re.compile(r"""[\s,;|/()#"]+""")
 _SMALL_NUMBER = re.compile("[0-9]{1,4}")  # which an age, a year or a row number may equal by chance
 
@@ -50,9 +52,10 @@ def listed_ids(content: Sequence[Line], known: KnownIds) -> list[str]:
     header, body = _split_header(lines, known)
     if not body:
         return []
-    if not header and len(body) == 1:  # IDs that were pasted from a message
+    if not header and len(body) == 1 and _is_pasted(body[0]):
         entries = [(body[0].where, cell) for cell in body[0].cells if cell]
     else:
+        _check_widths(header, body)
         column = _id_column(header, body, known)
         _check_no_answers(header, body, known)
         entries = [(line.where, _id_in(line, column, known)) for line in body]
@@ -92,13 +95,26 @@ def _split_header(lines: Sequence[_Line], known: KnownIds) -> tuple[tuple[str, .
                 break
         elif top == place and known.have_digits and not re.search("[0-9]", "".join(line.cells)):
             top = place + 1
-    if not top:
+    if not top or (top == len(lines) and not any(_is_heading(cell, known) for cell in lines[-1].cells)):
         return (), lines
     header = lines[top - 1].cells
     body = [line for line in lines[top:] if line.cells != header]
     if body and all(len(line.cells) == len(header) + 1 for line in body) and _counts_rows(body, 0):
         header = ("", *header)  # R's write.table gives the row names no heading
     return header, body
+
+
+def _is_pasted(line: _Line) -> bool:
+    """Return whether a single line is a row of IDs, and not one ID with a row number, an age or a date."""
+    cells = list(filter(None, line.cells))
+    is_pair = len(cells) == 2 and any(_SMALL_NUMBER.fullmatch(canonical_id(cell)) for cell in cells)
+    return not is_pair and all(map(_looks_like_id, cells))
+
+
+def _check_widths(header: Sequence[str], body: Sequence[_Line]) -> None:
+    for line in body if header else ():
+        if any(map(_looks_like_id, line.cells[len(header) :])):
+            raise DataError(f"{line.where}: has more cells than there are headings; write one ID per line")
 
 
 def _is_heading(cell: str, known: KnownIds) -> bool:
@@ -135,24 +151,32 @@ def _id_column(header: Sequence[str], body: Sequence[_Line], known: KnownIds) ->
     if not matches:
         return (id_like or candidates)[0]
     ((column, found),) = matches.items()
-    if len(id_like) > 1 and all(_SMALL_NUMBER.fullmatch(canonical_id(cell)) for cell in found):
-        raise _ambiguous(body[0], id_like, known)
+    if len(candidates) > 1 and all(_SMALL_NUMBER.fullmatch(canonical_id(cell)) for cell in found):
+        if len(id_like) > 1:
+            raise _ambiguous(body[0], id_like, known)
+        is_announced = _is_heading(header[column], known) if column < len(header) else column == filled[0]
+        if not is_announced or (_counts_rows(body, column) and column not in named):
+            raise _ambiguous(body[0], candidates, known)
     return column
 
 
 def _looks_like_ids(body: Sequence[_Line], column: int) -> bool:
-    cells = [cell for line in body if (cell := line.cell(column))]
-    return all(re.search("[0-9]", cell) and not _DATE.fullmatch(cell) for cell in cells)
+    return all(_looks_like_id(cell) for line in body if (cell := line.cell(column)))
+
+
+def _looks_like_id(cell: str) -> bool:
+    return re.search("[0-9]", cell) is not None and not _DATE.fullmatch(cell)
 
 
 def _counts_rows(body: Sequence[_Line], column: int) -> bool:
-    return all(line.cell(column).strip('"').isdigit() for line in body)
+    cells = [line.cell(column).strip('"') for line in body]
+    return any(cells == [str(first + n) for n in range(len(body))] for first in (0, 1))
 
 
 def _id_in(line: _Line, column: int, known: KnownIds) -> str:
     """Return a line's ID. Raises DataError if the line holds only an ID, but in another column."""
     filled = list(filter(None, line.cells))
-    if not line.cell(column) and len(filled) == 1 and known.has(filled[0]) and not line.cell(0):
+    if not line.cell(column) and len(filled) == 1 and known.has(filled[0]):
         raise DataError(f"{line.where}: the ID is not in column {column + 1}, as the others are; move it there")
     return line.cell(column)
 
@@ -160,12 +184,15 @@ def _id_in(line: _Line, column: int, known: KnownIds) -> str:
 def _check_no_answers(header: Sequence[str], body: Sequence[_Line], known: KnownIds) -> None:
     """Raise DataError for a register of everybody's answer, in which only some have opted out."""
     for column, heading in enumerate(header):
-        answers = {line.cell(column) for line in body} - {""}
-        is_both = (answers & _YES and answers & _NO) or answers == {"0", "1"}
-        if is_both and _ABOUT_OPTING.search(heading) and _rank(heading, known) is None:
+        answers = {line.cell(column) for line in body}
+        name = bare_name(heading)
+        staying = _NO if _ABOUT_OPTING_OUT.search(name) else _YES
+        is_asked = _ABOUT_OPTING_OUT.search(name) or _ABOUT_CONSENT.search(name)
+        are_answers = any(answers) and answers <= _YES | _NO | _WITHDRAWN
+        if is_asked and are_answers and answers & staying and _rank(heading, known) is None:
             raise DataError(
-                f"{body[0].where} and below: column {heading!r} holds both answers, but everybody in the list counts "
-                "as opted out; keep only the rows of the persons who opted out"
+                f"{body[0].where} and below: by column {heading!r}, some have not opted out, but everybody in the list "
+                "is left out; keep only the rows of the persons who opted out"
             )
 
 

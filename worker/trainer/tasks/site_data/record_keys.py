@@ -1,5 +1,6 @@
 """What identifies a record in any file format and under any label settings: its person and its normalized input."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,6 +23,8 @@ from raflora.worker.trainer.tasks.language.conversations import (
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.site_data.groups import persons_of
 from raflora.worker.trainer.tasks.site_data.hold_out import text_fingerprint
+
+_FEATURE_DIGITS = 4  # of a record's largest value
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +105,10 @@ def _media_digest(row: Row, kind: Input, column: str) -> bytes:
 
         return audio_fingerprint(row, column)
     with suppress(TypeError, ValueError, OverflowError), np.errstate(over="ignore"):
-        return blake2b(np.asarray(parse_literal(row[column]), np.float32).tobytes(), digest_size=16).digest()
+        values = np.asarray(parse_literal(row[column]), np.float32).astype(np.float64)
+        # Only the leading digits count, because a text format may drop the last ones. Adding 0 turns -0 into 0.
+        decimals = _FEATURE_DIGITS - math.ceil(math.log10(np.abs(values).max() or 1.0))
+        return blake2b((values.round(decimals) + 0.0).tobytes(), digest_size=16).digest()
     return b""
 
 

@@ -62,7 +62,8 @@ def split_records(
         elif has_budget or history.state_dir is not None:
             sides = stable_split.without_overlap(sides, rule, has_budget=has_budget)
     digest = _digest_of(sides)
-    return SiteSplit(*stable_split.with_earlier_sides(sides, rule, used, is_held_out=is_held_out), rule, digest)
+    sides = stable_split.with_earlier_sides(sides, used, is_held_out=is_held_out, has_budget=has_budget)
+    return SiteSplit(*sides, rule, digest)
 
 
 def _digest_of(sides: stable_split.Sides) -> str:

@@ -73,7 +73,7 @@ def check_sides(sides: Sides, config: DataConfig) -> None:
 def without_overlap(sides: Sides, rule: SplitRule, *, has_budget: bool) -> Sides:
     """Leave out the records of a test file that the training file has too. Raises DataError.
 
-    With a budget, all records of a person in both files leave the test split. Copies without a person are refused,
+    With a budget, all records of a person in both files leave the test split. Copies are never left out then,
     because one training record would remove any number of them.
     """
     train, test = sides
@@ -83,21 +83,22 @@ def without_overlap(sides: Sides, rule: SplitRule, *, has_budget: bool) -> Sides
     def is_copy(record: KeyedRow) -> bool:
         return record.content(with_answers=rule.with_answers) in contents and bool(record.given)
 
-    if has_budget and (copies := [one for one in test if one.person is None and is_copy(one)]):
-        raise DataError(
-            f"{copies[0].row.where}: this record is also in the training data, as are {len(copies) - 1} more, and "
-            "would spend the privacy budget twice; remove them from data.train or data.test"
-        )
-    kept = [
-        one
-        for one in test
-        if not (is_copy(one) if one.person is None else one.person in persons and (has_budget or is_copy(one)))
-    ]
+    if not has_budget:
+        kept = [one for one in test if not is_copy(one)]
+    else:
+        kept = [one for one in test if one.person is None or one.person not in persons]
+        copies = list(filter(is_copy, kept))
+        has_other_ids = 2 * len(_contents(copies, rule)) > len(kept)  # persons share only a few common texts
+        if refused := [one for one in copies if has_other_ids or one.person is None]:
+            raise DataError(
+                f"{refused[0].row.where}: this record is also in the training data, as are {len(refused) - 1} more, "
+                "and would spend the privacy budget twice; remove them from data.train or data.test"
+            )
     _log_left_out("test", len(kept), len(test), "they or their groups are in the training data")
     return train, kept
 
 
-def with_earlier_sides(sides: Sides, rule: SplitRule, used: UsedRecords, *, is_held_out: bool) -> Sides:
+def with_earlier_sides(sides: Sides, used: UsedRecords, *, is_held_out: bool, has_budget: bool) -> Sides:
     """Keep trained records out of the test split, and records with noised test counts out of the training split.
 
     A trained record that the hash now holds out is trained on again. One in a test file is left out.
@@ -105,7 +106,7 @@ def with_earlier_sides(sides: Sides, rule: SplitRule, used: UsedRecords, *, is_h
     if not used:
         return sides
     train, test = sides
-    trained = _used_as(test, _contents(train, rule), rule, used, _TRAINED, by_person=is_held_out)
+    trained = _used_as(test, train, used, _TRAINED, by_person=is_held_out or has_budget)
     kept = [one for one, is_used in zip(test, trained, strict=True) if not is_used]
     if not is_held_out:
         _log_left_out("test", len(kept), len(test), "this site has trained on them")
@@ -113,7 +114,7 @@ def with_earlier_sides(sides: Sides, rule: SplitRule, used: UsedRecords, *, is_h
         why = "this site has trained on them; their IDs, the data or the settings of the split have changed"
         log.warning("held-out records stay in the training split", records=len(test) - len(kept), of=len(test), why=why)
         train = [*train, *(one for one, is_used in zip(test, trained, strict=True) if is_used)]
-    tested = _used_as(train, _contents(kept, rule), rule, used, (Use.TESTED,), by_person=True)
+    tested = _used_as(train, kept, used, (Use.TESTED,), by_person=True)
     rest = [one for one, is_used in zip(train, tested, strict=True) if not is_used]
     _log_left_out("training", len(rest), len(train), "they have spent the privacy budget of the test split")
     return rest, kept
@@ -121,8 +122,7 @@ def with_earlier_sides(sides: Sides, rule: SplitRule, used: UsedRecords, *, is_h
 
 def _used_as(
     records: Sequence[KeyedRow],
-    across: set[bytes],
-    rule: SplitRule,
+    across: Sequence[KeyedRow],
     used: UsedRecords,
     uses: Sequence[Use],
     *,
@@ -132,14 +132,13 @@ def _used_as(
 
     An input that is `across` the split today may have been used as another person's record.
     """
-    found = [
-        one.content(with_answers=rule.with_answers) not in across and used.has_content(one, *uses) for one in records
-    ]
+    explained = {digest for one in across for digest in used.content_digests(one)}
+    found = [any(used.has(digest, *uses) for digest in {*used.content_digests(one)} - explained) for one in records]
     if not by_person:
         return found
     persons = {one.person for one, is_used in zip(records, found, strict=True) if is_used} - {None}
     return [
-        is_used or one.person in persons or used.has_person(one, *uses)
+        is_used or one.person in persons or used.has(used.person_digest(one), *uses)
         for one, is_used in zip(records, found, strict=True)
     ]
 

@@ -32,40 +32,43 @@ class UsedRecords:
         """Return whether any record has been used."""
         return bool(self._rounds)
 
-    def has_content(self, record: KeyedRow, *uses: Use) -> bool:
-        """Return whether a record with this input has had one of the uses."""
-        digest = self._content_digest(record)
+    def has(self, digest: bytes, *uses: Use) -> bool:
+        """Return whether the content or the person with this digest has had one of the uses."""
         return any((digest, use) in self._rounds for use in uses)
 
-    def has_person(self, record: KeyedRow, *uses: Use) -> bool:
-        """Return whether a record of this person has had one of the uses."""
-        digest = self._person_digest(record)
-        return any((digest, use) in self._rounds for use in uses)
+    def share_found(self, records: Iterable[KeyedRow]) -> float:
+        """Return which share of the global adapter's digests these records have. It is 1 if there are none."""
+        trained = {digest for digest, use in self._rounds if use == Use.TRAINED}
+        return len(trained & self._digests_of(records)) / len(trained) if trained else 1.0
 
     def is_in_adapter(self, record: KeyedRow, round_number: int) -> bool:
         """Return whether the global adapter of this round, or with 0 the latest one, was trained on the record."""
-        first = self._rounds.get((self._content_digest(record), Use.TRAINED))
+        first = self._rounds.get((self.content_digests(record)[-1], Use.TRAINED))
         return first is not None and (first <= round_number or not round_number)
 
     def add(self, records: Iterable[KeyedRow], use: Use, round_number: int) -> None:
         """Durably note that these records are about to be used."""
-        digests = {digest for one in records for digest in (self._content_digest(one), self._person_digest(one))}
-        if new := {(digest, use): round_number for digest in digests if digest and (digest, use) not in self._rounds}:
+        if new := {(digest, use): round_number for digest in self._digests_of(records) if not self.has(digest, use)}:
             rounds = self._rounds | new
             if self._path is not None:
                 entries = sorted(_ENTRY.pack(digest, each, first) for (digest, each), first in rounds.items())
                 write_durably(self._path, _HEADER + b"".join(entries), mode=0o600)
             self._rounds = rounds
 
-    def _content_digest(self, record: KeyedRow) -> bytes:
-        content = record.content(with_answers=self._with_answers)
-        return blake2b(content, digest_size=16, key=self._key, person=b"content").digest()
+    def content_digests(self, record: KeyedRow) -> list[bytes]:
+        """Return the digest of the record's input, and then, if the rule has it, that of its input and answer."""
+        contents = dict.fromkeys((record.given, record.content(with_answers=self._with_answers)))
+        return [blake2b(content, digest_size=16, key=self._key, person=b"content").digest() for content in contents]
 
-    def _person_digest(self, record: KeyedRow) -> bytes:
+    def person_digest(self, record: KeyedRow) -> bytes:
+        """Return the digest of the record's person, which is empty if it has none."""
         if record.person is None:
             return b""
         name = record.person.encode(errors="surrogatepass")
         return blake2b(name, digest_size=16, key=self._key, person=b"person").digest()
+
+    def _digests_of(self, records: Iterable[KeyedRow]) -> set[bytes]:
+        return {digest for one in records for digest in (*self.content_digests(one), self.person_digest(one))} - {b""}
 
 
 def _read(path: Path) -> dict[tuple[bytes, int], int]:
