@@ -65,7 +65,7 @@ async def test_an_adapter_trained_on_heterogeneous_gpus_loads_in_stock_peft(tmp_
         training={"learning_rate": 0.05, "local_steps": 4, "batch_size": 8},
     )
     async with serving(config) as address, observing(address) as observer:
-        private = SitePolicy(privacy=PrivacyPolicy(epsilon=8.0))
+        private = SitePolicy(privacy=PrivacyPolicy(epsilon=8.0, num_examples="exact"))
         await asyncio.gather(
             work(site(tmp_path, address, "ada", rank=2)),
             work(site(tmp_path, address, "bob", policy=private)),

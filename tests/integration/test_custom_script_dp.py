@@ -16,12 +16,12 @@ from transformers import TrainerCallback
 import raflora
 from raflora.common.errors import Evicted
 from raflora.v1 import admin_pb2, status_pb2
-from raflora.worker.agent.privacy.ledger import entries_in, trainings_in
+from raflora.worker.agent.privacy.ledger import trainings_in
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 
-FOR_ONE_ROUND = "[policy.privacy]\nepsilon = 1\nrounds = 1"
+FOR_ONE_ROUND = '[policy.privacy]\nepsilon = 1\nrounds = 1\nnum_examples = "exact"'
 
 
 class Reader(TrainerCallback):
@@ -63,8 +63,7 @@ async def test_each_training_is_recorded_before_it_begins_until_the_privacy_budg
 
     assert reader.rounds == [[1]]
     [training] = trainings_in(tmp_path / "ada")
-    counted, _, _ = entries_in(tmp_path / "ada")
-    assert (training.steps, training.num_examples) == (5, counted.num_examples)
+    assert (training.steps, training.num_examples) == (5, 24)
     assert trainer.state.global_step == 5
     assert [contribution.client_id for contribution in first.contributions] == ["ada"]
     left = [json.loads(line) for line in (tmp_path / "ada/egress.jsonl").read_text().splitlines()]

@@ -16,13 +16,14 @@ from raflora.cli.main import main
 from raflora.cli.watching.screens import clients_table, status_screen
 from raflora.v1 import federation_pb2 as pb
 from raflora.v1 import status_pb2
-from raflora.worker.agent.privacy.ledger import trainings_in
+from raflora.worker.agent.privacy.ledger import LedgerDamaged, trainings_in
 from raflora.worker.agent.run import work
 from raflora.worker.config import PrivacyPolicy, SitePolicy
 
 pytestmark = pytest.mark.search
 
-POLICY = SitePolicy(privacy=PrivacyPolicy(epsilon=1.0, delta=1e-4))
+POLICY = SitePolicy(privacy=PrivacyPolicy(epsilon=1.0, delta=1e-4, num_examples="exact"))
+NOISED_COUNTS = SitePolicy(privacy=PrivacyPolicy(epsilon=1.0, delta=1e-4))
 
 
 @pytest.fixture
@@ -69,13 +70,20 @@ async def test_without_its_ledger_a_worker_does_not_begin_a_new_one(site: Site) 
     assert not (site.state_dir / "privacy.json").exists()
 
 
+async def test_without_its_ledger_a_worker_draws_no_second_count(site: Site) -> None:
+    await site.work(NOISED_COUNTS)
+    (site.state_dir / "privacy.json").unlink()
+    with pytest.raises(LedgerDamaged):
+        await site.work(NOISED_COUNTS)
+
+
 async def test_heartbeats_do_not_reveal_the_number_of_records(site: Site) -> None:
     task = of_two(1)
     task.plan.local_steps = 0
     task.plan.local_epochs = 1.0
     task.plan.batch_size = 1
     site.script.tasks = [task]
-    await site.work(POLICY)
+    await site.work(NOISED_COUNTS)
     assert site.coordinator.updates
     assert site.coordinator.steps == {(0, 0)}
 

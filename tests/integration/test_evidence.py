@@ -97,7 +97,7 @@ async def test_an_overfitted_model_is_flagged_and_a_site_withdraws(flags, run):
 
 async def leakage_is_found(run):
     found = json.loads(await run("audit", "--all-sites", *OPERATOR, *JSON, code=1))
-    assert (found["verdict"], found["num_train"], found["num_test"]) == ("leakage found", 108, 72)
+    assert (found["verdict"], found["num_train"], found["num_test"]) == ("leakage found", 105, 75)
     assert [site["is_tested"] for site in found["sites"]] == [True, True, True, False]
     assert "warning: leakage test: leakage found" in await run("export", "adapter", *OPERATOR)
     card = Path("adapter/README.md").read_text()

@@ -176,7 +176,7 @@ async def test_a_site_with_a_privacy_budget_sends_a_core_that_changes_nothing(tm
         rounds__min_clients=2,
         rounds__quorum=2,
     )
-    private = {"cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8.0))}
+    private = {"cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8.0, num_examples="exact"))}
     async with serving(config) as address, at_work(tmp_path, address, private, names=("ada", "cem")) as sites:
         await asyncio.gather(*sites.values())
     for name, learnt in (("ada", 1.0), ("cem", 0.0)):

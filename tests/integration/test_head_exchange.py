@@ -202,7 +202,7 @@ async def test_sites_send_only_what_their_policy_and_their_earlier_consent_allow
     policies = {
         "ada": SitePolicy(),
         "bob": SitePolicy(min_class_records=2, may_send_head_statistics=True),
-        "cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8)),
+        "cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8, num_examples="exact")),
         "dan": SitePolicy(may_send_head_statistics=False),
         "eve": SitePolicy(),
     }

@@ -115,7 +115,7 @@ async def test_a_sum_goes_on_after_everybody_restarts_in_the_middle_of_it(
     config = federation(tmp_path)
     masking_began = Event()
     stopped = Event()
-    policies = {"bob": OWN, "cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8))}
+    policies = {"bob": OWN, "cem": SitePolicy(privacy=PrivacyPolicy(epsilon=8, num_examples="exact"))}
     vector = ReportParticipant.report_vector
 
     def slowly(self: ReportParticipant) -> bytes:

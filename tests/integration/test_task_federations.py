@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.search, pytest.mark.torch]
 # Other tests run whole federations of the first five tasks.
 NEWER = [name for name in list(TASKS)[5:] if TASKS[name].auto_class]
 EXPORT = partial(_export, Path("fed/adapter"))  # what `raflora coordinator` does with export_dir
-PRIVATE = ("policy.privacy.epsilon=8", 'policy.privacy.metrics="exact"')
+PRIVATE = ("policy.privacy.epsilon=8", 'policy.privacy.metrics="exact"', 'policy.privacy.num_examples="exact"')
 
 
 async def run(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:

@@ -47,7 +47,7 @@ from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
 from raflora.common.reports.vectors import scale_of
-from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.secure_aggregation.roster import MIN_BATCHES, MaskedStep
 from raflora.common.system.file_stamp import NO_FILE
 from raflora.common.version import is_older, software_version
 from raflora.worker import egress
@@ -265,11 +265,8 @@ class Agent:
         offer = await asyncio.to_thread(offered_reports, config, handshake)
         layer = offered_layer(config, handshake, spec, offer)
         max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
-        counts = await asyncio.to_thread(noised_counts, config, loaded, self._context.timestamp())
+        counts = await self._count(handshake, config, loaded)
         told = replace(loaded, num_examples=counts.train, num_test_examples=counts.test) if counts else loaded
-        if handshake.protection is Protection.SECURE and not config.evaluator:
-            reported = reported_examples(config.policy, told.num_examples)  # the refusal message reveals this count
-            await self._refuse_unless(lambda: policy.check_batches(reported, handshake.batch_size), is_shared=True)
         profile = _profile_of(settled, told, max_rank, sends_statistics=layer is not None, of_sums=is_private)
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
@@ -308,6 +305,17 @@ class Agent:
         )
         self._log_join(handshake, joined, terms, loaded)
         return terms
+
+    async def _count(self, handshake: HandshakeResult, config: WorkerConfig, loaded: Loaded) -> NoisedCounts | None:
+        """Return the site's noised counts, if it has any. Raises PolicyRefused if it is too small for a secure sum."""
+        counts = await asyncio.to_thread(noised_counts, config, loaded, self._context.timestamp())
+        if handshake.protection is not Protection.SECURE or config.evaluator:
+            return counts
+        if counts is not None:  # DP-SGD hides the records of any site, so the count's noise must not exclude one
+            return replace(counts, train=max(counts.train, MIN_BATCHES * handshake.batch_size))
+        reported = reported_examples(config.policy, loaded.num_examples)  # the refusal message reveals this count
+        await self._refuse_unless(lambda: policy.check_batches(reported, handshake.batch_size), is_shared=True)
+        return None
 
     def _log_join(self, handshake: HandshakeResult, joined: JoinResult, terms: JoinTerms, loaded: Loaded) -> None:
         certificates = self._context.client.tls_credentials
