@@ -89,6 +89,7 @@ from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_scr
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
 from raflora.worker.agent.tasks.runner import TaskRunner
+from raflora.worker.config import WorkerConfig
 from raflora.worker.egress import CLAIMS_BUDGET, NOISED
 from raflora.worker.trainer_protocol import Load, Loaded
 
