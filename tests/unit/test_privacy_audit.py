@@ -89,6 +89,7 @@ def test_the_audit_stays_below_the_claim_and_finds_each_planted_bug(site, query,
     assert audited_epsilon(without, with_canary, [(needed / 2) ** 2]) > CLAIM, "half the noise"
     unclipped = exact(site, query, [*OTHERS, *([n] for n in CANARY)])
     assert audited_epsilon(without, unclipped, [needed**2]) > CLAIM, "the person is not clipped"
+    monkeypatch.setattr(noise, "MIN_PART", 0.0)
     monkeypatch.setattr(noise, "honest_members", lambda members, _: len(members))
     monkeypatch.setattr(noise, "_promised", lambda member, count: member.noise**2 / count)
     assert audited_epsilon(without, with_canary, shared()) > CLAIM, "noise parts for too many sites"
