@@ -80,6 +80,6 @@ async def test_the_total_is_that_of_the_sites_that_consented(mode, tmp_path, mon
     assert sent[:, 2] == pytest.approx([2 * entry.noise**2 for entry in paid]), "it shares an entry with the counts"
     assert totals["confident/variance"] == pytest.approx([sent[:, 2].sum()], abs=1e-3)
     exact = np.array([np.fromfile(f"{name}/exact-sum-evaluate")[-2:] for name in SENDING])
-    assert exact.sum(axis=1).tolist() == num_tested
+    assert exact.sum(axis=1).tolist() == [NUM_TESTED] * len(SENDING)
     assert not np.array_equal(sent[:, :2], exact)
     assert json.loads(await run(capsys, "privacy", "a", "--format", "json"))["spent"] <= 8

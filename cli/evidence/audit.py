@@ -30,7 +30,7 @@ from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker.agent.local_audit import Export, measure_at_site
-from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_test_of
+from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
 from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, unit_in
@@ -81,7 +81,8 @@ async def audit(
     if (past := read_history(folder)) is None or past.newest is None:
         raise ConfigError(f"state_dir: {folder}: holds no record of a training; try again after the first round")
     given, what = _export_in(adapter, past) if adapter else (None, f"the latest slice, {past.newest.adapter.digest}")
-    data = with_test_of(past.settings.data, asked.data if asked else None)
+    data = asked.data if asked else past.settings.data
+    data = data if data.opt_out else with_opt_outs_of(data, past.settings.data)
     settings = past.settings.model_copy(update={"state_dir": folder, "data": data})
     if (measured := await _measure(settings, past, given)) is None:
         return _without_verdict(_DATA_CHANGED, format)
@@ -120,7 +121,8 @@ async def _measure(settings: WorkerConfig, past: TrainingHistory, given: Export 
                 lambda made: progress.update(bar, completed=made.step, total=made.total_steps),
             )
     except (TaskFailed, TrainerDied) as error:
-        raise Failed(f"the trainer failed: {error}") from None
+        advice = "; if the data has moved, pass --config with its new place" * ("cannot be read" in str(error))
+        raise Failed(f"the trainer failed: {error}{advice}") from None
 
 
 def _without_verdict(text: str, format: Format) -> int:

@@ -41,7 +41,7 @@ from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import HandshakeResult
-from raflora.worker.agent.privacy.shared_ledger import ledger_of_same_data
+from raflora.worker.agent.privacy.shared_ledger import worker_with_same_data
 from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.egress import has_sent_results
@@ -179,14 +179,21 @@ async def _confirmed(
     grouping, lines = record_lines(found.applied_to(draft.data), task, labels, may_group=may_group)
     added |= {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
     settings = settings | added | settings | _parsed(consent_settings(effective, handshake))
-    if draft.privacy_ledger is None and (ledger := ledger_of_same_data(effective, handshake.federation)):
-        settings |= {"privacy_ledger": _toml_string(str(ledger))}
+    settings = _of_other_worker(effective, handshake) | settings
     chosen = _settings_of(settings).model_copy(update={"policy": effective.policy})
     _print_section("counts", [*await data_lines(chosen, handshake), *lines])
     _print_section("uploads", upload_lines(effective, handshake))
     _print_section("privacy", privacy_lines(chosen, handshake))
     _confirm(joining)
     return settings, not chosen.rank and has_gpu_device()
+
+
+def _of_other_worker(config: WorkerConfig, handshake: HandshakeResult) -> Settings:
+    """Return the ledger and the opt-outs of a worker that has the same data in another federation."""
+    if (other := worker_with_same_data(config, handshake.federation)) is None:
+        return {}
+    found = {"privacy_ledger": str(other.ledger), "data.opt_out": other.opt_out}
+    return {key: _toml_string(value) for key, value in found.items() if value}
 
 
 def _without_budget(settings: Settings) -> Settings:

@@ -58,7 +58,9 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
             raise ConfigError(str(error)) from None  # nobody should consent to a control that cannot work
         return [f"not counted: {plain(str(error))}"]
     task = handshake.model.task
-    lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task), *filter(None, [found.opt_outs])]
+    lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]
+    if found.opt_outs:
+        lines.append(found.opt_outs if found.opt_outs.endswith(": 0") else f"! {found.opt_outs}")
     if found.num_test_groups < MIN_TEST_UNITS and not config.evaluator:
         lines.append(
             f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"

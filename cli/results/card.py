@@ -232,6 +232,11 @@ def _clients(origin: Origin) -> Iterator[str]:
     for group in origin.groups:
         yield _row(group.lora_rank, group.clients, group.num_examples, group.updates)
     yield ""
+    if origin.privacy and any(site.epsilon is not None for site in origin.privacy.sites):
+        yield from (
+            "A site with a privacy budget may report a noised count of its persons in place of its examples.",
+            "",
+        )
     if origin.contributors:
         yield from _head("Client", "Rank", "Training examples", "Updates")
         for one in origin.contributors[:_MAX_LISTED]:

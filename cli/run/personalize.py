@@ -12,11 +12,11 @@ from raflora.cli.admin.authority import hint
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, LiveScreen, stderr_console
-from raflora.cli.support.roles import existing_folder, site_settings_of
+from raflora.cli.support.roles import existing_folder, settings_beside, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.personalization.export import HOME
-from raflora.worker.agent.personalization.on_demand import request_personalization
+from raflora.worker.agent.personalization.on_demand import apply_opt_outs, request_personalization
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, phase_name
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
@@ -46,6 +46,8 @@ async def personalize(
     set_up_logs("text", "warning")
     settings = None if state else _checked(site_settings_of(config, set_))
     folder = existing_folder("state_dir", settings.state_dir if settings else state or Path(), config)
+    if settings is None and (beside := settings_beside(folder)):
+        apply_opt_outs(folder, beside.data)
     try:
         with _Screen() as screen:
             gain = await request_personalization(folder, screen.wait, screen.show, settings.data if settings else None)

@@ -135,4 +135,15 @@ def _budget_summary(report: PrivacyReport) -> str:
         + _TWO_BUDGETS * any(each.query == Query.TEST for each in report.trainings)
         + shared * report.shares_noise
         + spans
+        + _beyond_the_budget(report)
     )
+
+
+def _beyond_the_budget(report: PrivacyReport) -> str:
+    """Return the sentences without which the first one would mislead."""
+    words = ""
+    if (most := max((each.epsilon for each in report.trainings), default=0.0)) > report.budget:
+        words += f"\nAn earlier setting, or a worker that shares this ledger, allowed epsilon {most:g}."
+    if report.left.other_updates or report.left.head_statistics:
+        words += "\nThis site has also sent updates or head statistics without noise, which no epsilon covers."
+    return words

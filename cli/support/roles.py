@@ -48,6 +48,14 @@ def site_settings_of(path: Path | None, overrides: Iterable[str] = ()) -> Worker
         return settings_of(WorkerConfig, path, overrides=(*given, f'trainer.script="{YOUR_SCRIPT}"'))
 
 
+def settings_beside(state_dir: Path) -> WorkerConfig | None:
+    """Return the settings that joining wrote beside a state folder, if they are there. Raises ConfigError."""
+    file = state_dir.parent / f"{state_dir.name}.toml"
+    if not file.is_file() or Path(str(read_toml(file).get("state_dir", ""))).name != state_dir.name:
+        return None
+    return site_settings_of(file)
+
+
 def existing_folder(key: str, named: Path, path: Path | None) -> Path:
     """Return the absolute path of a configured folder. Raises ConfigError if it is missing (not treated as empty)."""
     folder = named.absolute()

@@ -90,15 +90,20 @@ async def test_the_audit_and_personalization_follow_the_persons_into_a_fresh_exp
     assert too_few in " ".join(site.printed.err.split())
 
     renumbered = [one | {"patient_id": f"{one['patient_id']:05}"} for one in site.records[::-1]]
-    site.save([*site.patients(range(150, 200)), *renumbered])
-    second = await site.run("audit", "a", *JSON, code=1)
+    pd.DataFrame([*site.patients(range(150, 200)), *renumbered]).astype({"patient_id": str}).to_parquet("new.parquet")
+    Path("moved.toml").write_text(Path("a.toml").read_text().replace(str(site.data), "new.parquet"))
+    second = await site.run("audit", "--config", "moved.toml", *JSON, code=1)
     assert (second["verdict"], second["num_train"]) == ("leakage found", first["num_train"])
     assert second["num_test"] > first["num_test"]
 
     before = await site.run("personalize", "--config", "a.toml", *JSON)
     Path("opt-outs.txt").write_text("\n".join(map(str, range(100))))
-    after = await site.run("personalize", "--config", "a.toml", "--set", "data.opt_out=opt-outs.txt", *JSON)
+    original = Path("a.toml").read_text()
+    Path("a.toml").write_text(original.replace("[data]\n", '[data]\nopt_out = "opt-outs.txt"\n'))
+    after = await site.run("personalize", "a", *JSON)
     assert 0 < after["num_records"] < before["num_records"]
+    Path("a.toml").write_text(original)
+    assert await site.run("personalize", "--config", "a.toml", *JSON) == after, "the opt-outs stay"
 
 
 async def test_a_site_of_an_earlier_release_gets_no_verdict_after_its_data_has_changed(site):
@@ -116,12 +121,16 @@ async def test_a_site_of_an_earlier_release_gets_no_verdict_after_its_data_has_c
 
 async def test_two_federations_share_one_budget_per_visit_and_get_the_same_noised_count(site):
     site.save([{"visit_id": one.pop("patient_id"), **one} for one in site.records])
-    consent = await site.take_part(epsilon=2)
+    Path("opt-outs.txt").write_text("17\n")
+    consent = await site.take_part("data.opt_out=opt-outs.txt", epsilon=2)
     assert "epsilon 2 per visit_id ! a person in several such groups is protected less" in consent
     assert "the budget spans all that the worker in a trains" in consent
     with pytest.raises(ConfigError, match=r"another federation has spent epsilon (1.9.|2.00) of 2 on this data"):
         await site.take_part(name="b", epsilon=2)
-    assert "the budget spans this federation and those in" in await site.take_part(name="c", epsilon=4)
+    consent = await site.take_part(name="c", epsilon=4)
+    assert "the budget spans this federation and those in" in consent
+    assert "persons who opted out: 1, with 2 records" in consent
+    assert "a worker that shares this ledger, allowed epsilon 4" in " ".join((await site.run("privacy", "a")).split())
 
     report = await site.run("privacy", "c", *JSON)
     assert (report["unit"], report["group_by"]) == ("group", "visit_id")
@@ -130,6 +139,6 @@ async def test_two_federations_share_one_budget_per_visit_and_get_the_same_noise
     assert report["shared_ledger"] == str(Path("a/privacy.json").resolve())
     train, _ = report["counts"]
     assert train["noise"] > 10
-    told = {entry["num_examples"] for name in "ac" for entry in egress.read_entries(Path(name))[0]}
+    told = {entry["num_examples"] for name in "ac" for entry in egress.read_entries(Path(name))[0]} - {0}
     assert told == {int(f"{train['num_examples']}"[:2].ljust(len(f"{train['num_examples']}"), "0"))}
     assert not any("number of this site's records" in line for line in report["not_covered"])

@@ -119,7 +119,7 @@ async def test_the_reports_match_scikit_learn_and_reach_every_output(
     tests = [notes(3, (120, 9, 30)), notes(4, (80, 0, 50))]
     async with serving(config_of(tmp_path / "coordinator", **changes)) as address, observing(address) as observer:
         sites = [
-            site(tmp_path / "ada", address, notes(0, (200, 20, 60)), tests[0]),
+            site(tmp_path / "ada", address, notes(0, (200, 20, 60), words=7), tests[0]),
             site(tmp_path / "bob", address, notes(1, (100, 0, 100), words=40), tests[1]),
             site(tmp_path / "cyd", address, notes(2, (90, 9, 9)), notes(5, (30, 5, 5)), may_send_class_counts=False),
         ]
@@ -153,7 +153,7 @@ async def test_entities_are_reported_by_type_and_identical_test_records_count_on
     train, test = (
         [
             {"tokens": (words := one["text"].split()), "tags": [tags.get(w, "O") for w in words]}
-            for one in notes(n, [60])
+            for one in notes(n, [60], words=7 - n)
         ]
         for n in (0, 1)
     )
@@ -191,7 +191,7 @@ async def test_the_join_preview_counts_the_data_before_consent(
         file = await ensure_settings(options, ())
     said = capsys.readouterr().out
     (tmp_path / "said.txt").write_text(said)
-    for words in ("healthy 90 (100 %)", "truncated at 16 tokens: 90", "confusion matrix", "trained modules (head)"):
+    for words in ("healthy 89 (100 %)", "truncated at 16 tokens: 89", "confusion matrix", "trained modules (head)"):
         assert words in said
     assert "may_send_class_counts = true" in file.read_text()
 

@@ -138,6 +138,13 @@ def test_an_unclear_list_is_refused(text, message, tmp_path):
         removed_by(written(tmp_path, text))
 
 
+@pytest.mark.parametrize("entry", ["1.234", "1e5", "P-234.", "P-234P-500", "123456789012346000"])
+def test_a_damaged_id_of_the_data_is_refused(entry, tmp_path):
+    ids = ["17", "1234", "100000", "P-234", "P-500", "123456789012345678"]
+    with pytest.raises(DataError, match="line 2: "):
+        removed_by(written(tmp_path, f"17\n{entry}\n"), ids)
+
+
 def test_a_line_without_an_id_is_counted(tmp_path):
     with capture_logs() as logs:
         assert removed_by(written(tmp_path, "17\n#N/A\nNA\n\n")) == {17}
@@ -154,7 +161,7 @@ def test_a_list_may_be_empty_and_a_register_may_match_nobody(tmp_path):
     [
         (17, 17.0, "17.0", "00017", " 17 ", '="017"', "17,0"),
         (100_000, "1e+05", "100,000"),
-        ("P-017", "p17", "P 0017"),
+        ("P-017", "p17", "P 0017", "P\u201317", "P\u2011017"),
         (9434765919, "943 476 5919", "943-476-5919"),
     ],
 )

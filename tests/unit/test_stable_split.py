@@ -178,6 +178,22 @@ def test_there_is_no_leakage_test_if_the_trained_records_are_gone(site):
         loaded(site, [one | {"text": f"rewritten {one['n']}"} for one in NOTES]).records.members(0)
 
 
+def test_the_training_file_as_test_file_is_evaluated_but_gives_no_leakage_test(site):
+    found = loaded(site, NOTES, test=str(site / "notes.csv"))
+    assert found.test == found.train
+    with pytest.raises(DataError, match="never trained on"):
+        found.records.members(0)
+
+
+def test_a_list_of_opt_outs_that_has_become_empty_stops_the_site(site):
+    (site / "list.txt").touch()
+    options = {"group_column": "patient_id", "opt_out": site / "list.txt"}
+    loaded(site, NOTES, **options)
+    egress.record(site / "state", egress.EgressEntry(egress.OPT_OUT, words="persons who opted out: 2"), time="then")
+    with pytest.raises(DataError, match="listed persons before"):
+        loaded(site, NOTES, **options)
+
+
 def test_a_failed_first_start_is_no_join(site):
     egress.record(site / "state", egress.EgressEntry("failure"), time="then")
     assert not read_rule(site / "state").is_legacy

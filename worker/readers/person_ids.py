@@ -14,6 +14,7 @@ from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import is_null
 
 _QUOTED = re.compile(r"""=?"(.*)"|'(.*?)'?""")  # a spreadsheet keeps leading zeros with ="007" or '007
+_DASHES = re.compile("[\u2010-\u2015\u2212]")  # which word processors put in place of a hyphen
 _WHOLE_FLOAT = re.compile(r"([0-9]+)[.,]00?")  # three zeros may be a group of thousands
 _SCIENTIFIC = re.compile(r"[1-9](?:[.,]([0-9]{1,20}))?e\+([0-9]{1,2})")  # R writes 100000 as 1e+05
 _IN_GROUPS = re.compile(r"[1-9][0-9]{0,2}(,[0-9]{3})+|[0-9]{3}([ -])[0-9]{3}\2[0-9]{4}")  # the second is an NHS number
@@ -91,6 +92,7 @@ def canonical_id(written: str) -> str:
 
 def padded_id(written: str) -> str:
     """Return an ID without the notation that a program gave it, but with its leading zeros."""
+    written = _DASHES.sub("-", written)
     if quoted := _QUOTED.fullmatch(written):
         written = (quoted[1] or quoted[2] or "").strip()
     if whole := _WHOLE_FLOAT.fullmatch(written):

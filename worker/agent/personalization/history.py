@@ -154,14 +154,27 @@ def held_out(data: DataConfig) -> str:
 
 
 def with_test_of(data: DataConfig, asked: DataConfig | None) -> DataConfig:
-    """Return the site's data settings with the test file and the opt-outs of the requester's settings.
+    """Return the site's data settings with the test file of the requester's settings.
 
     A different holdout of the training data is ignored, because the adapters may have been trained on it.
     """
-    if asked is None:
+    if asked is None or not asked.test:
         return data
-    changes: dict[str, object] = {"test": asked.test, "test_split": asked.test_split} if asked.test else {}
-    if asked.opt_out is not None:
-        groups = () if data.has_groups else ("group_column", "group_by")
-        changes |= {key: getattr(asked, key) for key in ("opt_out", "opt_out_may_match_nobody", *groups)}
-    return data.model_copy(update=changes)
+    return data.model_copy(update={"test": asked.test, "test_split": asked.test_split})
+
+
+def with_opt_outs_of(data: DataConfig, other: DataConfig) -> DataConfig:
+    """Return the data settings with the list of opt-outs of the other settings, if those have one."""
+    if other.opt_out is None:
+        return data
+    groups = () if data.has_groups else ("group_column", "group_by")
+    return data.model_copy(
+        update={key: getattr(other, key) for key in ("opt_out", "opt_out_may_match_nobody", *groups)}
+    )
+
+
+def record_opt_outs(state_dir: Path, past: TrainingHistory, asked: DataConfig) -> None:
+    """Make a list of opt-outs that was set after the worker's last start hold for every later personalization."""
+    settings = past.settings.model_copy(update={"data": with_opt_outs_of(past.settings.data, asked)})
+    load = replace(past.federation.load, config_json=settings.model_dump_json())
+    _write(state_dir, replace(past, federation=replace(past.federation, load=load)))

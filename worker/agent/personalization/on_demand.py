@@ -6,6 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import structlog
+
 from raflora.common.errors import ConfigError
 from raflora.worker.agent.auth.identity import is_held, lock_state_dir
 from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
@@ -27,6 +29,18 @@ from raflora.worker.trainer_protocol import End
 
 _POLL_SECONDS = 0.5
 
+log = structlog.get_logger()
+
+
+def apply_opt_outs(state_dir: Path, asked: DataConfig) -> None:
+    """Apply the list of opt-outs in these settings from now on. Raises ConfigError if a worker runs without it."""
+    known = history.read_history(state_dir)
+    if known is None or history.with_opt_outs_of(known.settings.data, asked) == known.settings.data:
+        return
+    if is_held(state_dir):
+        raise ConfigError(f"state_dir: {state_dir}: its worker is running without this data.opt_out; restart it")
+    history.record_opt_outs(state_dir, known, asked)
+
 
 async def request_personalization(
     state_dir: Path,
@@ -42,6 +56,8 @@ async def request_personalization(
 
     Raises ConfigError if the site has trained no round, and TaskFailed or TrainerDied if training fails.
     """
+    if data is not None:
+        apply_opt_outs(state_dir, data)
     known = history.read_history(state_dir)
     if known is None or not known.plans:
         raise ConfigError(f"state_dir: {state_dir}: no round has been trained here; try again after the first round")
@@ -63,8 +79,6 @@ async def request_personalization(
         raise ConfigError(f"state_dir: {state_dir}: {later if known.federation.starts_script else rerun}")
     # A stored result for this adapter and these files was rejected above only if their content has changed.
     is_edited = gain is not None and gain.is_of_other_content(digests) and not has_new_opt_outs
-    if is_running and data is not None and data.opt_out not in (None, settings.data.opt_out):
-        raise ConfigError(f"state_dir: {state_dir}: its worker is running without this data.opt_out; restart it")
     if is_running and data is not None and (is_edited or held_out(data) != held_out(settings.data)):
         raise ConfigError(
             f"state_dir: {state_dir}: its worker is running with different test records than these settings name; try "
@@ -122,6 +136,8 @@ async def _in_this_process(
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)
     try:
         context = PersonalizationContext(config, trainer, await trainer.load(load), known, digests)
+        if context.loaded.opt_outs:
+            log.warning(context.loaded.opt_outs)
         gain = await personalize_adapter(context, context.newest)
         await trainer.conclude(End(result=context.newest))  # lets a custom script run to completion
         return gain

@@ -5,6 +5,7 @@ A worker with a budget leaves a note in the user's cache folder, by which a late
 
 import json
 from contextlib import suppress
+from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
 
@@ -15,6 +16,14 @@ from raflora.worker.agent.auth.certificates import identity_in
 from raflora.worker.agent.gpu_sharing.devices import cache_folder
 from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, ledger_file, share_ledger
 from raflora.worker.config import WorkerConfig
+
+
+@dataclass(frozen=True)
+class OtherWorker:
+    """What a join takes over from a worker with the same data."""
+
+    ledger: Path
+    opt_out: str  # its list of opt-outs; empty if it has none
 
 
 def data_path(config: WorkerConfig) -> str:
@@ -32,12 +41,13 @@ def set_up_ledger(config: WorkerConfig, federation: str) -> None:
     if data := data_path(config):
         state_dir = str(config.state_dir.resolve())
         note = {"state_dir": state_dir, "federation": _federation_key(config, federation)}
+        note["opt_out"] = str(config.data.opt_out.expanduser().absolute()) if config.data.opt_out else ""
         with suppress(OSError, RafloraError):  # a service may have no home folder; its operator sets privacy_ledger
             write_durably(_notes_of(data) / _digest(state_dir), json.dumps(note).encode(), mode=0o600)
 
 
-def ledger_of_same_data(config: WorkerConfig, federation: str) -> Path | None:
-    """Return the ledger of a worker that has used this data in another federation, if there is one."""
+def worker_with_same_data(config: WorkerConfig, federation: str) -> OtherWorker | None:
+    """Return a worker that has used this data in another federation, if there is one."""
     if not (data := data_path(config)):
         return None
     own = _federation_key(config, federation)
@@ -46,7 +56,7 @@ def ledger_of_same_data(config: WorkerConfig, federation: str) -> Path | None:
             note = json.loads(file.read_bytes())
             other = Path(note["state_dir"])
             if note["federation"] != own and other != config.state_dir.resolve() and (other / FILE).exists():
-                return ledger_file(other)
+                return OtherWorker(ledger_file(other), note["opt_out"])
     return None
 
 

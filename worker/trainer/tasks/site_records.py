@@ -14,6 +14,7 @@ from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import FILE, SplitRule, Use, read_rule, write_rule
 from raflora.worker.trainer.tasks.data import LocalData
+from raflora.worker.trainer.tasks.site_data.opt_outs import NOBODY_LISTED
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSplit
 from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
 from raflora.worker.trainer_protocol import ModelOrder
@@ -45,6 +46,8 @@ class SiteRecords:
         """
         if self.split.rule.changed_digest:
             raise DataError("the data has changed since this site first trained, so its training records are unknown")
+        if self.split.is_same_file or not self.split.test:
+            raise DataError("a leakage test needs records that were never trained on; set data.test to a file of such")
         if self.used.share_found(self.split.train) < _LEAST_FOUND:
             raise DataError(
                 "most of the records that this site has trained on are missing from its data or have another content, "
@@ -59,7 +62,9 @@ def history_of(config: WorkerConfig, order: ModelOrder) -> tuple[SiteHistory, bo
     state_dir = config.state_dir if config.state_dir.is_dir() else None
     rule = read_rule(state_dir) if state_dir else SplitRule()
     has_budget = config.policy.privacy is not None and not config.evaluator
-    return SiteHistory(rule, state_dir), has_budget and (order.has_noised_sums or not rule.is_legacy)
+    return SiteHistory(rule, state_dir, order.has_noised_sums), has_budget and (
+        order.has_noised_sums or not rule.is_legacy
+    )
 
 
 def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, may_write: bool) -> SiteRecords:
@@ -68,6 +73,8 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
     rule = replace(data.split.rule, task=order.task)
     if config.evaluator or not state_dir.is_dir():
         return SiteRecords(data.split, UsedRecords(rule))
+    if data.opt_outs == NOBODY_LISTED and not config.data.opt_out_may_match_nobody:
+        _check_list_was_empty(config)
     if rule.is_legacy:
         rule = _compared(rule, config, data)
     if rule.changed_digest:
@@ -82,6 +89,16 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
     if rule.is_legacy and not records.used and not rule.changed_digest:
         _note_earlier_uses(records, state_dir)
     return records
+
+
+def _check_list_was_empty(config: WorkerConfig) -> None:
+    """Raise DataError if the list of opt-outs has lost all of its entries, as after a failed export."""
+    counted = [entry["words"] for entry in egress.read_entries(config.state_dir)[0] if entry["kind"] == egress.OPT_OUT]
+    if counted and counted[-1] != NOBODY_LISTED:
+        raise DataError(
+            f"data.opt_out: {config.data.opt_out} is empty, but it listed persons before; restore it, or confirm that "
+            "with data.opt_out_may_match_nobody = true"
+        )
 
 
 def _note_earlier_uses(records: SiteRecords, state_dir: Path) -> None:

@@ -25,6 +25,10 @@ _WITHDRAWN = frozenset({"withdrawn", "refused", "revoked"})
 _ABOUT_OPTING_OUT = re.compile("opt(ed)?out|withdr|object|widerspr|exclu")
 _ABOUT_CONSENT = re.compile("consent|opt(ed)?in|einwillig")
 _BETWEEN_WORDS = re.compile(r"""[\s,;|/()#"]+""")
+_IN_THOUSANDS = re.compile("[0-9]{1,3}([.'\u2019][0-9]{3})+")
+_PREFIXED = re.compile(r"[a-z]+[-_]?[0-9]+")
+_JOINED = re.compile(r"([a-z]+[-_]?)[0-9]+(\1[0-9]+)+")  # two lists that were concatenated without a line break
+KEPT_DIGITS = 14  # of a long number that a spreadsheet has rounded to 15
 _SMALL_NUMBER = re.compile("[0-9]{1,4}")  # which an age, a year or a row number may equal by chance
 
 
@@ -35,6 +39,7 @@ class KnownIds:
     column: str  # the name of their column in the data; empty if they come from paths or DICOM headers
     has: Callable[[str], bool]  # whether a written ID is one of them
     have_digits: bool
+    beginnings: frozenset[str]  # the first KEPT_DIGITS characters of the longer ones
 
 
 @dataclass(frozen=True)
@@ -46,8 +51,8 @@ class _Line:
         return self.cells[column] if column < len(self.cells) else ""
 
 
-def listed_ids(content: Sequence[Line], known: KnownIds) -> list[str]:
-    """Return the list's IDs, with "" for a line that lacks one. Raises DataError if it is unclear where they are."""
+def listed_ids(content: Sequence[Line], known: KnownIds) -> list[tuple[str, str]]:
+    """Return each entry's place and its ID, which is empty in a line without one. Raises DataError if it is unclear."""
     lines = [line for each in content if (line := _cleaned(each, known))]
     header, body = _split_header(lines, known)
     if not body:
@@ -61,7 +66,7 @@ def listed_ids(content: Sequence[Line], known: KnownIds) -> list[str]:
         entries = [(line.where, _id_in(line, column, known)) for line in body]
     for where, cell in entries:
         _check_entry(where, cell, known)
-    return [cell for _, cell in entries]
+    return entries
 
 
 def _cleaned(line: Line, known: KnownIds) -> _Line | None:
@@ -197,9 +202,21 @@ def _check_no_answers(header: Sequence[str], body: Sequence[_Line], known: Known
 
 
 def _check_entry(where: str, cell: str, known: KnownIds) -> None:
-    if has_lost_digits(cell):
+    """Raise DataError if an entry that matches nobody may be a damaged ID of the data."""
+    is_rounded = cell.isdigit() and cell.endswith("0") and cell[:KEPT_DIGITS] in known.beginnings
+    if has_lost_digits(cell) or (is_rounded and not cell[KEPT_DIGITS + 1 :].strip("0") and not known.has(cell)):
         raise DataError(f"{where}: a spreadsheet has rounded this ID; export the list again with the IDs as text")
-    if not known.has(cell) and padded_id(cell) == cell and any(map(known.has, _BETWEEN_WORDS.split(cell))):
+    if known.has(cell) or padded_id(cell).isdigit():
+        return
+    if (_IN_THOUSANDS.fullmatch(cell) and known.has(re.sub("[^0-9]", "", cell))) or known.has(cell.replace("e", "e+")):
+        raise DataError(f"{where}: this ID may be a number in another notation; write it as the data does")
+    plain = padded_id(cell)
+    parts = (
+        *_BETWEEN_WORDS.split(plain),
+        plain.rstrip(".:!"),
+        *_PREFIXED.findall(plain) * bool(_JOINED.fullmatch(plain)),
+    )
+    if any(map(known.has, parts)):
         raise DataError(f"{where}: an ID shares its cell with other text; write one ID per line, and nothing beside it")
 
 

@@ -11,7 +11,11 @@ from raflora.worker.readers.person_ids import canonical_id, has_lost_digits, pad
 from raflora.worker.readers.reading import read_lines
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.site_data.groups import written_groups_of
-from raflora.worker.trainer.tasks.site_data.opt_out_list import KnownIds, listed_ids
+from raflora.worker.trainer.tasks.site_data.opt_out_list import KEPT_DIGITS, KnownIds, listed_ids
+
+_COUNTED = "persons who opted out: {}, with {} records; listed but not found: {}"
+NOBODY_LISTED = _COUNTED.format(0, 0, 0)
+_SHOWN = 5  # places per log line
 
 log = structlog.get_logger()
 
@@ -55,14 +59,13 @@ def without_opt_outs(
     )
     if train and not kept:
         raise DataError(f"data.opt_out: {config.opt_out} lists everybody in the training split")
-    unknown = sum(not any(file.persons_named(entry) for file in files) for entry in listed)
-    _check_matches(config, num_listed=len(listed), num_unknown=unknown)
+    unknown = [where for entry, where in listed.items() if not any(file.persons_named(entry) for file in files)]
+    _check_matches(config, len(listed), unknown)
     _warn_of_other_spellings(files, gone)
     in_train = {canonical_id(person) for person in gone[0]}
     num_persons = len(gone[0]) + sum(canonical_id(person) not in in_train for person in gone[1])
     num_records = len(train) + len(test) - len(kept) - len(tested)
-    counted = f"persons who opted out: {num_persons}, with {num_records} records; listed but not found: {unknown}"
-    return kept, tested, counted
+    return kept, tested, _COUNTED.format(num_persons, num_records, len(unknown))
 
 
 def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:
@@ -83,36 +86,42 @@ def _file_of(written: Sequence[str | None], config: DataConfig, *, tells_apart: 
     return _File(spellings, by_number, tells_apart)
 
 
-def _read_list(config: DataConfig, files: Sequence[_File]) -> set[str]:
+def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
+    """Return where each padded ID stands in the list."""
     assert config.opt_out is not None  # noqa: S101
     known = KnownIds(
         column=config.group_column or "",
         has=lambda cell: bool(cell) and any(file.persons_named(cell) for file in files),
         have_digits=all(re.search("[0-9]", name) for file in files for name in file.spellings),
+        beginnings=frozenset(
+            name[:KEPT_DIGITS] for file in files for name in file.spellings if name[KEPT_DIGITS + 1 :]
+        ),
     )
     try:
         lines = read_lines(config.opt_out.expanduser(), [known.column or "patient_id"])
         listed = listed_ids(lines, known)
     except DataError as error:
         raise DataError(f"data.opt_out: {error}") from None
-    if num_empty := listed.count(""):
+    if num_empty := sum(not cell for _, cell in listed):
         if num_empty == len(listed):
             raise DataError(f"data.opt_out: {config.opt_out}: the column of IDs is empty in all {num_empty} lines")
         log.warning("opt-outs without an ID", lines=num_empty, of=len(listed), why="nobody is left out for them")
     if not listed:
         log.warning("the list of opt-outs is empty", file=str(config.opt_out), why="nobody is left out")
-    return set(map(padded_id, filter(None, listed)))
+    return {padded_id(cell): where for where, cell in listed if cell}
 
 
-def _check_matches(config: DataConfig, *, num_listed: int, num_unknown: int) -> None:
-    if num_listed and num_unknown == num_listed and not config.opt_out_may_match_nobody:
+def _check_matches(config: DataConfig, num_listed: int, unknown: Sequence[str]) -> None:
+    if num_listed and len(unknown) == num_listed and not config.opt_out_may_match_nobody:
         raise DataError(
             f"data.opt_out: none of the {num_listed:,} IDs in {config.opt_out} is in the data; check that the list has "
             f"the same kind of ID as {config.group_column or 'the records'}. If it rightly matches nobody, as a "
             "national register may, confirm that with data.opt_out_may_match_nobody = true"
         )
-    if num_unknown:
-        log.warning("opt-outs without a record", lines=num_unknown, of=num_listed, why="check how the IDs are written")
+    if unknown:
+        first = "; ".join(unknown[:_SHOWN])
+        why = "check how the IDs are written"
+        log.warning("opt-outs without a record", lines=len(unknown), of=num_listed, first=first, why=why)
 
 
 def _warn_of_other_spellings(files: Sequence[_File], gone: Sequence[set[str]]) -> None:

@@ -23,6 +23,7 @@ class SiteHistory:
 
     rule: SplitRule = field(default_factory=SplitRule)
     state_dir: Path | None = None  # None: the data belongs to no worker, so no record is known to be trained on
+    has_test_budget: bool = True  # with a budget: whether the test split has one of its own, as in a private federation
 
 
 @dataclass(frozen=True)
@@ -33,6 +34,7 @@ class SiteSplit:
     test: Sequence[KeyedRow] = ()
     rule: SplitRule = field(default_factory=SplitRule)  # as chosen for this data, if no record had been used
     digest: str = ""  # of which records are on which side, before opt-outs
+    is_same_file: bool = False  # the settings ask for an evaluation on the training file
 
     def only(self, rows: Sequence[Row]) -> "SiteSplit":
         """Return the split with only these of its records."""
@@ -54,8 +56,12 @@ def split_records(
     else:
         sides = keyed_rows(train), keyed_rows(test)
     used = UsedRecords(rule, history.state_dir)
+    if not rule.is_legacy and not used:
+        rule = stable_split.first_rule(rule, sides[0], config, has_budget=has_budget)
+    is_same_file = [row.where for row in train.rows] == [row.where for row in test.rows]
+    if is_same_file and not (has_budget and history.has_test_budget):
+        return SiteSplit(*sides, rule, _digest_of(sides), is_same_file=True)
     if not rule.is_legacy:
-        rule = rule if used else stable_split.first_rule(rule, sides[0], config, has_budget=has_budget)
         if is_held_out:
             sides = stable_split.hold_out(sides[0], config, rule)
             stable_split.check_sides(sides, config)
