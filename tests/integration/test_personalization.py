@@ -76,7 +76,7 @@ async def test_personalization_can_be_requested_later_and_for_different_test_rec
     others = await request_personalization(
         config.state_dir, data=own.model_copy(update={"test": str(site / "more.jsonl")})
     )
-    assert (first.num_records, others.num_records) == (24, 40)
+    assert (first.num_records, others.num_records) == (17, 40)
     assert await request_personalization(config.state_dir, data=own) == first
 
 

@@ -26,7 +26,7 @@ from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, frozen_by_plan, train
 from raflora.worker.trainer_protocol import Privacy
 
-LEAST_TRIED = 2  # a smaller batch cannot show whether examples affect each other
+LEAST_TRIED = 2  # a name of earlier releases; dp/trial.py has the examples that are tried
 
 
 def training_for(privacy: Privacy | None, data: LocalData) -> Callable[..., WorkOutcome]:

@@ -1,5 +1,6 @@
 """The summary of a site's data before it joins. It needs the model's tokenizer and configuration, not its weights."""
 
+from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.preprocessing import with_chat_default
@@ -10,8 +11,13 @@ from raflora.worker.trainer.tasks.site_records import history_of
 from raflora.worker.trainer_protocol import ModelOrder, Previewed
 
 
-def preview_data(config: WorkerConfig, order: ModelOrder) -> Previewed:
-    """Read and prepare the data as for training, and summarize it. Raises ModelError or DataError."""
+def preview_data(config: WorkerConfig, order: ModelOrder) -> DataSummary:
+    """Return the summary of `preview_site`."""
+    return preview_site(config, order).summary
+
+
+def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
+    """Read and prepare the data as for training, and count it. Raises ModelError or DataError."""
     folder = resolve_folder(config.model)
     model = _on_meta(config.model, order)
     config = with_chat_default(config, order, folder)
