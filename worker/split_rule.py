@@ -36,6 +36,7 @@ class SplitRule:
 
     method: SplitMethod = SplitMethod.STABLE
     min_holdout: float = 0.0  # holds out one person or record at a site so small that `data.holdout` would hit none
+    max_holdout: float = 1.0  # trains on one at a site where it would hit all
     with_answers: bool = False  # a text's input includes its answer, so that one instruction may serve many records
     task: str = ""  # which decides what a record's input is
     data_digest: str = ""  # of both sides of a legacy split, which holds only for the data that it was made of

@@ -108,12 +108,12 @@ def test_a_pretrained_model_at_five_sites(task: str, tmp_path: Path) -> None:
     texts = [("good film", "praise"), ("bad book", "blame")]
     records = [
         {
-            "text": f"a {text}",
+            "text": f"a {text} {number}",
             "intent": intent,
             "slots": {"thing": text[-4:]},
             "entities": [{"start": len(text) - 2, "end": len(text) + 2, "label": "thing"}],
         }
-        for text, intent in texts * 200
+        for number, (text, intent) in enumerate(texts * 200)
     ]
     (tmp_path / "snips").mkdir()
     for part in ("train", "test"):

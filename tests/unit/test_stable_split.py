@@ -116,6 +116,11 @@ def test_a_small_site_holds_out_one_record_and_keeps_it(site):
     assert loaded(site, NOTES).test & {one["n"] for one in few} == first.test
 
 
+def test_a_small_site_trains_on_one_record_even_if_the_hash_holds_out_all(tmp_path):
+    held = loaded(tmp_path, NOTES).test
+    assert len(loaded(tmp_path, [NOTES[n] for n in held]).train) == 1
+
+
 @pytest.mark.parametrize("change", ["new IDs", "larger holdout", "no groups"])
 def test_a_trained_record_never_becomes_a_test_record(change, site):
     first = loaded(site, NOTES, group_column="patient_id")

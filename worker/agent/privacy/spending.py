@@ -118,5 +118,5 @@ def split_digest(config: WorkerConfig) -> str:
     if rule.is_legacy:
         return settings_digest(config.data)
     return sha256(
-        repr((settings_digest(config.data), rule.task, rule.with_answers, rule.min_holdout)).encode()
+        repr((settings_digest(config.data), rule.task, rule.with_answers, rule.min_holdout, rule.max_holdout)).encode()
     ).hexdigest()[:16]

@@ -30,21 +30,24 @@ log = structlog.get_logger()
 
 def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, *, has_budget: bool) -> SplitRule:
     """Return the rule for a site that has used no record yet. With a budget, it does not depend on the records."""
+    rule = replace(rule, min_holdout=0.0, max_holdout=1.0)
     if has_budget:
-        return replace(rule, with_answers=True, min_holdout=0.0)
+        return replace(rule, with_answers=True)
     answers = Counter(given for given, _ in {(one.given, one.answer) for one in records})
     most = max(1, min(_MOST_ANSWERS, len(records) // 5))
     num_shared = sum(answers[one.given] > most for one in records)
-    rule = replace(rule, with_answers=num_shared > _SHARED_SHARE * len(records), min_holdout=0.0)
+    rule = replace(rule, with_answers=num_shared > _SHARED_SHARE * len(records))
     places = {_place(one, rule) for one in records}
     if config.test is None and len(places) > 1 and min(places) >= config.holdout:
         return replace(rule, min_holdout=math.nextafter(min(places), 1.0))
+    if config.test is None and max(places) < config.holdout:
+        return replace(rule, max_holdout=max(places))
     return rule
 
 
 def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:
     """Return the records on each side of the hash."""
-    share = max(config.holdout, rule.min_holdout)
+    share = min(max(config.holdout, rule.min_holdout), rule.max_holdout)
     sides: Sides = [], []
     for record in records:
         sides[_place(record, rule) < share].append(record)
