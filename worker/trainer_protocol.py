@@ -76,6 +76,7 @@ class Load:
     config_json: str  # the WorkerConfig as JSON; the trainer reads no settings from files or the environment
     order: ModelOrder
     federation: str = ""  # for the trainer's log
+    keeps_holdout: bool = False  # `data.test` comes in addition, so the held-out records must still not be trained on
 
 
 @dataclass(frozen=True)

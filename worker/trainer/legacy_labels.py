@@ -5,6 +5,7 @@ module does not import torch.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -17,7 +18,7 @@ from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.tasks.site_records import SiteRecords, history_of, open_records
-from raflora.worker.trainer_protocol import ModelOrder
+from raflora.worker.trainer_protocol import Load
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -29,10 +30,12 @@ log = structlog.get_logger()
 
 
 def load_site_data(
-    config: WorkerConfig, model: "AdaptedModel", order: ModelOrder, *, is_first: bool
+    config: WorkerConfig, model: "AdaptedModel", request: Load, *, is_first: bool
 ) -> "tuple[Preparation, LocalData, SiteRecords]":
     """Load the data under the site's rule of the split, which the first process of a group stores. Raises DataError."""
+    order = request.order
     history, is_independent = history_of(config, order)
+    history = replace(history, keeps_holdout=request.keeps_holdout)
     preparation, data = prepare_data(config, model, order.seed, is_independent=is_independent, history=history)
     return preparation, data, open_records(config, order, data, may_write=is_first)
 

@@ -227,7 +227,7 @@ class _Trainer:
         launched.log_ignored_options(asked, model, self._group)
         model.folder = with_chat_template(model.folder, request.order.chat_template, config.state_dir / "tokenizer")
         config = with_chat_default(config, request.order, model.folder)
-        preparation, data, records = load_site_data(config, model, request.order, is_first=self._is_first)
+        preparation, data, records = load_site_data(config, model, request, is_first=self._is_first)
         preprocessing = data.preprocessing
         if config.model.keep_frozen:
             from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415

@@ -130,7 +130,7 @@ async def _in_this_process(
 ) -> Gain:
     settings = known.settings
     config = settings.model_copy(update={"data": with_test_of(settings.data, asked), "state_dir": state_dir})
-    load = replace(known.federation.load, config_json=config.model_dump_json())
+    load = replace(known.federation.load, config_json=config.model_dump_json(), keeps_holdout=not settings.data.test)
     limit_seconds = config.policy.max_task_seconds
     turns = DeviceScheduler(config)
     trainer = TrainerProcess(limit_seconds, launch=config.launch, script=config.trainer, turns=turns)

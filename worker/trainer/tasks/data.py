@@ -226,7 +226,7 @@ def load_data(
             check_independent(table, content_columns)
         return replace(table, rows=_checked_sample(table, source, seed))
 
-    def split_as_before(rows: list[Row], test: list[Row]) -> tuple[list[Row], list[Row]]:
+    def split_as_before(rows: list[Row], test: list[Row], config: DataConfig) -> tuple[list[Row], list[Row]]:
         if is_independent:
             return split_independently(rows, test, config, columns_of(config))
         if config.test is None:

@@ -6,6 +6,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import TypeAlias
 
+from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.split_rule import SplitRule
 from raflora.worker.trainer.tasks.columns.checks import Table
@@ -14,7 +15,7 @@ from raflora.worker.trainer.tasks.site_data.record_keys import KeyedRow, keyed_r
 from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
 
 # The split of 0.5.0, from the records of the training and the test file.
-LegacySplit: TypeAlias = Callable[[list[Row], list[Row]], tuple[list[Row], list[Row]]]
+LegacySplit: TypeAlias = Callable[[list[Row], list[Row], DataConfig], tuple[list[Row], list[Row]]]
 
 
 @dataclass(frozen=True)
@@ -24,6 +25,7 @@ class SiteHistory:
     rule: SplitRule = field(default_factory=SplitRule)
     state_dir: Path | None = None  # None: the data belongs to no worker, so no record is known to be trained on
     has_test_budget: bool = True  # with a budget: whether the test split has one of its own, as in a private federation
+    keeps_holdout: bool = False  # as in the trainer's Load request
 
 
 @dataclass(frozen=True)
@@ -48,10 +50,14 @@ def split_records(
 ) -> SiteSplit:
     """Split the records of the training file and of any test file. Raises DataError."""
     config = train.config
+    if history.keeps_holdout and config.test is not None:
+        alone = replace(train, config=config.model_copy(update={"test": None}))
+        earlier = split_records(alone, replace(test, rows=()), history, legacy, has_budget=has_budget)
+        train = replace(train, rows=[one.row for one in earlier.train])
     rule = history.rule
     is_held_out = config.test is None
     if rule.is_legacy:
-        rows, tested = legacy(list(train.rows), list(test.rows))
+        rows, tested = legacy(list(train.rows), list(test.rows), config)
         sides = keyed_rows(replace(train, rows=rows)), keyed_rows(replace(test, rows=tested))
     else:
         sides = keyed_rows(train), keyed_rows(test)
