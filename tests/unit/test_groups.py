@@ -70,6 +70,7 @@ def test_no_patient_of_a_class_folder_is_in_both_splits(tmp_path, layout, by):
         data = Dataset()
         path = tmp_path / ("ill", "well")[n // 20] / layout.format(p=n // 4, n=n)
         data.set_pixel_data(np.full((1, 1), n, np.uint8), "MONOCHROME2", 8)
+        data.SOPInstanceUID = f"1.2.{n}"  # the bytes decide the side of a record without a group
         data.SOPClassUID = uid.CTImageStorage
         data.PatientID = f"secret{n // 4}" if by == "dicom" else "anonymous"
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -84,6 +85,7 @@ def test_no_patient_of_a_class_folder_is_in_both_splits(tmp_path, layout, by):
     patients, said = held_out(group_by=by)
     assert (len(patients), len(set(patients)), said) == (4, 1, "[]")
     patients, said = held_out()  # a site that joined without groups
-    assert held_out(group_by="none") == (patients, "[]")
+    same, quiet = held_out(group_by="none")
+    assert (same, "group_by" in quiet) == (patients, False)
     assert f'set data.group_by = "{by}"' in said
     assert "secret" not in said

@@ -143,7 +143,7 @@ class TooManyAtOnce:
 
 def trainer_with(folder: Path, *, fits: int) -> tuple[_Trainer, _Session, TooManyAtOnce]:
     """Return a trainer with enough memory for `fits` examples at a time."""
-    data_config = DataConfig(train=str(folder / "train.jsonl"), holdout=0.25)
+    data_config = DataConfig(train=str(folder / "train.jsonl"), test=str(folder / "train.jsonl"))
     config = WorkerConfig(model=ModelConfig(path=str(folder), device="cpu", offline=True), data=data_config)
     model = load_model(config.model, VIT_ORDER)
     preparation: Any = model.task.prepare(model.folder, model.base, model.labels, config.data)
