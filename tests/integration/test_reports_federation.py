@@ -69,7 +69,10 @@ def check_against_scikit_learn(report: pb.MetricsReport, folder: Path, records: 
     )
     inputs = AutoTokenizer.from_pretrained(folder / "model")([one["text"] for one in records], return_tensors="pt")
     with torch.no_grad():
-        scores = PeftModel.from_pretrained(base, folder / "adapter").eval()(**inputs).logits.softmax(-1).numpy()
+        logits = PeftModel.from_pretrained(base, folder / "adapter").eval()(**inputs).logits
+    # The sites evaluate without the export's temperature, which reorders the scores of more than two classes.
+    temperature = json.loads((folder / "adapter" / "raflora.json").read_text()).get("temperature") or 1.0
+    scores = (logits * temperature).softmax(-1).numpy()
     true = [LABELS.index(one["label"]) for one in records]
     matrix = reference.confusion_matrix(true, scores.argmax(axis=1), labels=range(len(LABELS)))
     assert {(c.actual, c.predicted): c.count for c in report.confusion} == {

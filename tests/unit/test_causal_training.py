@@ -192,7 +192,7 @@ def test_the_evaluation_loss_is_the_mean_over_tokens_whatever_the_batch(site: Si
 @pytest.mark.usefixtures("head")
 def test_packing_does_not_change_the_update(site: Site, packed: Site) -> None:
     assert packed.data.num_examples == site.data.num_examples > len(packed.data.train)
-    plan: dict[str, Any] = {"local_steps": 1, "batch_size": 18, **EXACT}
+    plan: dict[str, Any] = {"local_steps": 1, "batch_size": site.data.num_examples, **EXACT}
     alone, loss = site.trained(site.start(), **plan)
     together, packed_loss = packed.trained(packed.start(), **plan)
     assert packed_loss.metrics["train_loss"] == pytest.approx(loss.metrics["train_loss"], rel=1e-5)
