@@ -155,6 +155,13 @@ class AdapterConfig(Section):
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
+    core_merge: Literal["mean", "moments"] = "mean"
+    """How the sites' core matrices are combined. `mean`: their weighted mean. `moments`: each input direction is
+    averaged over the sites that have data in it, for which sites also send input moments. Requires `core`."""
+    bases: Literal["random", "data"] = "random"
+    """The directions of the initial adapter, between which core matrices are trained. `data`: estimated from a sketch
+    that each site sends before round 1. Requires `core`, and cannot be combined with a closed-form head. A warm start
+    keeps its own directions."""
     head: Literal["trained", "closed-form"] = "trained"
     """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
     `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
@@ -176,6 +183,16 @@ class AdapterConfig(Section):
         return self.download == "whole"
 
     @property
+    def merges_by_moments(self) -> bool:
+        """Whether the sites are asked for the input moments of their core matrices."""
+        return self.core_merge == "moments"
+
+    @property
+    def has_data_bases(self) -> bool:
+        """Whether the sites are asked for a basis sketch before round 1."""
+        return self.bases == "data"
+
+    @property
     def has_fine_remainder(self) -> bool:
         """Whether `remainder` is "fine". Programs for 0.4.0 read this."""
         return self.remainder == "fine"
@@ -185,9 +202,20 @@ class AdapterConfig(Section):
     def _reject_unsupported_peft_options(cls, content: Any) -> Any:
         if refused := explain_unsupported_options(content if isinstance(content, dict) else ()):
             raise ValueError(refused)
-        if isinstance(content, dict) and content.get("initial") and content.get("head") == "closed-form":
-            return {**content, "head": "trained"}  # head statistics describe the base model without any adapter
-        return content
+        if not (isinstance(content, dict) and content.get("initial")):
+            return content
+        # Head statistics and basis sketches describe the base model without any adapter.
+        unused = (("head", "closed-form"), ("bases", "data"))
+        return {key: value for key, value in content.items() if (key, value) not in unused}
+
+    @model_validator(mode="after")
+    def _validate_core_settings(self) -> "AdapterConfig":
+        for key, is_set in (("core_merge", self.merges_by_moments), ("bases", self.has_data_bases)):
+            if is_set and not self.core:
+                raise ValueError(f"{key} {getattr(self, key)!r} is for core matrices; set core = true, or remove it")
+        if self.has_data_bases and self.head == "closed-form":
+            raise ValueError("bases 'data' cannot be combined with head 'closed-form'; remove one of them")
+        return self
 
     @field_validator("target_modules", "modules_to_save")
     @classmethod

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
+from raflora.common.lora.basis_sketch import sketch_layout
 from raflora.common.lora.codec import Layout, digest_of
 from raflora.common.lora.core_matrix import (
     balanced,
@@ -21,13 +22,14 @@ from raflora.common.lora.core_matrix import (
     update_spec,
 )
 from raflora.common.lora.head_statistics import OutputLayer, output_layer_for
+from raflora.common.lora.moments import with_moments
 from raflora.common.lora.remainder import RemainderLayout
 from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.rules import core_weight_divisor, muon_step
-from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, recipe_named
+from raflora.common.recipe.versions import AT_SITES, LATEST, VERSIONS, Recipe, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
@@ -53,7 +55,7 @@ from raflora.coordinator.federation.state import Recovery, Rules, StoppingRules
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
-_LAYOUTS_KEPT = 8  # cached layouts; with many layers, one header takes megabytes
+_LAYOUTS_KEPT = 16  # cached layouts; with many layers, one header takes megabytes
 _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
     "aggregation": {"processes"},
     "adapter": {"spec", "initial", "initial_digest"},  # the manifest records what they lead to
@@ -81,6 +83,8 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("adapter", "download"): "slice",
     ("adapter", "remainder"): "coarse",
     ("adapter", "core"): False,
+    ("adapter", "core_merge"): "mean",
+    ("adapter", "bases"): "random",
     ("adapter", "head"): "trained",
     ("training", "core_optimizer"): "adamw",
     ("training", "drift_correction"): False,
@@ -256,9 +260,19 @@ class Manifest:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
         return update_spec(self.spec, self.trained_parts, self.adapter.global_rank)
 
-    def update_layout(self, rank: int) -> Layout:
+    @cached_property
+    def spec_with_moments(self) -> AdapterSpec:
+        """The spec of an update that also holds input moments. `update_spec` if the federation asks for none."""
+        is_asked = self.adapter.merges_by_moments
+        return with_moments(self.update_spec, self.adapter.global_rank) if is_asked else self.update_spec
+
+    def update_layout(self, rank: int, *, has_moments: bool = False) -> Layout:
         """Return the file layout of an update at this rank."""
-        return self._layout(self.update_spec, rank)
+        return self._layout(self.spec_with_moments if has_moments else self.update_spec, rank)
+
+    def has_moments(self, rank: int, size_bytes: int) -> bool:
+        """Return whether an update of this rank and size holds input moments, which a site need not send."""
+        return self.adapter.merges_by_moments and size_bytes == self.update_bytes(rank, has_moments=True)
 
     def first_adapter(self) -> Adapter:
         """Return the untrained initial adapter. Raises WrongRank if the global rank does not fit the layers."""
@@ -284,6 +298,10 @@ class Manifest:
         assert self.closed_form_layer is not None, "the federation has no closed-form head"  # noqa: S101
         return StatisticsLayout(self.closed_form_layer, sums_impurity=self.adapter.core)
 
+    def sketch_layout(self, rank: int) -> Layout:
+        """Return the file layout of the basis sketch of a client with this rank."""
+        return sketch_layout(self.spec, rank, self.adapter.global_rank, self.adapter.wire_dtype)
+
     def layout(self, rank: int) -> Layout:
         """Return the file layout of a slice at this rank."""
         return self._layout(self.trained_spec, rank)
@@ -300,13 +318,12 @@ class Manifest:
             self._layouts.clear()
         return self._layouts.setdefault((id(spec), rank), Layout(spec, rank, self.adapter.wire_dtype))
 
-    def update_bytes(self, rank: int) -> int:
+    def update_bytes(self, rank: int, *, has_moments: bool = False) -> int:
         """Return the number of bytes that a client of this rank uploads per round."""
         if self.protection is Protection.PRIVATE:
             return WIDE_WORD_BYTES * gradient_size(self.spec, rank)
-        return (
-            vector_bytes(self.update_spec, rank) if self.protection.is_masked else self.update_layout(rank).size_bytes
-        )
+        layout = self.update_layout(rank, has_moments=has_moments)
+        return vector_bytes(layout.spec, rank) if self.protection.is_masked else layout.size_bytes
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
         """Return the file layout of the remainder that accompanies a slice at this rank."""
@@ -403,6 +420,8 @@ class Manifest:
             freezes_lora_A=self.freezes_lora_A,
         )
         step = muon_step(self.recipe, rate, corrected_sites=num_sites if self.corrects_drift else 0)
+        if self.adapter.has_data_bases and head.counted:
+            step *= self.recipe.data_bases_step
         return replace(
             plan,
             local_steps=training.local_steps,
@@ -412,7 +431,7 @@ class Manifest:
             muon_step=step if self.muon_ratio else 0.0,
             skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
-            recipe_name=self.recipe_name,
+            recipe_name=AT_SITES.get(self.recipe_name, self.recipe_name),
         )
 
     @property
@@ -450,6 +469,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     metric = evaluation.metric_of(source.model.task)
     is_private = source.aggregation.protection is Protection.PRIVATE
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
+    exchanges = exchanges or source.adapter.has_data_bases
     counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
     has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
     tries = source.recovery.max_rollbacks
@@ -462,6 +482,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         training=training_of(source.training) if tries or rounds.continue_schedule else None,
         has_momentum=bool(source.aggregation.momentum),
         exchanges_statistics=exchanges,
+        has_data_bases=source.adapter.has_data_bases,
         min_organisations=source.aggregation.min_organisations if counts_organisations else 0,
         caps_rare_ranks=caps_rare_ranks(source),
         sums_reports=sums_reports(source),

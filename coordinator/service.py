@@ -406,7 +406,8 @@ class CoordinatorService:
     def _with_checked_offer(self, client_id: str, profile: Profile) -> Profile:
         """Keep a client's offer of head statistics only if the federation can use it, and note its organization."""
         layer = self.context.known_manifest.closed_form_layer
-        sends = profile.sends_statistics and layer is not None and layer.width <= MAX_WIDTH
+        has_use = self.config.adapter.has_data_bases or (layer is not None and layer.width <= MAX_WIDTH)
+        sends = profile.sends_statistics and has_use
         needs_organisation = sends or self.config.recovery.max_rollbacks or caps_rare_ranks(self.config)
         organisation = self.security.organisation_of(client_id) if needs_organisation else ""
         return replace(profile, sends_statistics=sends, organisation=organisation)

@@ -24,6 +24,7 @@ PRIVATE = "trained under differential privacy"  # marks an update whose training
 MASKED = "masked: of use in a sum with others alone"  # marks an update sent with secure aggregation
 MASKED_PRIVATE = f"{MASKED}; {PRIVATE}"
 STATISTICS = "statistics"  # the kind of an entry for head statistics
+SKETCH = "sketch"  # the kind of an entry for a basis sketch
 OPT_OUT = "opt-out"  # the kind of an entry that counts the persons who are left out; it sends nothing
 CLAIMS_BUDGET = "; claims a privacy budget"  # these two mark a join, so they must not change
 NOISED = "; noised counts"
@@ -38,8 +39,8 @@ _BOUNDARY = re.compile(rb'\n|(?=\{"attempt": \d+, "digest": ")')
 class EgressEntry:
     """One entry in the egress log. Only updates contain LoRA factors."""
 
-    # "join", "update", "statistics", "evaluation", "gain", "failure", "masking" (other secure aggregation messages), or
-    # OPT_OUT
+    # "join", "update", "statistics", "sketch", "evaluation", "gain", "failure", "masking" (other secure aggregation
+    # messages), or OPT_OUT
     kind: str
     round: int = 0
     attempt: int = 0
@@ -54,7 +55,8 @@ class EgressEntry:
     # MASKED_PRIVATE, if one applies. For head statistics, MASKED or which classes are left out.
     words: str = ""
     training: str = ""  # for a DP-SGD update or a noised sum, the digest of its entry in the privacy ledger
-    # For a join, the data summary. For an evaluation, its class counts. Omitted from the line if empty.
+    # For a join, the data summary. For an evaluation, its class counts. For an update, the number of layers whose
+    # input moments it holds. Omitted from the line if empty.
     report: Mapping[str, object] = field(default_factory=dict)
 
 

@@ -108,6 +108,7 @@ class Train:
     # a process group or with a custom training script.
     keeps_steps: bool = False
     drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
+    sends_moments: bool = False  # the update also contains the cores' input moments (common/lora/moments.py)
 
 
 @dataclass(frozen=True)
@@ -137,6 +138,16 @@ class Collect:
     min_records: int  # a class with fewer records is left out
     query: str = ""  # "leakage", or a noised sum, whose whitening is in `statistics_path`.whitening; empty: statistics
     per_person: bool = False  # as in Privacy
+
+
+@dataclass(frozen=True)
+class Sketch:
+    """Request: write the basis sketch (common/lora/basis_sketch.py). The answer is Collected."""
+
+    given: Evaluate  # location of the untrained slice
+    sketch_path: str
+    rank: int  # of the sketch
+    plan: TrainingPlan
 
 
 @dataclass(frozen=True)
@@ -268,7 +279,7 @@ class Failed:
     fatal: bool = False
 
 
-Request: TypeAlias = Load | Train | Evaluate | Collect | DryRun | Preview | Stop | End
+Request: TypeAlias = Load | Train | Evaluate | Collect | Sketch | DryRun | Preview | Stop | End
 Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
 
 
@@ -325,6 +336,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
             return _evaluate(content)
         case "Collect":
             return Collect(given=_evaluate(content.pop("given")), **content)
+        case "Sketch":
+            return Sketch(given=_evaluate(content.pop("given")), plan=TrainingPlan(**content.pop("plan")), **content)
         case "End":
             result = content.pop("result")
             return End(result=None if result is None else _evaluate(result), **content)

@@ -69,6 +69,7 @@ def report_of(removed: admin_pb2.RemoveSiteResponse) -> Iterator[str]:
     yield f"deleted: {', '.join(deleted) or 'nothing was left to delete'}"
     rounds = [number for client in removed.clients for number in client.rounds]
     is_in_head = any(client.is_in_head for client in removed.clients)
+    is_in_bases = any(client.is_in_bases for client in removed.clients)
     if removed.retraining:
         yield (
             "kept: its name in the journal, and its data in earlier exports (also export_dir/best), backups and "
@@ -76,7 +77,7 @@ def report_of(removed: admin_pb2.RemoveSiteResponse) -> Iterator[str]:
         )
         yield from map(plain, removed.retraining.splitlines())
         return
-    if not rounds and not is_in_head:
+    if not (rounds or is_in_head or is_in_bases):
         yield "kept: its name in the journal and the log; it contributed to no adapter"
         return
     if rounds:
@@ -86,5 +87,7 @@ def report_of(removed: admin_pb2.RemoveSiteResponse) -> Iterator[str]:
         )
     if is_in_head:
         yield "kept: its statistics in the closed-form head, even after `raflora rollback 0`"
+    if is_in_bases:
+        yield "kept: its basis sketch in the directions of every adapter, even after `raflora rollback 0`"
     yield "kept: its name and the records of its rounds, in the journal and in backups"
     yield f"to train without it, unless the federation is private: raflora site remove {plain(removed.site)} --retrain"

@@ -191,8 +191,8 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measuremen
 def _what_the_budget_covers(report: PrivacyReport) -> str:
     epsilon = max(report.budget, math.ceil(100 * report.spent - 1e-6) / 100)  # the site may have lowered its budget
     budget = f"This site's privacy budget, epsilon {epsilon:g} per {PrivacyUnit(report.unit, report.group_by)}"
-    if report.left.other_updates or report.left.head_statistics:
-        return f"{budget}, bounds no attack, because the site has also sent updates or head statistics without noise."
+    if report.left.has_exact_training_values:
+        return f"{budget}, bounds no attack, because the site has also sent updates or statistics without noise."
     if report.shares_noise:
         return f"{budget}, bounds every attack if {SHARED_NOISE}."
     return f"{budget}, bounds every attack whatever this test finds."

@@ -208,7 +208,7 @@ def _sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     wording = Wording(handshake.model.task, "you have", has_counts, limits.min_cell_size, is_summed)
     for one, status in offer.statuses.items():
         seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))
-        if fewest and (one is HEAD_STATISTICS or is_summed):
+        if fewest and (one.is_uploaded or is_summed):
             seen = disclosure.SUMMED.format(fewest) + ", except for the test records' digest" * (one is DATA_SUMMARY)
         sent = f"{one.words(wording)}; {seen} (to decline: --set policy.{one.setting}=false)"
         yield sent if status is CountsStatus.SENT else f"no {one.title}: {explain_status(status)}"

@@ -16,9 +16,11 @@ from raflora.cli.planning.footprint import (
     trained_spec,
 )
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
+from raflora.common.lora.basis_sketch import sketch_layout
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec, slice_spec
 from raflora.common.lora.head_statistics import output_layer_for
+from raflora.common.lora.moments import with_moments
 from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
@@ -100,6 +102,7 @@ class LevelPlan:
     training_seconds: float = 0.0  # of the slowest site, at its measured speed; 0 if unknown
     remainder_bytes: int = 0  # downloaded with the slice; exact
     statistics_bytes: int = 0  # uploaded once, for a closed-form head; exact
+    sketch_bytes: int = 0  # uploaded once, for bases from the data; exact
     drift_disk_bytes: int = 0  # the files of drift correction; exact
 
     @property
@@ -186,9 +189,20 @@ def _update_bytes(inputs: PlanInputs, rank: int) -> int:
     spec = trained_spec(inputs.spec, rank, inputs.setting)
     if inputs.config.aggregation.protection is Protection.PRIVATE:
         return WIDE_WORD_BYTES * gradient_size(inputs.spec, rank)
+    if inputs.config.adapter.merges_by_moments and not inputs.setting.is_private:
+        spec = with_moments(spec, inputs.config.adapter.global_rank)
     if inputs.config.aggregation.masked:
         return vector_bytes(spec if inputs.config.adapter.core else inputs.trained_spec, rank)
     return Layout(spec, rank, WireDtype(inputs.config.adapter.wire_dtype)).size_bytes
+
+
+def _sketch_bytes(inputs: PlanInputs, rank: int) -> int:
+    """Return what a site uploads for bases from the data. A site with DP-SGD sends nothing."""
+    adapter = inputs.config.adapter
+    if not adapter.has_data_bases or inputs.setting.is_private:
+        return 0
+    layout = sketch_layout(inputs.spec, rank, adapter.global_rank, adapter.wire_dtype)
+    return vector_bytes(layout.spec, layout.rank) if inputs.config.aggregation.masked else layout.size_bytes
 
 
 def _statistics_bytes(inputs: PlanInputs) -> int:
@@ -248,6 +262,7 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         remainder_bytes=remainder_bytes,
         update_bytes=update_bytes,
         statistics_bytes=_statistics_bytes(inputs),
+        sketch_bytes=_sketch_bytes(inputs, rank),
         drift_disk_bytes=_drift_disk_bytes(inputs),
         footprint=step,
         least_bytes=one_by_one.total_bytes,
@@ -317,7 +332,8 @@ def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Tr
         down_round=round(down),
         up_round=round(up),
         down_total=round(down * only_trained + everybody * evaluated),
-        up_total=round(up * last) + number * levels[0].statistics_bytes,
+        up_total=round(up * last)
+        + sum(len(each.sites) * (each.statistics_bytes + each.sketch_bytes) for each in levels),
         is_exact=cohort == number,
     )
 
@@ -381,7 +397,7 @@ def _warnings(inputs: PlanInputs, partitions: Sequence[PlannedPartition], round_
 def _above_default_policy(levels: Sequence[LevelPlan]) -> Iterator[str]:
     limit = SitePolicy().max_update_bytes
     for level in levels:
-        if (size := max(level.download_bytes, level.update_bytes, level.statistics_bytes)) > limit:
+        if (size := max(level.download_bytes, level.update_bytes, level.statistics_bytes, level.sketch_bytes)) > limit:
             yield (
                 f"rank {level.rank}: a transfer has {human_bytes(size)}, and a site refuses more than "
                 f"{human_bytes(limit)} unless it raises policy.max_update_bytes"

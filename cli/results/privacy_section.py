@@ -73,6 +73,7 @@ def site_rows(sites: Sequence[SiteRecord]) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = []
     for site in sites:
         held = [f"updates of {site.updates} of its rounds"] * bool(site.updates) + ["head statistics"] * site.is_in_head
+        held += ["a basis sketch"] * site.is_in_bases
         budget = "none" if site.holds_data else _UNKNOWN
         if site.epsilon is not None:
             unit = unit_in_words(site.unit, site.group_by)

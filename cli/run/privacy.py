@@ -85,6 +85,8 @@ def _with_policy(settings: WorkerConfig) -> tuple[WorkerConfig, tuple[str, ...]]
 def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
     left = report.left
     statistics = ", head statistics" if left.head_statistics else ""
+    statistics += ", input moments" if left.updates_with_moments else ""
+    statistics += ", a basis sketch" if left.basis_sketches else ""
     statistics += f", {counted(left.noised_sums, 'noised sum')} for the head or of test counts" * bool(left.noised_sums)
     parts: list[RenderableType] = [
         Text(_budget_summary(report), style="bold"),
@@ -144,6 +146,6 @@ def _beyond_the_budget(report: PrivacyReport) -> str:
     words = ""
     if (most := max((each.epsilon for each in report.trainings), default=0.0)) > report.budget:
         words += f"\nAn earlier setting, or a worker that shares this ledger, allowed epsilon {most:g}."
-    if report.left.other_updates or report.left.head_statistics:
-        words += "\nThis site has also sent updates or head statistics without noise, which no epsilon covers."
+    if report.left.has_exact_training_values:
+        words += "\nThis site has also sent updates or statistics without noise, which no epsilon covers."
     return words

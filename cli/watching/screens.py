@@ -65,10 +65,9 @@ def status_screen(status: status_pb2.FederationStatus, notice: str = "", *, is_b
     if status.security:
         is_open = status.security.startswith("INSECURE")
         parts.append(Text(f"Connections: {plain(status.security)}", style="bold red" if is_open else "dim"))
-    if status.head:
-        parts.append(Text(f"Head: {plain(status.head)}", style="dim"))
-    if status.privacy:
-        parts.append(Text(f"Privacy: {plain(status.privacy)}", style="dim"))
+    for title, sentence in (("Head", status.head), ("Bases", status.bases), ("Privacy", status.privacy)):
+        if sentence:
+            parts.append(Text(f"{title}: {plain(sentence)}", style="dim"))
     if status.forecast.sentence:
         parts.append(Text(f"Forecast: {plain(status.forecast.sentence)}", style="cyan"))
     return Group(*parts)

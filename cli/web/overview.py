@@ -40,6 +40,7 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "outdated": named(status.outdated_clients),
         "security": status.security,
         "head": status.head,
+        "bases": status.bases,
         "exchanges_statistics": status.exchanges_statistics,
         "phase": pb.Phase.Name(status.phase) if status.phase in pb.Phase.values() else "PHASE_UNSPECIFIED",
         "verdict": verdict_of(status, conditions),

@@ -32,7 +32,7 @@ from raflora.common.lora.adapter import (
 )
 from raflora.common.modes import TrainedParts
 
-_MIN_STRENGTH = 1e-4  # the minimum strength of a direction
+MIN_STRENGTH = 1e-4  # the minimum strength of a direction
 _MIN_COLUMN_NORM = np.float32(
     1e-6
 )  # below this norm, client and server could disagree on the direction of a lora_B column
@@ -164,7 +164,7 @@ def balanced(module: str, factors: Factors) -> Factors:
     A direction of zero strength gets a small positive one, because two zero factors could never learn.
     """
     units = directions_of(module, factors)
-    roots = np.sqrt(np.maximum(strengths_of(factors), _MIN_STRENGTH)).astype(np.float32)
+    roots = np.sqrt(np.maximum(strengths_of(factors), MIN_STRENGTH)).astype(np.float32)
     return Factors(units.lora_A * roots[:, None], units.lora_B * roots)
 
 

@@ -63,11 +63,12 @@ class SiteRecord:
     unit: str = ""
     shares_noise: bool = False
     group_by: str = ""
+    is_in_bases: bool = False  # its basis sketch
 
     @property
     def holds_data(self) -> bool:
         """Whether the adapter holds anything of the site."""
-        return bool(self.updates) or self.is_in_head
+        return bool(self.updates) or self.is_in_head or self.is_in_bases
 
 
 @dataclass(frozen=True)

@@ -45,6 +45,7 @@ class Quantity:
     bound: float = 0.0  # each value lies between 0 and this, times the number of evaluated records
     protections: Collection[Protection] = (Protection.PLAIN, Protection.SECURE)  # of the federations that have it
     clip: float = 1.0  # in a private federation, the largest length of one record's or person's values
+    is_uploaded: bool = False  # it comes from the training records, and is sent and protected like an update
     is_requested: bool = False  # it comes only in a round of its own, on the operator's request
 
     @property
@@ -77,6 +78,25 @@ HEAD_STATISTICS = Quantity(
     follows=(),
     left_out=lambda limits: f"classes with fewer than {limits.min_class_records} records are left out",
     protections=tuple(Protection),
+    is_uploaded=True,
+)
+INPUT_MOMENTS = Quantity(
+    name="input_moments",
+    mark="; offers input moments",
+    words=lambda _: disclosure.INPUT_MOMENTS,
+    switch="Whether to send input moments with each update, if the federation merges core matrices by them. They "
+    "reveal what is typical of the site's inputs, such as frequent words and topics.",
+    follows=(HEAD_STATISTICS.setting,),
+    is_uploaded=True,
+)
+BASIS_SKETCH = Quantity(
+    name="basis_sketch",
+    mark="; offers a basis sketch",
+    words=lambda _: disclosure.BASIS_SKETCH,
+    switch="Whether to send a basis sketch before round 1, if the federation starts its bases from the data. It "
+    "reveals what is typical of the site's inputs and targets, such as frequent words and topics.",
+    follows=(HEAD_STATISTICS.setting, INPUT_MOMENTS.setting),
+    is_uploaded=True,
 )
 CLASS_COUNTS = Quantity(
     name="class_counts",
@@ -134,6 +154,8 @@ NOISED_COUNTS = Quantity(
 )
 _DECLARED = (
     HEAD_STATISTICS,
+    INPUT_MOMENTS,
+    BASIS_SKETCH,
     CLASS_COUNTS,
     DATA_SUMMARY,
     CALIBRATION,

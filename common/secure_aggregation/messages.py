@@ -30,6 +30,8 @@ _OFFERED = {
 }
 _FLAGS = ("has_cores", "has_loss")  # written only if false, because earlier releases reject them
 # Marks at the end of an offer's plan, which is signed, and where earlier releases ignore them.
+KNOWS_MOMENTS = " knows moments"
+HAS_MOMENTS = " has moments"
 CONFIRMS = " confirms"
 NEEDS_CONFIRMATION = " needs confirmation"
 

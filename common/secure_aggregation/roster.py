@@ -11,6 +11,8 @@ from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
 
+from raflora.common.lora.moments import LARGEST
+
 MIN_ORGANISATIONS = 3  # per sum; with only two, each could derive the other's update
 # The minimum number of distinct batches that a site trains on per round. An optimizer's first step moves every
 # parameter up or down by the learning rate, and a few steps on the same records do almost the same. Each site's update
@@ -68,6 +70,8 @@ class Member:
     confirms: bool = False  # it promises the consistency round, which a sum has if all its members do
     needs_confirmation: bool = False  # it shares its noise only in such a sum
     key_digest: str = ""  # of its certificate
+    knows_moments: bool = False  # it can weight its cores by input moments, which earlier releases cannot
+    has_moments: bool = False  # it has its own, and does not stand in with the identity
 
 
 def threshold_of(members: int) -> int:
@@ -108,6 +112,7 @@ class Roster:
         header += [self.limit.hex(), self.min_organisations]
         if self.core_limit:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
+        header += [f"{name} has moments" for name in self._moment_weights if self.sums_moments]
         header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]
         header += [m.key_digest for m in self.members if self.is_confirmed]  # all must accept the same signatures
         members = [
@@ -133,6 +138,11 @@ class Roster:
     def scaled_limit(self) -> float:
         """The clipping limit for lora_B, which is summed with the clients' scaling folded in."""
         return self.limit * max(member.scaling for member in self.members)
+
+    @property
+    def summed_core_limit(self) -> float:
+        """The clipping limit for what a member adds for a core, which may be its product with the input moments."""
+        return self.core_limit * (LARGEST if self.sums_moments else 1.0)
 
     @property
     def threshold(self) -> int:
@@ -175,6 +185,15 @@ class Roster:
         return {name: weights.get(name, 0.0) * hides for name in self.places}
 
     @cached_property
+    def sums_moments(self) -> bool:
+        """Whether the cores are summed with input moments. The members that have their own must hide each other."""
+        return all(m.knows_moments for m in self.members) and self._hides(self._moment_weights, self.places)
+
+    @cached_property
+    def _moment_weights(self) -> Mapping[str, float]:
+        return {name: weight for name, weight in self.core_weights.items() if self.member(name).has_moments}
+
+    @cached_property
     def sums_loss(self) -> bool:
         """Whether the members add their training losses. If some withhold theirs, the rest must hide each other.
 
@@ -194,6 +213,8 @@ class Roster:
     def opens(self, segment: int, arrived: Collection[str]) -> bool:
         """Return whether a segment may be unmasked, given the clients whose vectors arrived."""
         if not segment and any(self.core_weights.values()) and not self._hides(self.core_weights, arrived):
+            return False
+        if not segment and self.sums_moments and not self._hides(self._moment_weights, arrived):
             return False
         return self._hides(self.weights(segment), arrived)
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
-from raflora.common.secure_aggregation.messages import Offer
+from raflora.common.secure_aggregation.messages import HAS_MOMENTS, KNOWS_MOMENTS, Offer
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
 
@@ -63,6 +63,8 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
         confirms=offer.confirms,
         needs_confirmation=offer.needs_confirmation,
         key_digest="" if signer is None else signer.key_digest,
+        knows_moments=KNOWS_MOMENTS in offer.plan,
+        has_moments=HAS_MOMENTS in offer.plan,
     )
 
 

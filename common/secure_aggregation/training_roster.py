@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import core_reach, core_weight_divisor
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
@@ -20,6 +21,12 @@ def training_roster(
     divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
     return replace(roster, core_limit=limit, core_divisors=tuple(each if plan.muon_step else 1.0 for each in divisors))
+
+
+def sketch_roster(attempt: Attempt, members: Sequence[Member], global_rank: int, min_organisations: int) -> Roster:
+    """Return the roster of an exchange of basis sketches, which are summed like the changes of LoRA factors."""
+    sketching = (replace(member, rank=sketch_rank(member.rank, global_rank), scaling=1.0) for member in members)
+    return Roster(attempt, tuple(sketching), SKETCH_LIMIT, min_organisations)
 
 
 def steps_in(plan: TrainingPlan, num_examples: int) -> int:

@@ -8,6 +8,14 @@ HEAD_STATISTICS = (
     "once, head statistics: they reveal how many records {holder} of each class, each class's mean features, and "
     "how the features vary together"
 )
+INPUT_MOMENTS = (
+    "in each round, input moments: how the inputs of each adapted layer vary together over the training records, from "
+    "which their frequent words, topics or image styles can be inferred"
+)
+BASIS_SKETCH = (
+    "once, a basis sketch: the main directions of each adapted layer's inputs and gradients over the training records, "
+    "from which the frequent words and topics of both inputs and targets can be inferred"
+)
 CLASS_COUNTS = (
     "with each evaluation, class counts: the confusion matrix of the test records, and histograms of each class's "
     "scores, in which a bin can hold a single record"

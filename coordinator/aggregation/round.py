@@ -28,6 +28,7 @@ from raflora.common.lora.core_matrix import (
     slice_core_names,
     without_cores,
 )
+from raflora.common.lora.moments import merged_core, name_of_moments, with_moments
 from raflora.common.system.memory import keep_memory_flat
 from raflora.coordinator.aggregation.certificate import worst_of
 from raflora.coordinator.aggregation.clipping import (
@@ -73,6 +74,7 @@ class AggregationInput:
     num_examples: int
     steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
     core_steps: float = 1.0  # the core matrices are weighted by num_examples / core_steps; see Manifest.core_steps
+    has_moments: bool = False  # the file also holds the input moments of its core matrices
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,23 @@ class AggregationJob:
         """The spec of the global adapter, which excludes those core matrices."""
         return without_cores(self.spec)
 
+    @cached_property
+    def spec_with_moments(self) -> AdapterSpec:
+        """The spec of the inputs that hold moments."""
+        return with_moments(self.spec, self.global_rank)
+
+    def layout_of(self, entry: AggregationInput) -> Layout:
+        """Return the layout of an input's file."""
+        kind = entry.rank, entry.has_moments
+        if kind not in self._layouts:
+            spec = self.spec_with_moments if entry.has_moments else self.spec
+            self._layouts[kind] = _layout(spec, entry.rank, self.wire_dtype)
+        return self._layouts[kind]
+
+    @cached_property
+    def _layouts(self) -> dict[tuple[int, bool], Layout]:
+        return {}
+
 
 @dataclass(frozen=True)
 class EffectiveUpdate:
@@ -115,6 +134,7 @@ class EffectiveUpdate:
     steps: int = 1  # the optimizer steps that the client took; used by a ChangeRule
     scaling: float = 1.0  # the scaling that is folded in; used by a ChangeRule
     core_steps: float = 1.0  # as in AggregationInput
+    moments: Mapping[str, Array] = field(default_factory=dict)  # of its core matrices, by wire name; empty: none
 
 
 @dataclass(frozen=True)
@@ -141,7 +161,7 @@ class _Module:
 
     name: str
     previous: Factors
-    core: Array | None = None  # the clients' mean core matrix, if they trained one with their slices
+    core: Array | None = None  # the clients' merged core matrix, if they trained one with their slices
     momentum: Momentum | None = None
 
 
@@ -193,12 +213,15 @@ def aggregate_adapters(
         updates, clipping = _clipped(started, updates, rule)
         cores = slice_core_names(previous.modules, started.tensors)
         tensors = {
-            name: _average((update.adapter.tensors[name] for update in updates), _weights(updates, name in cores))
+            name: _average((update.adapter.tensors[name] for update in updates), _weights(updates, is_core=False))
             for name in started.tensors
+            if name not in cores
         }
         held = [
             (
-                _Module(name, factors, tensors.pop(name_of_core(name), None), momentum and momentum.of_module(name)),
+                _Module(
+                    name, factors, _held_core(updates, name) if cores else None, momentum and momentum.of_module(name)
+                ),
                 [update.adapter.modules[name] for update in updates],
             )
             for name, factors in previous.modules.items()
@@ -314,39 +337,51 @@ def _merge_stored(job: AggregationJob, kept: KeptFractions, name: str) -> Merged
         client_ids=tuple(entry.client_id for entry in job.inputs),
         num_examples=tuple(entry.num_examples for entry in job.inputs),
     )
-    core = name_of_core(name)
-    mean = _average_stored(job, kept, core) if core in job.cores else None
-    return _merge(job.options, _Module(name, previous, mean, job.momentum), StoredUpdates(parts), cohort)
+    core = _stored_core(job, kept, name) if name_of_core(name) in job.cores else None
+    return _merge(job.options, _Module(name, previous, core, job.momentum), StoredUpdates(parts), cohort)
 
 
 def _next_tensor(job: AggregationJob, kept: KeptFractions, name: str) -> Array:
-    mean = _average_stored(job, kept, name)
+    mean = _average(_clipped_values(job, kept, name), _weights(job.inputs, is_core=False))
     return mean if job.momentum is None else job.momentum.on_tensor(name, mean, _previous_tensor(job, name))
 
 
-def _average_stored(job: AggregationJob, kept: KeptFractions, name: str) -> Array:
+def _stored_core(job: AggregationJob, kept: KeptFractions, module: str) -> Array:
+    cores = _clipped_values(job, kept, name_of_core(module))
+    weights = _weights(job.inputs, is_core=True)
+    if not any(entry.has_moments for entry in job.inputs):
+        return _average(cores, weights)
+    name = name_of_moments(module)
+    moments = (read_tensor(e.path, job.layout_of(e), name) if e.has_moments else None for e in job.inputs)
+    return merged_core(zip(weights, cores, moments, strict=True))
+
+
+def _held_core(updates: Sequence[EffectiveUpdate], module: str) -> Array:
+    cores = (update.adapter.tensors[name_of_core(module)] for update in updates)
+    weights = _weights(updates, is_core=True)
+    if not any(update.moments for update in updates):
+        return _average(cores, weights)
+    moments = (update.moments.get(name_of_moments(module)) for update in updates)
+    return merged_core(zip(weights, cores, moments, strict=True))
+
+
+def _clipped_values(job: AggregationJob, kept: KeptFractions, name: str) -> Iterable[Array]:
     values = _values(job, name)
     if kept.beside:
         previous = _previous_tensor(job, name)
         shares = [kept.beside.get(entry.client_id) for entry in job.inputs]
         values = (v if s is None else scale_change(v, previous, s) for v, s in zip(values, shares, strict=True))
-    return _average(values, _weights(job.inputs, name in job.cores))
+    return values
 
 
 def _parts(job: AggregationJob, name: str) -> list[StoredPart]:
     """Return a lazy reader of one module for each client's file."""
-    layouts = _layouts(job)
-    return [StoredPart(e.client_id, e.path, layouts[e.rank], name, e.scaling) for e in job.inputs]
+    return [StoredPart(e.client_id, e.path, job.layout_of(e), name, e.scaling) for e in job.inputs]
 
 
 def _values(job: AggregationJob, name: str) -> Iterable[Array]:
     """Read one tensor lazily from each client's file."""
-    layouts = _layouts(job)
-    return (read_tensor(entry.path, layouts[entry.rank], name) for entry in job.inputs)
-
-
-def _layouts(job: AggregationJob) -> dict[int, Layout]:
-    return {rank: _layout(job.spec, rank, job.wire_dtype) for rank in {entry.rank for entry in job.inputs}}
+    return (read_tensor(entry.path, job.layout_of(entry), name) for entry in job.inputs)
 
 
 def _squares_stored(job: AggregationJob, name: str) -> Matrix:
@@ -409,7 +444,7 @@ def _size_of(updates: Sequence[Factors], index: int) -> float:
     return size if np.isfinite(size) else np.inf  # NaN never compares as larger, but it marks the faulty update
 
 
-def _weights(updates: Sequence[AggregationInput] | Sequence[EffectiveUpdate], is_core: bool) -> list[float]:
+def _weights(updates: Sequence[AggregationInput] | Sequence[EffectiveUpdate], *, is_core: bool) -> list[float]:
     return [each.num_examples / (each.core_steps if is_core else 1.0) for each in updates]
 
 

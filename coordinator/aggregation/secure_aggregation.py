@@ -27,6 +27,7 @@ from raflora.common.lora.codec import (
     tensor_in,
 )
 from raflora.common.lora.core_matrix import balanced, core_delta, name_of_core, slice_core_names, without_cores
+from raflora.common.lora.moments import LARGEST, core_from_means, name_of_moments, with_moments
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
@@ -159,6 +160,8 @@ def dequantized(
 ) -> MaskedSum:
     """Return the mean changes. `total` returns the sum of a segment, given its index, offset and number of words."""
     _check_opens(roster, arrived)
+    moments = {name_of_moments(module.name): module.name for module in spec.modules if roster.sums_moments}
+    spec = with_moments(spec, global_rank) if moments else spec
     changes = {tensor.name: np.zeros((1, prod(tensor.shape))) for tensor in spec.tensors}
     for module in spec.modules:
         changes[name_of_lora_A(module.name)] = np.zeros((global_rank, module.in_features))
@@ -178,7 +181,10 @@ def dequantized(
                 limit = roster.scaled_limit if piece.is_scaled else roster.limit
                 weight = sent
                 if piece.name in cores:
-                    limit = roster.core_limit * layer_factor(piece.name)
+                    limit = roster.summed_core_limit * layer_factor(piece.name)
+                    weight = of_cores
+                elif piece.name in moments:
+                    limit = LARGEST
                     weight = of_cores
                 numbers = from_words(words[at : at + piece.count], limit=limit, members=members) / weight
                 changes[piece.name][slice(*piece.rows), slice(*piece.columns)] = numbers.reshape(piece.shape)
@@ -186,6 +192,10 @@ def dequantized(
             for place, limit in enumerate(METERS if segment == 0 else ()):
                 meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0]
         offset += count
+    with blas().limit(limits=1):
+        for name, module_name in moments.items():
+            products = changes[name_of_core(module_name)].reshape(global_rank, -1)
+            changes[name_of_core(module_name)] = core_from_means(products, changes.pop(name))
     cut, train_loss, reporting_weight = map(float, meters)
     loss = train_loss / reporting_weight if reporting_weight > 0.0 else None
     cut /= sum(roster.clipping_weights[name] for name in arrived)

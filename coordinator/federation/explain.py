@@ -46,6 +46,8 @@ def explain_no_best(state: State) -> str:
 def explain_head(state: State) -> str:
     """Say whether the head was computed or is trained instead. Empty if no exchange of head statistics has ended."""
     head = state.head
+    if head is not None and state.known_rules.has_data_bases:
+        return ""
     if head is not None and head.is_trained:
         return f"trained with the adapter instead of computed, because {head.failure}"
     if head is None or not state.freezes_head:
@@ -63,6 +65,17 @@ def explain_head(state: State) -> str:
     skew = f"; sites hold few classes each, so they train at {head.skew_factor:.2g} times the learning rate"
     slowed = skew if head.skew_factor < 1 else ""
     return f"computed from the statistics of {sites} and frozen; {classes}{without}{slowed}{failed}"
+
+
+def explain_bases(state: State) -> str:
+    """Say where the initial adapter's directions come from. Empty unless an exchange of basis sketches has ended."""
+    head = state.head
+    if head is None or not state.known_rules.has_data_bases:
+        return ""
+    if head.is_trained:
+        return f"random instead of estimated from the data, because {head.failure}"
+    sites = "sketch of 1 site" if len(head.counted) == 1 else f"sketches of {len(head.counted)} sites"
+    return f"estimated from the {sites}" if head.counted else ""
 
 
 def has_paused_for_divergence(state: State) -> bool:
@@ -117,9 +130,12 @@ def _between_rounds(state: State, now: float) -> str:
 
 def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
     before = f"before round {state.round + 1}"
+    rules = state.known_rules
+    if state.phase is Phase.AGGREGATING and rules.has_data_bases:
+        return f"computing the bases {before}, from the sketches of {len(opened.contributions)} of the sites"
     if state.phase is Phase.AGGREGATING:
         return f"computing the head {before}, from the statistics of {len(opened.contributions)} of the sites"
-    doing = "collecting head statistics" if opened.step is MaskedStep.WORK else "summing head statistics securely"
+    doing = f"collecting {rules.exchanged}" if opened.step is MaskedStep.WORK else f"summing {rules.exchanged} securely"
     left = _format_duration(max(0.0, opened.deadline_at - now))
     done = f"{opened.tally.done} of {len(opened.assignments)} sites"
     return f"{doing} {before}: {done}, at most {left} more{_waiting_for(state, opened)}"

@@ -1,4 +1,4 @@
-"""Whose data a round's adapter holds, through updates or through head statistics, and how they were protected."""
+"""Whose data a round's adapter holds, through updates, head statistics or a sketch, and how they were protected."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -31,7 +31,9 @@ def audit_of(state: State, number: int) -> Audit | None:
 def privacy_record(state: State, number: int) -> PrivacyRecord:
     """Return the record of a round's adapter, with every site whose data it holds or that has withdrawn."""
     updates = updates_in(state, number)
-    in_head = state.statistics_in(number)
+    exchanged = state.statistics_in(number)
+    in_bases = exchanged if state.known_rules.has_data_bases else frozenset()
+    in_head = exchanged - in_bases
     claims = state.claims_in(number)
     audit = audit_of(state, number)
     sites = []
@@ -41,6 +43,14 @@ def privacy_record(state: State, number: int) -> PrivacyRecord:
         budget = asdict(claim) if (claim := claims.get(name)) else {}
         if name in claims or has_withdrawn:
             sites.append(
-                SiteRecord(name, updates.get(name, 0), name in in_head, has_withdrawn, name in tested, **budget)
+                SiteRecord(
+                    name,
+                    updates.get(name, 0),
+                    name in in_head,
+                    has_withdrawn,
+                    name in tested,
+                    is_in_bases=name in in_bases,
+                    **budget,
+                )
             )
     return PrivacyRecord(tuple(sites), audit.values if audit else ())

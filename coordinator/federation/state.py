@@ -120,7 +120,7 @@ class Rules:
     rejoin_seconds: float = 0.0  # how long a round waits after a stall for the previous round's clients
     masks_updates: bool = False  # secure aggregation: a round goes through the steps of `MaskedStep`
     trains_core: bool = False  # every client trains the same core matrices, at the global rank
-    exchanges_statistics: bool = False  # the head is computed from the clients' head statistics
+    exchanges_statistics: bool = False  # the head, or the bases, are computed from the clients' statistics
     min_organisations: int = 0  # in a secure sum of head statistics, and per rank with `caps_rare_ranks`
     has_momentum: bool = False  # server momentum: a round also reads the adapter before the latest one
     first_round_seconds: float = 0.0  # how long round 1 waits for invited sites
@@ -132,6 +132,12 @@ class Rules:
     sums_reports: bool = False  # an evaluation also goes through the steps of `MaskedStep`
     epsilon: float | None = None  # proposed by a private federation, in which every task is a noised sum
     head_queries: tuple[str, ...] = ()  # its head takes one exchange for each of these
+    has_data_bases: bool = False  # the one exchange is of basis sketches, and gives the initial adapter's directions
+
+    @property
+    def exchanged(self) -> str:
+        """What the clients upload in an exchange, for messages."""
+        return "basis sketches" if self.has_data_bases else "head statistics"
 
     @property
     def protection(self) -> Protection:

@@ -228,6 +228,7 @@ def _aggregate_unmasked(
                 num_examples=c.update.num_examples,
                 steps=manifest.steps(c.update.num_examples, command.training),
                 core_steps=manifest.core_steps(c.update.num_examples, command.training),
+                has_moments=manifest.has_moments(c.rank, c.update.size_bytes),
             )
             for c in command.inputs
         ),

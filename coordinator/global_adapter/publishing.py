@@ -24,6 +24,7 @@ from raflora.coordinator.federation.rounds import SecureSum
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.federation.step import Aggregate, SumReports, SumStatistics, pending
+from raflora.coordinator.global_adapter.data_bases import compute_bases
 from raflora.coordinator.global_adapter.head_exchange import compute_head
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.global_adapter.restored_head import restore_head
@@ -202,6 +203,8 @@ class Publisher:
         if command not in pending(engine.state):  # aborted while waiting for storage
             return
         compute = compute_head if command.inputs else restore_head
+        if context.known_manifest.adapter.has_data_bases:
+            compute = compute_bases
         try:
             head = await context.on_disk(compute, command, context.known_manifest, context.blobs)
         except (StorageFailed, TooBusy):

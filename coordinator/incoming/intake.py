@@ -34,7 +34,13 @@ from raflora.coordinator.federation.state import Client, check_lease_holds
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
-from raflora.coordinator.incoming.updates import ExpectedUpdates, MaskedUpdates, StatisticsUploads, UnmaskedUpdates
+from raflora.coordinator.incoming.updates import (
+    ExpectedUpdates,
+    MaskedUpdates,
+    SketchUploads,
+    StatisticsUploads,
+    UnmaskedUpdates,
+)
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
@@ -81,7 +87,11 @@ class Intake:
             InspectionLimits(limits.inspection_seconds, limits.inspection_memory_bytes)
         )
         is_masked = context.config.aggregation.masked
-        self._statistics = StatisticsUploads(context)
+        self._statistics: ExpectedUpdates = (
+            SketchUploads(context, self._inspectors)
+            if context.config.adapter.has_data_bases
+            else StatisticsUploads(context)
+        )
         self._updates: ExpectedUpdates = (
             MaskedUpdates(context) if is_masked else UnmaskedUpdates(context, self.ledger, self._inspectors)
         )
@@ -299,7 +309,7 @@ class Intake:
         reach("update.recorded")
         if outcome is Outcome.ACCEPTED:
             if kind_of_upload(request.number) is Kind.STATISTICS:
-                log.info("head statistics accepted", client=client_id, digest=digest[:12])
+                log.info(f"{self._engine.state.known_rules.exchanged} accepted", client=client_id, digest=digest[:12])
             else:
                 log.info("update accepted", client=client_id, round=request.number, digest=digest[:12])
             self.ledger.forget(client_id)

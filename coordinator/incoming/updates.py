@@ -8,6 +8,8 @@ from raflora.common.errors import WrongRank, WrongSize
 from raflora.common.lora.statistics_file import StatisticsLayout, check_statistics, decode_statistics, max_count_of
 from raflora.common.modes import TrainedParts
 from raflora.common.privacy.queries import Query, head_size
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.federation.requests import SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment
@@ -15,6 +17,7 @@ from raflora.coordinator.incoming.inspection import Inspection
 from raflora.coordinator.incoming.inspectors import Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger, partition_bounds
 from raflora.coordinator.initialization import CoordinatorContext
+from raflora.coordinator.secure_aggregation.roster import roster_of
 
 
 class ExpectedUpdates(Protocol):
@@ -34,20 +37,34 @@ class MaskedUpdates:
 
     def __init__(self, context: CoordinatorContext) -> None:
         self._context = context
+        self._reading = asyncio.Lock()  # all members of a sum upload at about the same time
+        self._known: tuple[object, bool] = (None, False)  # the latest roster's keys, and whether it sums moments
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """See ExpectedUpdates."""
-        rank = assignment.rank
-        expected = self._context.known_manifest.update_bytes(assignment.rank)
-        if size_bytes != expected:
-            raise WrongSize(
-                f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced, but a masked update "
-                f"of rank {rank} is exactly {expected}"
-            )
+        manifest = self._context.known_manifest
+        if not manifest.has_moments(assignment.rank, size_bytes):
+            _check_masked_size(assignment, size_bytes, manifest.update_bytes(assignment.rank))
 
-    async def inspect(self, _: Path, __: SubmitUpdate, assignment: Assignment) -> int:
-        """See ExpectedUpdates."""
-        return self._context.known_manifest.update_bytes(assignment.rank)
+    async def inspect(self, path: Path, _: SubmitUpdate, assignment: Assignment) -> int:
+        """See ExpectedUpdates. The roster decides whether all vectors of a sum hold input moments, or none."""
+        manifest = self._context.known_manifest
+        has_moments = manifest.adapter.merges_by_moments and await self._sums_moments()
+        expected = manifest.update_bytes(assignment.rank, has_moments=has_moments)
+        _check_masked_size(assignment, (await asyncio.to_thread(path.stat)).st_size, expected)
+        return expected
+
+    async def _sums_moments(self) -> bool:
+        context = self._context
+        opened = context.engine.state.open
+        if opened is None or opened.step is MaskedStep.WORK:  # the state machine refuses such a vector
+            return False
+        keys = tuple(part.keys for part in opened.assignments)
+        async with self._reading:
+            if self._known[0] != keys:
+                roster = await context.on_disk(roster_of, context.known_manifest, opened, context.blobs)
+                self._known = keys, roster.sums_moments
+            return self._known[1]
 
 
 class UnmaskedUpdates:
@@ -63,7 +80,7 @@ class UnmaskedUpdates:
         manifest = self._context.known_manifest
         rank = assignment.rank
         expected = manifest.update_bytes(rank)
-        if size_bytes == expected:
+        if size_bytes == expected or manifest.has_moments(rank, size_bytes):
             return
         announced = f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced"
         if manifest.trained_parts is TrainedParts.CORE:
@@ -86,9 +103,10 @@ class UnmaskedUpdates:
         """See ExpectedUpdates."""
         manifest = self._context.known_manifest
         keeps_lora_A = manifest.freezes_lora_A and assignment.slice_digest
+        has_moments = manifest.has_moments(assignment.rank, (await asyncio.to_thread(path.stat)).st_size)
         inspection = Inspection(
             path=path,
-            layout=manifest.update_layout(assignment.rank),
+            layout=manifest.update_layout(assignment.rank, has_moments=has_moments),
             whose=f"client {request.client_id!r}, round {request.number}",
             handed_out=await self._context.path_of(assignment.slice_digest) if keeps_lora_A else None,
             bounds=self._bounds(assignment.rank),
@@ -148,3 +166,40 @@ class StatisticsUploads:
         if query := self._context.engine.state.head_query:
             return WIDE_WORD_BYTES * head_size(Query(query), self._layout.layer)
         return WIDE_WORD_BYTES * self._layout.num_words if self._is_masked else self._layout.size_bytes
+
+
+class SketchUploads:
+    """ExpectedUpdates for an exchange of basis sketches, which have the form of LoRA factors."""
+
+    def __init__(self, context: CoordinatorContext, inspectors: Inspectors) -> None:
+        self._context = context
+        self._inspectors = inspectors
+
+    def check_size(self, assignment: Assignment, size_bytes: int) -> None:
+        """See ExpectedUpdates."""
+        manifest = self._context.known_manifest
+        layout = manifest.sketch_layout(assignment.rank)
+        expected = vector_bytes(layout.spec, layout.rank) if manifest.protection.is_masked else layout.size_bytes
+        if size_bytes != expected:
+            raise WrongSize(
+                f"client {assignment.client_id!r}: {size_bytes} bytes were announced, but the basis sketch of a site "
+                f"of rank {assignment.rank} is exactly {expected}"
+            )
+
+    async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
+        """See ExpectedUpdates."""
+        manifest = self._context.known_manifest
+        size_bytes = (await asyncio.to_thread(path.stat)).st_size
+        self.check_size(assignment, size_bytes)  # it may be a round's upload
+        if not manifest.protection.is_masked:
+            whose = f"client {request.client_id!r}, basis sketch"
+            await self._inspectors.inspect(Inspection(path, manifest.sketch_layout(assignment.rank), whose))
+        return size_bytes
+
+
+def _check_masked_size(assignment: Assignment, size_bytes: int, expected: int) -> None:
+    if size_bytes != expected:
+        raise WrongSize(
+            f"client {assignment.client_id!r}: an update of {size_bytes} bytes was announced, but a masked update "
+            f"of rank {assignment.rank} is exactly {expected}"
+        )

@@ -24,6 +24,7 @@ class RetainedContributions:
     rounds: tuple[int, ...]  # rounds whose adapter includes an update from the client
     evaluations: tuple[int, ...]  # rounds whose mean includes an evaluation from the client
     is_in_head: bool = False  # its statistics are in the closed-form head
+    is_in_bases: bool = False  # its sketch is in the directions of the initial adapter
 
 
 @dataclass(frozen=True)
@@ -76,8 +77,11 @@ def _remains(state: State, client_id: str) -> RetainedContributions:
     inside = [r.number for r in state.history if any(c.client_id == client_id for c in r.contributions)]
     measured = [r.number for r in state.history if any(name == client_id for name, _, _ in r.evaluations)]
     coming = [_number_of_open(state)] if _is_in_masked_sum(state) and client_id in _sent(state) else []
-    is_in_head = state.head is not None and client_id in state.head.counted
-    return RetainedContributions(client_id, (*inside, *coming), tuple(measured), is_in_head)
+    is_counted = state.head is not None and client_id in state.head.counted
+    is_in_bases = is_counted and state.known_rules.has_data_bases
+    return RetainedContributions(
+        client_id, (*inside, *coming), tuple(measured), is_counted and not is_in_bases, is_in_bases
+    )
 
 
 def _sent(state: State) -> frozenset[str]:

@@ -5,7 +5,7 @@ from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, signer_of
-from raflora.common.secure_aggregation.training_roster import training_roster
+from raflora.common.secure_aggregation.training_roster import sketch_roster, training_roster
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
@@ -26,6 +26,8 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
             plans.append(offer.plan)
     if opened.kind is Kind.EVALUATE:
         return report_roster(attempt, members, plans, manifest.aggregation.min_organisations)
+    if opened.kind is Kind.STATISTICS and manifest.adapter.has_data_bases:
+        return sketch_roster(attempt, members, manifest.adapter.global_rank, manifest.aggregation.min_organisations)
     if opened.kind is Kind.STATISTICS or manifest.protection is Protection.PRIVATE:
         return statistics_roster(attempt, members, manifest.aggregation.min_organisations)
     num_rounds = opened.num_rounds

@@ -8,8 +8,10 @@ import time
 
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.quantities import (
+    BASIS_SKETCH,
     CLASS_COUNTS,
     HEAD_STATISTICS,
+    INPUT_MOMENTS,
     QUANTITIES,
     Wording,
     asked_sums,
@@ -63,8 +65,10 @@ def handshake_response(
 
 
 def wanted_sums(config: CoordinatorConfig) -> list[str]:
-    """Return the names of the quantities without a format of their own that this federation adds up."""
-    return [one.name for one in quantities_of(config.model.task, config.aggregation.protection) if one.size]
+    """Return the names of the quantities that this federation adds up, except those with a field of their own."""
+    by_settings = {INPUT_MOMENTS: config.adapter.merges_by_moments, BASIS_SKETCH: config.adapter.has_data_bases}
+    possible = quantities_of(config.model.task, config.aggregation.protection)
+    return [one.name for one in possible if one.size or by_settings.get(one)]
 
 
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:
@@ -81,7 +85,7 @@ def sent_by_sites(config: CoordinatorConfig) -> list[str]:
     )
     sums = [QUANTITIES[name] for name in names]
     if protection is Protection.SECURE and not asked.sums_reports:
-        sums = [one for one in sums if one is HEAD_STATISTICS or not one.is_sensitive]
+        sums = [one for one in sums if one.is_uploaded or not one.is_sensitive]
     wording = Wording(config.model.task, "a site has", CLASS_COUNTS in sums, is_summed=asked.sums_reports)
     if protection is Protection.PRIVATE:
         noised = disclosure.describe_noised_sums(has_head=asked.wants_statistics)

@@ -73,6 +73,7 @@ _OMITTED_DEFAULTS = (
     ',"confirms":false',
     ',"claim":null',
     ',"claims":{}',
+    ',"has_data_bases":false',
     ',"quantity":""',
     f',"quantity":"{LEAKAGE}"',  # see `_with_quantity`
 )

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence, Set
 
 import structlog
 
-from raflora.coordinator.federation.explain import explain_head
+from raflora.coordinator.federation.explain import explain_bases, explain_head
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.scores import scores_of
@@ -100,13 +100,16 @@ def _log_head(before: State, state: State) -> None:
         return
     if head.statistics_digest != was.statistics_digest and not state.head_query:
         log.info("head computed", sites=len(head.counted), classes_without_records=head.missing_classes)
-    if head.is_trained and not was.is_trained:
+    if state.known_rules.has_data_bases:
+        if head.ended_at != was.ended_at and (words := explain_bases(state)):
+            (log.warning if head.is_trained else log.info)(f"the bases are {words}")
+    elif head.is_trained and not was.is_trained:
         log.warning("no closed-form head", why=f"the head is {explain_head(state)}")
     elif head.failure and head.ended_at != was.ended_at:
         log.warning("exchange of head statistics failed; training goes on", why=head.failure)
     if state.exchange is not None and head.exchanges != was.exchanges:
         asked = [assignment.client_id for assignment in state.exchange.assignments]
-        log.info("collecting head statistics", before_round=state.round + 1, clients=asked)
+        log.info(f"collecting {state.known_rules.exchanged}", before_round=state.round + 1, clients=asked)
 
 
 def _log_rounds(service: CoordinatorService, before: State, state: State) -> None:

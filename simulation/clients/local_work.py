@@ -49,6 +49,7 @@ class LocalTask:
     decays: bool = False  # the learning rate decays to zero within the task, as in local fine-tuning
     drift: Drift = field(default_factory=dict)  # for the core matrices, if the client trained in the round before
     checkpoint_steps: tuple[int, ...] = ()  # the steps after which a copy of the adapter is kept
+    sends_moments: bool = False  # the update also holds the input moments of its core matrices
 
 
 @dataclass(frozen=True)
@@ -59,6 +60,17 @@ class StatisticsTask:
     adapter: Adapter  # the client's rank slice, of which only the head is used
     layer: OutputLayer
     min_records: int = MIN_CLASS_RECORDS  # a class with fewer records is left out
+
+
+@dataclass(frozen=True)
+class SketchTask:
+    """One client's task in the exchange of basis sketches."""
+
+    client: SimulatedClient
+    adapter: Adapter  # the client's untrained rank slice
+    scaling: float
+    plan: TrainingPlan
+    rank: int  # of the sketch
 
 
 @dataclass(frozen=True)
@@ -148,6 +160,15 @@ class StatisticsWork(LocalWork, Protocol):
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """Return the client's head statistics."""
+        ...
+
+
+@runtime_checkable
+class SketchWork(LocalWork, Protocol):
+    """A LocalWork that computes basis sketches and input moments."""
+
+    def sketch(self, task: SketchTask) -> Adapter:
+        """Return the client's basis sketch. Raises WorkDiverged."""
         ...
 
 

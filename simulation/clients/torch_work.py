@@ -6,7 +6,7 @@ The model stays loaded across rounds and runs. This module does not sample clien
 import gc
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -25,17 +25,21 @@ from raflora.simulation.clients.local_work import (
     LocalEvaluation,
     LocalTask,
     LocalUpdate,
+    SketchTask,
     StatisticsTask,
     SumTask,
     WorkDiverged,
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.prepare import PreparedExperiment
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
+from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
+from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Diverged, Pruning, TrainerCache, WorkOutcome, evaluate, train
@@ -81,6 +85,8 @@ class TorchWork:
             has_extra_core=trains_core,
             drift=task.drift,
         )
+        if task.sends_moments:
+            collect_moments(self._model.remainder)
         checkpoints: dict[int, Adapter] = {}
 
         def keep(step: int, *_: object) -> None:
@@ -103,6 +109,8 @@ class TorchWork:
             self._has_trained = True
             _freeze_gc()  # the Trainer exists now and is long-lived too
         update = read_update(self._model, extra_core_rank=task.extra_core_rank)
+        moments = collected_moments(self._model.remainder, SINGLE_PROCESS.add_up)
+        update = replace(update, tensors={**update.tensors, **moments})
         return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()))
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
@@ -117,6 +125,22 @@ class TorchWork:
             min_records=task.min_records,
             report=_ignore_progress,
         )
+
+    def sketch(self, task: SketchTask) -> Adapter:
+        """See SketchWork."""
+        write_adapter(self._model, task.adapter, scaling=task.scaling)
+        try:
+            return collect_sketch(
+                self._model,
+                _Selection(self._examples.train, task.client.train.tolist()),
+                task.plan,
+                task.rank,
+                collator=self._examples.collator,
+                memory_batch=None,
+                report=_ignore_progress,
+            )
+        except Diverged as error:
+            raise WorkDiverged(str(error)) from error
 
     def clipped_sum(self, task: SumTask) -> Numbers:
         """See SumWork."""

@@ -19,6 +19,7 @@ from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, effective
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, OutputLayer
+from raflora.common.lora.moments import split_moments
 from raflora.common.lora.statistics_file import (
     StatisticsLayout,
     check_statistics,
@@ -56,6 +57,7 @@ from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, U
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
 from raflora.coordinator.federation.transitions.due import next_deadline
+from raflora.coordinator.global_adapter.data_bases import mean_sketch, unmasked_sketch, with_bases
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
 from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
@@ -68,6 +70,8 @@ from raflora.simulation.clients.local_work import (
     LocalUpdate,
     LocalWork,
     ParallelWork,
+    SketchTask,
+    SketchWork,
     StatisticsTask,
     StatisticsWork,
     SumTask,
@@ -78,7 +82,7 @@ from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
 from raflora.simulation.engine.drift import Drifts, drifts_content, next_drifts
 from raflora.simulation.engine.noised_sum import claim_of, noised_sum, share_of_whole
-from raflora.simulation.engine.secure_sum import Trained, secure_sum
+from raflora.simulation.engine.secure_sum import Trained, secure_sketch_sum, secure_sum
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.seeds import seeded_generator
@@ -108,10 +112,21 @@ class Setup:
 
     @property
     def sends_statistics(self) -> bool:
-        """Whether the clients offer head statistics. As in the service, custom scripts and DP-SGD sites do not."""
+        """Whether the clients offer head statistics or a sketch. As in the service, scripts and DP-SGD sites do not."""
+        if self.manifest.adapter.has_data_bases:
+            return self._describes_inputs
         can_collect = self.has_builtin_training and isinstance(self.work, StatisticsWork)
         uses_dp_sgd = self.is_private and self.manifest.protection is not Protection.PRIVATE
         return self.manifest.closed_form_layer is not None and can_collect and not uses_dp_sgd
+
+    @property
+    def sends_moments(self) -> bool:
+        """Whether the clients send input moments with their updates."""
+        return self.manifest.adapter.merges_by_moments and self._describes_inputs
+
+    @property
+    def _describes_inputs(self) -> bool:
+        return self.has_builtin_training and isinstance(self.work, SketchWork) and not self.is_private
 
 
 @dataclass(frozen=True)
@@ -238,6 +253,9 @@ class _FederationDriver:
         if self._setup.manifest.protection is Protection.PRIVATE:
             self._add_noised_sums(opened, callbacks)
             return
+        if opened.kind is Kind.STATISTICS and self._setup.manifest.adapter.has_data_bases:
+            self._exchange_sketches(opened, callbacks)
+            return
         if opened.kind is Kind.STATISTICS:
             self._exchange_statistics(opened, callbacks)
             return
@@ -328,6 +346,47 @@ class _FederationDriver:
             callbacks.trained(replace(opened, number=1), 0)
             yield content
 
+    # ------------------------------------------------------------ bases from the data
+
+    def _exchange_sketches(self, opened: OpenRound, callbacks: RoundCallbacks) -> None:
+        """Average all clients' basis sketches, and publish the initial adapter with their directions."""
+        manifest = self._setup.manifest
+        try:
+            sketches = list(self._sketches(opened, callbacks))
+        except DIVERGENCES as error:
+            self.ask(AbortRound(opened.number, _failure_reason(error)))
+            return
+        if manifest.protection.is_masked:
+            mean = unmasked_sketch(secure_sketch_sum(manifest, sketches))
+        else:
+            num_examples = [client.num_examples for client, _ in sketches]
+            mean = mean_sketch([sketch for _, sketch in sketches], num_examples, manifest.adapter.global_rank)
+        adapter = with_bases(self.checkpoint.adapter, mean)
+        self.checkpoint = replace(self.checkpoint, adapter=adapter)
+        self.ask(PublishHead(opened.attempt, digest_of(encode(adapter)), "", 0))
+
+    def _sketches(self, opened: OpenRound, callbacks: RoundCallbacks) -> Iterator[tuple[SimulatedClient, Adapter]]:
+        """Submit and yield each client's sketch, in the order of the client IDs. No client drops out."""
+        manifest = self._setup.manifest
+        work = self._setup.work
+        assert isinstance(work, SketchWork), "the clients offered sketches"  # noqa: S101
+        clients = {client.client_id: client for client in self._setup.population}
+        for_rank = cache(AdapterDistributor(manifest, self.checkpoint.adapter).for_rank)
+        work.put_base(self.checkpoint.base)
+        for assignment in sorted(opened.assignments, key=lambda each: each.client_id):
+            name = assignment.client_id
+            got = for_rank(assignment.rank)
+            token = self._claim(opened, assignment, got.digest)
+            layout = manifest.sketch_layout(assignment.rank)
+            plan = manifest.plan(1, name)
+            task = SketchTask(clients[name], got.adapter, manifest.scaling(assignment.rank), plan, layout.rank)
+            content = encode(work.sketch(task), layout.dtype)
+            update = Update(digest_of(content), len(content), task.client.num_examples)
+            self.ask(SubmitUpdate(name, token, opened.number, opened.attempt, got.digest, update))
+            self._upload_bytes += len(content)
+            callbacks.trained(replace(opened, number=1), 0)
+            yield task.client, decode(content, layout, name)
+
     # ------------------------------------------------------------ the clients' part
 
     def _train(self, opened: OpenRound, callbacks: RoundCallbacks) -> tuple[dict[str, EffectiveUpdate], dict[str, int]]:
@@ -357,7 +416,7 @@ class _FederationDriver:
             except DIVERGENCES as error:
                 self.ask(Fail(assignment.client_id, token, _failure_reason(error)))
                 continue
-            self._upload_bytes += upload_bytes(setup.manifest, rank)
+            self._upload_bytes += upload_bytes(setup.manifest, rank, has_moments=task.sends_moments)
             if rank < assignment.rank:
                 shrunk[assignment.client_id] = rank
         callbacks.trained(opened, len(opened.assignments))
@@ -391,6 +450,7 @@ class _FederationDriver:
                 extra_core_rank=manifest.extra_core_rank,
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, manifest.rounds.num_rounds),
                 drift=self.checkpoint.drifts.get(client_id, {}),
+                sends_moments=setup.sends_moments,
             )
             tasks[client_id] = task, got.digest
         return tasks
@@ -416,7 +476,7 @@ class _FederationDriver:
     ) -> EffectiveUpdate:
         manifest = self._setup.manifest
         (token, slice_digest) = lease
-        layout = manifest.update_layout(trained.adapter.rank)
+        layout = manifest.update_layout(trained.adapter.rank, has_moments=task.sends_moments)
         client_id = task.client.client_id
         content = encode(trained.adapter, manifest.adapter.wire_dtype)
         check_numbers(content, layout, client_id)
@@ -435,7 +495,8 @@ class _FederationDriver:
         scaling = task.scaling
         steps = manifest.steps(examples)
         core_steps = manifest.core_steps(examples)
-        return EffectiveUpdate(client_id, effective(received, scaling=scaling), examples, steps, scaling, core_steps)
+        adapter, moments = split_moments(effective(received, scaling=scaling))
+        return EffectiveUpdate(client_id, adapter, examples, steps, scaling, core_steps, moments)
 
     def _is_open(self, opened: OpenRound) -> bool:
         now_open = self.checkpoint.state.open

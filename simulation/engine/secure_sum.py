@@ -1,17 +1,20 @@
 """Secure aggregation for simulated clients: the workers' own words, added up without the masks, which would cancel."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import numpy as np
 
-from raflora.common.lora.adapter import Adapter
+from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.modes import TrainedParts
 from raflora.common.secure_aggregation.quantization import Words, usual_change
-from raflora.common.secure_aggregation.roster import Attempt, Member
-from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in, training_roster
+from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
+from raflora.common.secure_aggregation.training_roster import muon_reach, sketch_roster, steps_in, training_roster
+from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import LocalTask
+from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, QuantizedUpdate, has_trained_cores
 
 Trained = tuple[LocalTask, Adapter]  # with the update as the client stores it
@@ -25,22 +28,36 @@ def secure_sum(manifest: Manifest, attempt: Attempt, trained: Mapping[str, Train
     roster = training_roster(
         attempt, members, plan, fewest, has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
     )
+    kept = {client_id: _kept(manifest, task, update) for client_id, (task, update) in trained.items()}
+    return _summed(roster, kept, manifest.update_spec, manifest.adapter.global_rank)
+
+
+def secure_sketch_sum(manifest: Manifest, sketches: Sequence[tuple[SimulatedClient, Adapter]]) -> MaskedSum:
+    """Return what a coordinator would unmask of these basis sketches. Raises InvalidRequest for too few."""
+    rank = manifest.adapter.global_rank
+    members = [Member(c.client_id, c.client_id, c.rank, c.num_examples, 1.0, b"", b"") for c, _ in sketches]
+    roster = sketch_roster(Attempt("", 0, 1), members, rank, manifest.aggregation.min_organisations)
+    kept = {c.client_id: KeptTraining.of_sketch(sketch, manifest.sketch_layout(c.rank)) for c, sketch in sketches}
+    return _summed(roster, kept, AdapterSpec(manifest.spec.modules), rank)
+
+
+def _summed(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpec, global_rank: int) -> MaskedSum:
     totals: dict[int, Words] = {}
-    for client_id, (task, update) in trained.items():
+    for client_id, own in kept.items():
         segments: dict[int, list[Words]] = {}
-        for segment, _, words in QuantizedUpdate(_kept(manifest, task, update), roster, client_id).pieces():
-            segments.setdefault(segment, []).append(words)
+        with blas().limit(limits=1):
+            for segment, _, words in QuantizedUpdate(own, roster, client_id).pieces():
+                segments.setdefault(segment, []).append(words)
         for segment, pieces in segments.items():
             totals[segment] = np.concatenate(pieces) + totals.get(segment, np.uint16(0))
-    return dequantized(
-        roster, trained, lambda segment, *_: totals[segment], manifest.update_spec, manifest.adapter.global_rank
-    )
+    return dequantized(roster, kept, lambda segment, *_: totals[segment], spec, global_rank)
 
 
 def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
     name = task.client.client_id
     has_cores = has_trained_cores(update, manifest.update_layout(update.rank))
-    return Member(name, name, update.rank, task.client.num_examples, task.scaling, b"", b"", has_cores)
+    member = Member(name, name, update.rank, task.client.num_examples, task.scaling, b"", b"", has_cores)
+    return replace(member, knows_moments=manifest.adapter.merges_by_moments, has_moments=task.sends_moments)
 
 
 def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
@@ -53,6 +70,6 @@ def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
         train_loss=None,
         usual=usual_change(task.plan.learning_rate, steps),
         max_change=manifest.aggregation.max_change or 0.0,
-        update_layout=manifest.update_layout(update.rank),
+        update_layout=manifest.update_layout(update.rank, has_moments=task.sends_moments),
         muon_reach=muon_reach(task.plan, steps),
     )

@@ -26,9 +26,10 @@ def download_bytes(manifest: Manifest, rank: int) -> int:
     return traffic_bytes(manifest, rank) + manifest.remainder_bytes(rank)
 
 
-def upload_bytes(manifest: Manifest, rank: int) -> int:
+def upload_bytes(manifest: Manifest, rank: int, *, has_moments: bool = False) -> int:
     """Return the number of bytes that a client of this rank uploads, including any core matrices."""
-    return traffic_bytes(manifest, rank) + manifest.update_layout(rank).size_bytes - manifest.layout(rank).size_bytes
+    update_bytes = manifest.update_layout(rank, has_moments=has_moments).size_bytes
+    return traffic_bytes(manifest, rank) + update_bytes - manifest.layout(rank).size_bytes
 
 
 @dataclass(frozen=True)

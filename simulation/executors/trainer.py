@@ -20,7 +20,14 @@ from raflora.common.settings import disable_native_jit
 from raflora.common.version import software_version
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.config import BaseModelConfig
-from raflora.simulation.clients.local_work import BaseChange, EvaluationSet, LocalTask, StatisticsTask, SumTask
+from raflora.simulation.clients.local_work import (
+    BaseChange,
+    EvaluationSet,
+    LocalTask,
+    SketchTask,
+    StatisticsTask,
+    SumTask,
+)
 from raflora.simulation.data.contents import InputDigests
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.data.partition import Indices
@@ -115,6 +122,7 @@ TrainerRequest: TypeAlias = (
     | PutBase
     | LocalTask
     | StatisticsTask
+    | SketchTask
     | SumTask
     | Evaluate
     | ScoreExamples
@@ -182,6 +190,8 @@ class Trainer:
                 return self._work.train(order)
             case StatisticsTask():
                 return self._work.collect(order)
+            case SketchTask():
+                return self._work.sketch(order)
             case SumTask():
                 return self._work.clipped_sum(order)
             case Evaluate():

@@ -17,6 +17,7 @@ from raflora.simulation.clients.local_work import (
     LocalTask,
     LocalUpdate,
     Result,
+    SketchTask,
     StatisticsTask,
     SumTask,
 )
@@ -51,6 +52,11 @@ class PooledWork:
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """See StatisticsWork."""
         found: HeadStatistics = self._submit(task).result()
+        return found
+
+    def sketch(self, task: SketchTask) -> Adapter:
+        """See SketchWork."""
+        found: Adapter = self._submit(task).result()
         return found
 
     def clipped_sum(self, task: SumTask) -> Numbers:

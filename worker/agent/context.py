@@ -9,6 +9,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import slice_spec, update_spec
 from raflora.common.lora.head_statistics import OutputLayer
+from raflora.common.lora.moments import with_moments
 from raflora.common.lora.target_range import TargetRange
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import CountsStatus
@@ -50,6 +51,8 @@ class JoinTerms:
     scale: TargetRange | None = None  # of a regression's metrics in them
     has_noised_sums: bool = False  # the federation is private
     noised_counts: tuple[int, int] | None = None  # of the training and the test split; None: the counts get no noise
+    sends_moments: bool | None = None  # with each update; None: the federation asks for no input moments
+    sends_sketch: bool = False  # this site offered a basis sketch
 
     @property
     def num_public_examples(self) -> int:
@@ -72,7 +75,8 @@ class JoinTerms:
 
     def update_layout(self, rank: int) -> Layout:
         """Return the file layout of an update of this rank."""
-        return Layout(update_spec(self.spec, self.trained_parts, self.extra_core_rank or rank), rank, self.wire_dtype)
+        spec = update_spec(self.spec, self.trained_parts, self.extra_core_rank or rank)
+        return Layout(with_moments(spec, self.extra_core_rank) if self.sends_moments else spec, rank, self.wire_dtype)
 
 
 @dataclass(frozen=True)

@@ -45,7 +45,7 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
-from raflora.common.reports.quantities import HEAD_STATISTICS, QUANTITIES
+from raflora.common.reports.quantities import BASIS_SKETCH, HEAD_STATISTICS, INPUT_MOMENTS, QUANTITIES
 from raflora.common.reports.vectors import scale_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, MaskedStep
 from raflora.common.system.file_stamp import NO_FILE
@@ -268,7 +268,9 @@ class Agent:
         max_rank = min(config.rank_in(handshake.model.global_rank), spec.largest_rank)
         counts = await self._count(handshake, config, loaded)
         told = replace(loaded, num_examples=counts.train, num_test_examples=counts.test) if counts else loaded
-        profile = _profile_of(settled, told, max_rank, sends_statistics=layer is not None, of_sums=is_private)
+        sends_sketch = BASIS_SKETCH.name in offer.sent
+        sends_statistics = layer is not None or sends_sketch
+        profile = _profile_of(settled, told, max_rank, sends_statistics=sends_statistics, of_sums=is_private)
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
         if (sums := is_summing(config, handshake)) and (
@@ -278,7 +280,8 @@ class Agent:
         data = DataSummary(status=CountsStatus.DIFFERENTIAL_PRIVACY.value) if is_private and data is None else data
         used = await asyncio.to_thread(preprocessing_to_send, config, handshake, loaded.preprocessing)
         details = JoinDetails(handshake.protocol, profile, loaded.base_model_digest, spec, loaded.reading, data, used)
-        joined = await notices.send_join(self._context, details, _join_entry(details, offer.marks, counts))
+        marks = HEAD_STATISTICS.mark * (layer is not None) + offer.marks
+        joined = await notices.send_join(self._context, details, _join_entry(details, marks, counts))
         await self._refuse_unless(lambda: validation.check_join_result(joined))
         await self._refuse_unless(lambda: policy.check_manifest(config.policy, joined.manifest_digest))
         terms = JoinTerms(
@@ -303,6 +306,8 @@ class Agent:
             scale=scale_of(handshake.model.task, handshake.model.labels) if sums else None,
             has_noised_sums=is_private,
             noised_counts=(counts.train, counts.test) if counts else None,
+            sends_moments=INPUT_MOMENTS.name in offer.sent if INPUT_MOMENTS in offer.statuses else None,
+            sends_sketch=sends_sketch,
         )
         self._log_join(handshake, joined, terms, loaded)
         return terms
@@ -474,7 +479,6 @@ def _join_entry(details: JoinDetails, offers: str, counts: NoisedCounts | None) 
     spec = details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
-    more += HEAD_STATISTICS.mark if profile.sends_statistics else ""
     more += offers
     if details.preprocessing is not None:
         settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)

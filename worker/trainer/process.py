@@ -26,6 +26,7 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.lora import codec
+from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.privacy.queries import Query, SumRequest
@@ -62,6 +63,7 @@ from raflora.worker.trainer_protocol import (
     Preview,
     Previewed,
     Request,
+    Sketch,
     Stop,
     Train,
     Trained,
@@ -181,6 +183,8 @@ class _Trainer:
                 return self._leakage(request)
             case Collect():
                 return self._clipped_sum(request) if request.query else self._collect(request)
+            case Sketch():
+                return self._sketch(request)
             case DryRun():
                 return self._dry_run(request)
             case Preview():
@@ -301,6 +305,7 @@ class _Trainer:
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import read_adapter, read_update  # noqa: PLC0415
+        from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments  # noqa: PLC0415
 
         session = self._session_for(request)
         if session.config.evaluator:
@@ -314,6 +319,8 @@ class _Trainer:
 
         def from_the_slice(micro_batch: int) -> "WorkOutcome":
             self._load_slice(request)  # on every attempt: one that ran out of memory may have changed the adapter
+            if request.sends_moments:
+                collect_moments(session.model.remainder)
             return train(
                 session.model,
                 session.data.train,
@@ -338,7 +345,12 @@ class _Trainer:
                 write_durably(Path(f"{request.update_path}.{progress.step}"), made)
             raise
         adapter = read_update(session.model, extra_core_rank=request.extra_core_rank)
-        content = codec.encode(adapter, codec.WireDtype(request.wire_dtype))
+        group = self._group or SINGLE_PROCESS
+        if request.sends_moments:
+            group.agree()
+        moments = collected_moments(session.model.remainder, group.add_up)
+        update = replace(adapter, tensors={**adapter.tensors, **moments})
+        content = codec.encode(update, codec.WireDtype(request.wire_dtype))
         reach("result.writing")
         if self._is_first:
             given = read_slice(request, session.model.spec)
@@ -419,6 +431,38 @@ class _Trainer:
         )
         if group.is_first:
             write_durably(Path(request.statistics_path), encode_statistics(statistics, StatisticsLayout(layer)))
+        return Collected()
+
+    def _sketch(self, request: Sketch) -> Collected:
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.basis_sketch import collect_sketch  # noqa: PLC0415
+
+        session = self._load_slice(request.given)
+        if session.config.evaluator:
+            raise InvalidRequest("trainer: Sketch, but this worker is an evaluator and holds no training data")
+        session.records.note(Use.TRAINED, 0)
+        progress = Progress(self._say, "collecting statistics", self._stopping, session.model.device)
+
+        def at_once(micro_batch: int) -> Adapter:
+            return collect_sketch(
+                session.model,
+                session.data.train,
+                request.plan,
+                request.rank,
+                collator=session.preparation.collator,
+                memory_batch=micro_batch,
+                report=progress,
+                group=self._group or SINGLE_PROCESS,
+            )
+
+        sketch, _ = session.training.fit(
+            self._synchronized(at_once),
+            batch_size=max(1, request.plan.batch_size // self._size),
+            doing="computing a basis sketch",
+            device=str(session.model.device),
+        )
+        if self._is_first:
+            write_durably(Path(request.sketch_path), codec.encode(sketch, codec.WireDtype(request.given.wire_dtype)))
         return Collected()
 
     def _clipped_sum(self, request: Collect) -> Collected:

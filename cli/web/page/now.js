@@ -80,7 +80,7 @@ function openRound(glance) {
   return el(
     "section",
     { class: "card", id: "open" },
-    el("h2", {}, glance.exchanges_statistics ? "Head statistics" : `Round ${glance.round} progress`, el("span", { class: "faint" }, ` ${summary}`)),
+    el("h2", {}, glance.exchanges_statistics ? "Statistics from the sites" : `Round ${glance.round} progress`, el("span", { class: "faint" }, ` ${summary}`)),
     el("div", { class: "scroll" }, el("table", {},
       el("thead", {}, el("tr", {}, ["Site", "Rank", "Activity", "Steps", "Loss", "Last seen"].map((name, index) =>
         el("th", { scope: "col", class: index === 1 || index > 3 ? "number" : null }, name)))),
@@ -122,6 +122,7 @@ function about(glance) {
       ["Method", `${glance.method}, global rank ${glance.global_rank}`],
       glance.warm_start && ["Warm start", capital(glance.warm_start)],
       glance.head && ["Head", el("bdi", {}, capital(glance.head))],
+      glance.bases && ["Bases", el("bdi", {}, capital(glance.bases))],
       ["Adapter traffic", `${bytes(glance.bytes_received)} received, ${bytes(glance.bytes_sent)} sent`],
       ["Disk", `${bytes(glance.disk_bytes)} used, ${bytes(glance.disk_free_bytes)} free`],
       ["Coordinator", `${glance.version}, up ${seconds(glance.uptime_seconds)}`],

@@ -77,7 +77,9 @@ def roll_back(state: State, request: RollBack, now: float) -> Decision:
     if not may_return_to(state, request.number):
         raise InvalidRequest(f"the adapter of round {request.number} may hold data of a site that has been removed")
     if state.exchange is not None:
-        raise InvalidRequest("head statistics are being exchanged; roll back once the next round has opened")
+        raise InvalidRequest(
+            f"{state.known_rules.exchanged} are being exchanged; roll back once the next round has opened"
+        )
     change = rollback_to(state, request.number, _training_after(state, target, request.initial))
     event = RolledBack(replace(change, sentence=f"the operator {change.sentence}"), now, kept=request.kept)
     return Outcome.ACCEPTED, (paused_if_unmasking(state, event),)
@@ -89,7 +91,9 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
     head = state.head or Head()
     opened = state.open
     if state.exchange is not None:
-        raise InvalidRequest("head statistics are being exchanged; try again once the next round has opened")
+        raise InvalidRequest(
+            f"{state.known_rules.exchanged} are being exchanged; try again once the next round has opened"
+        )
 
     def is_clean(number: int) -> bool:
         return names.isdisjoint({*updates_in(state, number), *state.statistics_in(number)})
@@ -107,6 +111,8 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
             "a private federation cannot start again, because its sites have spent their privacy budgets; remove the "
             "site without --retrain, which leaves its noised sums in the adapter, or start a new federation"
         )
+    if state.known_rules.has_data_bases and not number:  # the start has random bases again
+        drops_head = bool(head.counted)
     target = state.record_of(number) or RoundRecord(0, 0, "", 0.0, 0.0, 0.0, ())
     change = rollback_to(state, number, _training_after(state, target, request.initial))
     change = replace(change, sentence=f"to go on without a removed site, the operator {change.sentence}")

@@ -4,6 +4,8 @@ An exchange is an open round of kind STATISTICS between two training rounds. Its
 counts the exchanges. Whatever happens in it, it ends at a deadline at the latest and never pauses the federation.
 After a rollback, an exchange without clients computes the head of the existing sum for the restored adapter.
 
+A federation with bases from the data has no such head. It exchanges basis sketches instead, once before round 1.
+
 A private head is different: it takes one exchange for each of its sums, all before round 1. It cannot be trained
 instead, so a failed exchange is repeated, and the federation pauses like after a round's failed attempts.
 """
@@ -38,6 +40,8 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
     was_dropped = head.exchanges and not head.asked  # by a retraining, which may have ended an attempt
     if not rules.exchanges_statistics or head.is_trained or (state.attempt and not was_dropped):
         return None
+    if rules.has_data_bases and head.counted:
+        return None
     has_had_enough = state.freezes_head and head.after_round == state.round and head.in_a_row >= MAX_IN_A_ROW
     if not state.head_query and (rules.head_queries or has_had_enough):
         return None
@@ -46,7 +50,7 @@ def exchange_before_round(state: State, now: float) -> RoundOpened | ExchangeFai
         return (
             None
             if state.freezes_head and not state.head_query
-            else exchange_failed(state, f"{shortfall} head statistics", now)
+            else exchange_failed(state, f"{shortfall} {rules.exchanged}", now)
         )
     cohort = tuple((client.client_id, client.rank) for client in asked)
     return RoundOpened(Kind.STATISTICS, EXCHANGE, head.exchanges + 1, now, now + rules.round_deadline_seconds, cohort)
@@ -127,7 +131,7 @@ def _shortfall_of_step(state: State, opened: OpenRound) -> str:
     if opened.tally.done and not state.known_rules.masks_updates:
         return ""
     done = (state.clients[a.client_id] for a in opened.assignments if a.is_done and not a.is_failed)
-    return _shortfall(state, done, "sent head statistics")
+    return _shortfall(state, done, f"sent {state.known_rules.exchanged}")
 
 
 def _waits_for_the_lost(state: State, opened: OpenRound) -> bool:

@@ -145,16 +145,18 @@ class RemoveSiteResponse(_message.Message):
     def __init__(self, site: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[RemovedClient, _Mapping]]] = ..., had_identity: bool = ..., dropped_round: _Optional[int] = ..., retraining: _Optional[str] = ...) -> None: ...
 
 class RemovedClient(_message.Message):
-    __slots__ = ("client_id", "rounds", "evaluations", "is_in_head")
+    __slots__ = ("client_id", "rounds", "evaluations", "is_in_head", "is_in_bases")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
     EVALUATIONS_FIELD_NUMBER: _ClassVar[int]
     IS_IN_HEAD_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_BASES_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     rounds: _containers.RepeatedScalarFieldContainer[int]
     evaluations: _containers.RepeatedScalarFieldContainer[int]
     is_in_head: bool
-    def __init__(self, client_id: _Optional[str] = ..., rounds: _Optional[_Iterable[int]] = ..., evaluations: _Optional[_Iterable[int]] = ..., is_in_head: bool = ...) -> None: ...
+    is_in_bases: bool
+    def __init__(self, client_id: _Optional[str] = ..., rounds: _Optional[_Iterable[int]] = ..., evaluations: _Optional[_Iterable[int]] = ..., is_in_head: bool = ..., is_in_bases: bool = ...) -> None: ...
 
 class AuditSitesRequest(_message.Message):
     __slots__ = ("again",)

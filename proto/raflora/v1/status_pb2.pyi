@@ -59,7 +59,7 @@ class WatchStatusResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[FederationStatus, _Mapping]] = ...) -> None: ...
 
 class FederationStatus(_message.Message):
-    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round")
+    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "bases", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round")
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -99,6 +99,7 @@ class FederationStatus(_message.Message):
     OUTDATED_CLIENTS_FIELD_NUMBER: _ClassVar[int]
     MAX_CHANGE_FIELD_NUMBER: _ClassVar[int]
     HEAD_FIELD_NUMBER: _ClassVar[int]
+    BASES_FIELD_NUMBER: _ClassVar[int]
     EXCHANGES_STATISTICS_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
     SENT_BY_SITES_FIELD_NUMBER: _ClassVar[int]
@@ -151,6 +152,7 @@ class FederationStatus(_message.Message):
     outdated_clients: _containers.RepeatedScalarFieldContainer[str]
     max_change: float
     head: str
+    bases: str
     exchanges_statistics: bool
     reports: _containers.RepeatedCompositeFieldContainer[MetricsReport]
     sent_by_sites: _containers.RepeatedScalarFieldContainer[str]
@@ -164,7 +166,7 @@ class FederationStatus(_message.Message):
     initial_round: RoundSummary
     discarded_kept_rounds: _containers.RepeatedScalarFieldContainer[int]
     restored_round: RoundSummary
-    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ...) -> None: ...
+    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., bases: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ...) -> None: ...
 
 class TrainingSettings(_message.Message):
     __slots__ = ("round", "learning_rate", "num_rounds", "final_learning_rate", "decay", "local_steps", "local_epochs", "batch_size")
@@ -802,7 +804,7 @@ class PrivacyRecord(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[SiteRecord, _Mapping]]] = ..., leakage: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class SiteRecord(_message.Message):
-    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise", "group_by")
+    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise", "group_by", "is_in_bases")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     UPDATES_FIELD_NUMBER: _ClassVar[int]
     IS_IN_HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -813,6 +815,7 @@ class SiteRecord(_message.Message):
     UNIT_FIELD_NUMBER: _ClassVar[int]
     SHARES_NOISE_FIELD_NUMBER: _ClassVar[int]
     GROUP_BY_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_BASES_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     updates: int
     is_in_head: bool
@@ -823,4 +826,5 @@ class SiteRecord(_message.Message):
     unit: str
     shares_noise: bool
     group_by: str
-    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ..., group_by: _Optional[str] = ...) -> None: ...
+    is_in_bases: bool
+    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ..., group_by: _Optional[str] = ..., is_in_bases: bool = ...) -> None: ...

@@ -164,7 +164,7 @@ def _status_in(handshake: HandshakeResult, config: WorkerConfig, quantity: Quant
             return CountsStatus.SENT
     if (status := _status(config, quantity, is_noised=is_private)) is not CountsStatus.SENT:
         return status
-    if quantity is HEAD_STATISTICS:
+    if quantity.is_uploaded:
         return status
     if config.policy.may_send_own_results is False and not is_summing(config, handshake):
         return CountsStatus.POLICY
@@ -176,7 +176,7 @@ def _status_in(handshake: HandshakeResult, config: WorkerConfig, quantity: Quant
 
 
 def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False) -> CountsStatus:
-    if config.evaluator and quantity is HEAD_STATISTICS:
+    if config.evaluator and quantity.is_uploaded:
         return CountsStatus.EVALUATOR
     if config.policy.privacy is not None and not is_noised:
         return CountsStatus.DIFFERENTIAL_PRIVACY

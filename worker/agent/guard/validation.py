@@ -97,7 +97,7 @@ def check_task(task: Task) -> None:
     if not (task.max_change == 0 or 1 <= task.max_change < math.inf):
         raise _invalid(f"round {task.round}: max_change", task.max_change, "1 or more, or 0 for none")
     if task.kind is TaskKind.TRAIN:
-        _check_plan(task.plan, f"round {task.round}:")
+        check_plan(task.plan, f"round {task.round}:")
     elif task.kind is TaskKind.EVALUATE:
         _check_evaluation(task.evaluation, f"round {task.round}:")
 
@@ -117,7 +117,8 @@ def _check_epsilon(handshake: HandshakeResult) -> None:
         raise _invalid("handshake: epsilon", handshake.epsilon, "up to 100, with cores and secure aggregation")
 
 
-def _check_plan(plan: TrainingPlan, whose: str) -> None:
+def check_plan(plan: TrainingPlan, whose: str) -> None:
+    """Raise InvalidRequest unless the plan's values can be passed to the trainer. `whose` starts the message."""
     if not 1 <= plan.batch_size <= MAX_BATCH_SIZE:
         raise _invalid(f"{whose} batch_size", plan.batch_size, f"1 to {MAX_BATCH_SIZE}")
     numbers = {

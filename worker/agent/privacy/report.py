@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raflora.common.reports.quantities import QUANTITIES
+from raflora.common.reports.quantities import INPUT_MOMENTS, QUANTITIES
 from raflora.worker import egress
 from raflora.worker.agent.privacy.accounting import MIN_NOISE, compute_epsilon
 from raflora.worker.agent.privacy.ledger import (
@@ -42,6 +42,13 @@ class EgressSummary:
     other_sums: tuple[str, ...] = ()  # names of the further sums over sites ever sent
     noised_sums: int = 0  # for a private head and of test counts; `evaluations` and `head_statistics` exclude them
     joins_without_noise: int = 0  # those that told the number of records exactly or rounded
+    basis_sketches: int = 0  # distinct messages
+    updates_with_moments: int = 0
+
+    @property
+    def has_exact_training_values(self) -> bool:
+        """Whether anything from the training records has left without noise, apart from counts."""
+        return bool(self.other_updates or self.head_statistics or self.basis_sketches)
 
 
 @dataclass(frozen=True)
@@ -142,6 +149,8 @@ def _summarize_egress(state_dir: Path) -> EgressSummary:
         unreadable_lines=unreadable,
         head_statistics=len(statistics),
         masked_head_statistics=sum(words == egress.MASKED for words in statistics.values()),
+        basis_sketches=len({entry["digest"] for entry in entries if entry["kind"] == egress.SKETCH}),
+        updates_with_moments=sum(INPUT_MOMENTS.name in entry.get("report", ()) for entry in updates),
         class_counts=sum("confusion" in entry.get("report", ()) for entry in entries),
         data_summaries=sum(bool(entry.get("report", {}).get("num_records")) for entry in entries),
         other_sums=tuple(
@@ -157,6 +166,10 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, unit: Privac
     if left.head_statistics:
         summed = ", only as part of a secure sum" if left.masked_head_statistics == left.head_statistics else ""
         found.append(f"head statistics: the number of records and the mean features of each class{summed}")
+    if left.basis_sketches:
+        found.append("a basis sketch: the main directions of the training records' inputs and gradients")
+    if left.updates_with_moments:
+        found.append(f"updates with the moments of the training records' inputs: {left.updates_with_moments}")
     if left.joins_without_noise or policy is None or policy.num_examples == "exact":
         found.append("the number of this site's records, which was sent without noise")
     if left.metrics:

@@ -15,12 +15,19 @@ import structlog
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.crypto import public_of
-from raflora.common.secure_aggregation.messages import CONFIRMS, NEEDS_CONFIRMATION, Offer, read_offer
+from raflora.common.secure_aggregation.messages import (
+    CONFIRMS,
+    HAS_MOMENTS,
+    KNOWS_MOMENTS,
+    NEEDS_CONFIRMATION,
+    Offer,
+    read_offer,
+)
 from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers, usual_change
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import has_confirmed, member_of, sign_arrivals, sign_offer, signer_of
-from raflora.common.secure_aggregation.training_roster import steps_in, training_roster
+from raflora.common.secure_aggregation.training_roster import sketch_roster, steps_in, training_roster
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.common.transport.channel import Pem
 from raflora.worker.agent.guard import policy
@@ -58,6 +65,7 @@ class Participant:
     task: Task
     asked: MaskedTask
     has_cores: bool = False  # the federation trains core matrices with the slices
+    sketches_rank: int = 0  # in an exchange of basis sketches, the global rank
     holdings: str = ""  # in an evaluation, the parts that this site offers after its plan
     clock: Callable[[], float] = time.time  # for the dates of the members' certificates
 
@@ -82,12 +90,24 @@ class Participant:
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
 
     def offer(
-        self, update: str, num_examples: int, *, trained_cores: bool = True, has_loss: bool = True, noise: float = 0.0
+        self,
+        update: str,
+        num_examples: int,
+        *,
+        trained_cores: bool = True,
+        has_loss: bool = True,
+        noise: float = 0.0,
+        has_moments: bool | None = None,
     ) -> bytes:
-        """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum."""
+        """Return the public keys offered for this update. Raises PolicyRefused if the site was already in this sum.
+
+        `has_moments` is None unless the federation merges cores by input moments.
+        """
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
         plan = self.plan + self.holdings
+        if has_moments is not None:
+            plan += KNOWS_MOMENTS + HAS_MOMENTS * has_moments
         scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:
@@ -195,6 +215,8 @@ class Participant:
         check_distinct_keys(self.policy, members)
         if self.task.kind is TaskKind.EVALUATE:
             return report_roster(self.attempt, members, plans, self.asked.min_organisations)
+        if self.sketches_rank:
+            return sketch_roster(self.attempt, members, self.sketches_rank, self.asked.min_organisations)
         if self.task.kind is TaskKind.STATISTICS or self.task.sum_request is not None:
             return statistics_roster(self.attempt, members, self.asked.min_organisations)
         fewest = self.asked.min_organisations

@@ -7,10 +7,20 @@ from math import prod, sqrt
 from pathlib import Path
 
 import numpy as np
+from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec
 from raflora.common.lora.codec import Layout, StoredAdapter, module_in, tensor_in
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
+from raflora.common.lora.moments import (
+    LARGEST,
+    MOMENTS,
+    name_of_moments,
+    triangle_of,
+    weighting_of,
+    with_moments,
+    without_moments,
+)
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.versions import Recipe
 from raflora.common.secure_aggregation.crypto import MaskStream
@@ -25,7 +35,7 @@ from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
 class KeptTraining:
     """The adapters, on disk or in memory, and the parameters of one round's training."""
 
-    slice: Path | Adapter  # as received
+    slice: Path | Adapter | None  # as received; None: the changes are the update itself
     update: Path | Adapter
     layout: Layout  # of the slice
     scaling: float
@@ -36,10 +46,20 @@ class KeptTraining:
     update_layout: Layout | None = None  # if the update also holds core matrices; None: `layout`
     muon_reach: float = 0.0  # see `core_reach`
 
+    @classmethod
+    def of_sketch(cls, sketch: Path | Adapter, layout: Layout) -> "KeptTraining":
+        """Return a basis sketch as the changes of a training that started from zero."""
+        return cls(None, sketch, layout, scaling=1.0, train_loss=None)
+
     @cached_property
     def spec(self) -> AdapterSpec:
-        """The spec of the update."""
-        return (self.update_layout or self.layout).spec
+        """The spec of the update, without any input moments."""
+        return without_moments((self.update_layout or self.layout).spec)
+
+    @cached_property
+    def core_rank(self) -> int:
+        """The rank of the core matrices that were trained with the slice, or 0."""
+        return next((tensor.shape[0] for tensor in self.spec.tensors if tensor.name in self.cores), 0)
 
     @cached_property
     def cores(self) -> frozenset[str]:
@@ -57,7 +77,7 @@ class _Changes:
 
     def __init__(self, trained: KeptTraining, segments: Sequence[tuple[int, int]]) -> None:
         self._trained = trained
-        self._began = _readable(trained.slice, trained.layout)
+        self._began = None if trained.slice is None else _readable(trained.slice, trained.layout)
         self._ended = _readable(trained.update, trained.update_layout or trained.layout)
         self._clip_factors = np.ones(trained.layout.rank)  # one per rank index
         self._tensor_clip_factor = self._core_clip_factor = 1.0
@@ -70,11 +90,19 @@ class _Changes:
         ended = tensor_in(self._ended, name).astype(np.float64)
         if name in self._trained.cores:
             return self._core_clip_factor * ended
-        return self._tensor_clip_factor * (ended - tensor_in(self._began, name))
+        return self._tensor_clip_factor * (ended if self._began is None else ended - tensor_in(self._began, name))
+
+    def weighting(self, module: str) -> Numbers:
+        """Return the matrix by which a module's core is weighted in a sum with input moments."""
+        trained = self._trained
+        has_moments = len((trained.update_layout or trained.layout).spec.tensors) > len(trained.spec.tensors)
+        return weighting_of(tensor_in(self._ended, name_of_moments(module)) if has_moments else None, trained.core_rank)
 
     def of_module(self, name: str) -> tuple[Numbers, Numbers]:
         """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
         ended = module_in(self._ended, name)
+        if self._began is None:
+            return ended.lora_A.astype(np.float64), ended.lora_B.astype(np.float64)
         began = module_in(self._began, name)
         lora_A = ended.lora_A.astype(np.float64) - began.lora_A
         lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
@@ -108,6 +136,7 @@ class QuantizedUpdate:
 
     def __init__(self, trained: KeptTraining, roster: Roster, client_id: str) -> None:
         self.segments = roster.segments[: roster.segments_of(roster.member(client_id))]
+        self.spec = with_moments(trained.spec, trained.core_rank) if roster.sums_moments else trained.spec
         self._trained = trained
         self._roster = roster
         self._client_id = client_id
@@ -121,14 +150,8 @@ class QuantizedUpdate:
         trained = self._trained
         roster = self._roster
         changes = self._changes
-        for name in (tensor.name for tensor in trained.spec.tensors):
-            if name in trained.cores:  # their range is far above their typical value
-                dither = f"{self._client_id}/{roster.attempt.round}/{name}"
-                limit = roster.core_limit * layer_factor(name)
-                weight = roster.core_weights[self._client_id]
-                yield 0, name, self._words(changes.of_tensor(name), weight, limit, dither)
-            else:
-                yield 0, name, self._words(changes.of_tensor(name), self._weights[0], roster.limit)
+        for name in (tensor.name for tensor in self.spec.tensors):
+            yield 0, name, self._tensor_words(name)
         for module in trained.spec.modules:
             lora_A, lora_B = changes.of_module(module.name)
             for place, (low, high) in enumerate(self.segments):
@@ -141,6 +164,22 @@ class QuantizedUpdate:
         for value, weight, limit in zip(meters, weights, METERS, strict=True):
             yield 0, "", self._words(np.array([value]), weight, limit)
 
+    def _tensor_words(self, name: str) -> Words:
+        roster = self._roster
+        changes = self._changes
+        is_moments = roster.sums_moments and name.endswith(MOMENTS)
+        if name not in self._trained.cores and not is_moments:
+            return self._words(changes.of_tensor(name), self._weights[0], roster.limit)
+        weight = roster.core_weights[self._client_id]
+        dither = f"{self._client_id}/{roster.attempt.round}/{name}"  # their range is far above their typical value
+        if is_moments:
+            triangle = triangle_of(changes.weighting(name.removesuffix(MOMENTS)))
+            return to_words(triangle, weight, limit=LARGEST, members=len(roster.members), dither=dither)
+        core = changes.of_tensor(name)
+        if roster.sums_moments:
+            core = core @ changes.weighting(name.removesuffix(CORE))
+        return self._words(core, weight, roster.summed_core_limit * layer_factor(name), dither)
+
     def _words(self, changes: Numbers, weight: float, limit: float, dither: str = "") -> Words:
         self._count += changes.size
         self._num_clipped += int(np.count_nonzero(np.abs(changes) > limit))
@@ -151,16 +190,17 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     """Write the masked vector and return whether the changes were clipped. The same arguments give the same bytes."""
     update = QuantizedUpdate(trained, roster, kept.client_id)
     masks = [masks_of(kept, roster, sharers, place) for place in range(len(update.segments))]
-    sizes = [segment_words(trained.spec, bounds) * WORD_BYTES for bounds in update.segments]
+    sizes = [segment_words(update.spec, bounds) * WORD_BYTES for bounds in update.segments]
     ends = [sum(sizes[:place]) for place in range(len(sizes))]  # each segment's next write offset
     # A frozen head's sum would otherwise be the head update of the one site whose older worker still trains it. Nobody
     # can remove this noise, because the channel key is the only secret that is never shared.
     head_noise = [MaskStream(b"frozen head" + kept.channel_key, 0)] if trained.freezes_head else []
     target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately
-    with target.open("wb") as file:
+    # A product can depend on the number of BLAS threads, and a restarted site must send the same bytes.
+    with target.open("wb") as file, threadpool_limits(limits=1):
         for place, tensor, words in update.pieces():
             added, subtracted = masks[place]
-            for pad in (*added, *(head_noise if tensor and not tensor.endswith(CORE) else ())):
+            for pad in (*added, *(head_noise if tensor and not tensor.endswith((CORE, MOMENTS)) else ())):
                 pad.add_to(words)
             for pad in subtracted:
                 pad.subtract_from(words)

@@ -41,6 +41,7 @@ from raflora.worker.trainer_protocol import (
     Previewed,
     ProgressMade,
     Request,
+    Sketch,
     Stop,
     Train,
     Trained,
@@ -121,8 +122,8 @@ class TrainerProcess:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 
-    async def collect(self, request: Collect, on_progress: OnProgress) -> Collected:
-        """Compute the head statistics."""
+    async def collect(self, request: Collect | Sketch, on_progress: OnProgress) -> Collected:
+        """Compute statistics of the records, which the trainer writes to a file."""
         return await self._work(request, Collected, on_progress)
 
     async def dry_run(self, request: DryRun, on_progress: OnProgress) -> DryRunDone:

@@ -26,6 +26,8 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
     terms = site.terms
     await _check_egress_limits(site)
     validation.check_task(task)
+    if site.is_sketch:  # the trainer takes its batch size from the plan
+        validation.check_plan(task.plan, "basis sketch:")
     _check_offered(site)
     policy.check_task(
         site.policy,
@@ -75,7 +77,7 @@ def _check_offered(site: TaskContext) -> None:
     """Raise PolicyRefused or TaskFailed if the task asks for values that the site did not offer when it joined."""
     task = site.task
     terms = site.terms
-    if task.kind is TaskKind.STATISTICS and terms.statistics_layer is None:
+    if task.kind is TaskKind.STATISTICS and terms.statistics_layer is None and not terms.sends_sketch:
         raise PolicyRefused("site policy: head statistics are requested, but this site does not send any")
     if task.kind is not TaskKind.EVALUATE:
         return

@@ -13,7 +13,7 @@ from raflora.common.lora.codec import Layout
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.lease import Lease
-from raflora.worker.agent.messages import Blob, Progress, Task
+from raflora.worker.agent.messages import Blob, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_progress
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
@@ -54,6 +54,11 @@ class TaskContext:
         if (counts := self.terms.noised_counts) is None:
             return reported_examples(self.policy, num_evaluated)
         return reported_examples(self.policy, min(counts[1], self.task.evaluation.max_examples or counts[1]))
+
+    @property
+    def is_sketch(self) -> bool:
+        """Whether the task is an exchange of basis sketches. A federation has these or head statistics, never both."""
+        return self.task.kind is TaskKind.STATISTICS and self.terms.sends_sketch
 
     @property
     def state_dir(self) -> Path:

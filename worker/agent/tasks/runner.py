@@ -18,6 +18,7 @@ from raflora.worker.agent.lease import Lease
 from raflora.worker.agent.messages import Evaluation, Outcome, Task, TaskKind
 from raflora.worker.agent.privacy import ledger
 from raflora.worker.agent.supervision.process import UploadTimedOut
+from raflora.worker.agent.tasks.basis_sketch import BasisSketch
 from raflora.worker.agent.tasks.checks import check_policy, check_transfers
 from raflora.worker.agent.tasks.clipped_sum import ClippedSum
 from raflora.worker.agent.tasks.context import TaskContext
@@ -83,7 +84,7 @@ class TaskRunner:
             case TaskKind.TRAIN:
                 return Training(self._site, self._pay_for_training)
             case TaskKind.STATISTICS:
-                return HeadStatistics(self._site)
+                return BasisSketch(self._site) if self._site.is_sketch else HeadStatistics(self._site)
             case TaskKind.EVALUATE:
                 return _REQUESTED_KINDS.get(task.evaluation.method, SliceEvaluation)(self._site)
 

@@ -129,6 +129,7 @@ class SecureSender:
             summand.num_examples,
             trained_cores=summand.trained_cores,
             has_loss=summand.has_loss,
+            has_moments=summand.has_moments,
         )
         return _answer_release(self.site, keys)
 
@@ -307,6 +308,7 @@ def _participant(site: TaskContext, kind: type[_Participant]) -> _Participant:
         task=site.task,
         asked=_masked_task(site),
         has_cores=has_cores,
+        sketches_rank=site.terms.global_rank if site.is_sketch else 0,
     )
 
 

@@ -10,6 +10,7 @@ import structlog
 
 from raflora.common.lora.codec import check_file
 from raflora.common.modes import TrainedParts
+from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in
 from raflora.common.system.failpoints import reach
@@ -62,7 +63,7 @@ class Training(UploadKind):
         may_say = self._has_extra_core or site.terms.sums_reports  # any other federation may have older workers
         has_loss = not may_say or "train_loss" in reported_metrics(site.policy, done.trained.metrics)
         num_examples = reported_examples(site.policy, done.trained.num_examples)
-        return Summand(done.update.digest, num_examples, trained_cores, has_loss)
+        return Summand(done.update.digest, num_examples, trained_cores, has_loss, site.terms.sends_moments)
 
     async def load_summand(self, identity: str) -> tuple[KeptTraining, Description]:
         """See UploadKind."""
@@ -94,6 +95,7 @@ class Training(UploadKind):
             metrics=metrics,
             words=words,
             training=done.training,
+            report={INPUT_MOMENTS.name: len(site.terms.spec.modules)} if site.terms.sends_moments else {},
         )
         shown = {"round": site.task.round, "rank": site.task.lora_rank, "seconds": round(done.trained.seconds, 1)}
         return Description(entry, "trained", shown, reported_speed(site.policy, done.trained.seconds))
@@ -103,7 +105,7 @@ class Training(UploadKind):
         site = self._site
         task = site.task
         given = await site.fetch_adapter()
-        work = work_digest(task, site.terms.data_stamp)
+        work = work_digest(task, site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments))
         if site.terms.data_stamp:
             cached = await asyncio.to_thread(load_result, site.state_dir, work, self._path)
             if cached is not None and (cached.trained.is_private or site.policy.privacy is None):
@@ -120,6 +122,7 @@ class Training(UploadKind):
             round=task.round,
             trains_core=given.trains_core,
             extra_core_rank=site.terms.extra_core_rank,
+            sends_moments=bool(site.terms.sends_moments),
         )
         done = await self._train(request)
         await asyncio.to_thread(save_result, site.state_dir, work, done)

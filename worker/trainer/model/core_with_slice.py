@@ -4,12 +4,14 @@ Only K is trained. U and V are the directions of the full global adapter as the 
 and of the frozen remainder, which is computed by the same products. They stay fixed while the slice is trained.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 import torch
+from threadpoolctl import threadpool_limits
 from torch import nn
 from torch.nn import functional
 from torch.utils.hooks import RemovableHandle
@@ -17,9 +19,11 @@ from torch.utils.hooks import RemovableHandle
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.drift import Drift
+from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
 from raflora.worker.trainer.model.fused_core import FusedCore
+from raflora.worker.trainer.model.input_moments import add_products
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 _CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`
@@ -62,6 +66,7 @@ class CoreBeside:
         self._into = to_tensor(units.lora_A)
         self._out = to_tensor(units.lora_B)
         self._frozen = to_tensor(np.diag(strengths))
+        self.products: torch.Tensor | None = None  # the sum for the input moments, if they are collected
         self._core = place_core(layer, units.rank, to[0])
         nn.init.zeros_(self._core)
         self._core.requires_grad_(True)
@@ -84,7 +89,7 @@ class CoreBeside:
         if type(layer).__name__ not in _CALL_VARIANTS or not isinstance(layer.lora_dropout[name], nn.Identity):
             yield
             return
-        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self._core)
+        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self._core, self.products)
         self._is_fused = True
         layer.cast_input_dtype_enabled = False  # or PEFT would copy the input to float32
         try:
@@ -102,7 +107,10 @@ class CoreBeside:
             device = inputs[0].device
             self._into, self._out, self._frozen = (each.to(device) for each in (self._into, self._out, self._frozen))
         between = self._frozen + self.effective_core.to(self._frozen.dtype)
-        hidden = functional.linear(functional.linear(inputs[0].to(self._into.dtype), self._into), between)
+        shared = functional.linear(inputs[0].to(self._into.dtype), self._into)
+        hidden = functional.linear(shared, between)
+        if self.products is not None and hidden.requires_grad:
+            hidden.register_hook(partial(add_products, self.products, shared.detach()))  # type: ignore[no-untyped-call]
         if output.dtype != hidden.dtype:
             return output + functional.linear(hidden, self._out).to(output.dtype)
         added = torch.addmm(output.flatten(0, -2), hidden.flatten(0, -2), self._out.T)
@@ -170,6 +178,25 @@ def freeze_cores(layers: Mapping[str, Any]) -> None:
 def trained_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
     """Return the trained core matrices by wire name. The result is empty if only slices are trained."""
     return {name_of_core(each.name): each.effective_core for each in added if isinstance(each, CoreBeside)}
+
+
+def collect_moments(added: Iterable[Removable]) -> None:
+    """Make the core matrices add up their inputs in every backward pass from now on."""
+    for each in added:
+        if isinstance(each, CoreBeside):
+            each.products = torch.zeros_like(each.effective_core.detach(), dtype=torch.float32)
+
+
+def collected_moments(added: Iterable[Removable], add_up: Callable[[torch.Tensor], None]) -> dict[str, Array]:
+    """Return the input moments by wire name, if any. `add_up` sums a tensor over the site's processes, in place."""
+    found = {}
+    with threadpool_limits(limits=1, user_api="blas"):  # the result can depend on the number of threads
+        for each in added:
+            if isinstance(each, CoreBeside) and each.products is not None:
+                products = each.products.cpu().double()
+                add_up(products)
+                found[name_of_moments(each.name)] = factor_of(products.numpy())
+    return found
 
 
 def _leave_out(_: nn.Module, state: dict[str, Any], prefix: str, __: Any) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from raflora.common.recipe.versions import Recipe
+from raflora.worker.trainer.model.input_moments import add_products
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,7 @@ class FusedCore:
     out: torch.Tensor  # U, [out_features, global_rank]
     frozen: torch.Tensor  # the remainder's strengths, as a diagonal matrix
     core: torch.Tensor  # the parameter K / core_step
+    products: torch.Tensor | None = None  # the sum for the input moments, if they are collected
 
     def forward(self, layer: Any, active_adapter: str, x: torch.Tensor, result: torch.Tensor, **_: Any) -> Any:
         """Return result + s B A x + U (frozen + K) V x."""
@@ -56,6 +58,8 @@ class _Addition(torch.autograd.Function):
         (_, needs_inputs, needs_lora_A, *_) = ctx.needs_input_grad
         of_own = _product(back, lora_B, ctx.scaling)
         of_mixed = back @ ctx.bases.out
+        if ctx.bases.products is not None:
+            add_products(ctx.bases.products, shared, of_mixed)
         below = None
         if needs_inputs:
             below = (of_own @ lora_A).addmm_(of_mixed @ between, ctx.bases.into)

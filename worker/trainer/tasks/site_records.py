@@ -19,7 +19,7 @@ from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSp
 from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
 from raflora.worker.trainer_protocol import ModelOrder
 
-_RESULTS = ("update", egress.STATISTICS)  # the kinds of egress entries that come from training records
+_RESULTS = ("update", egress.STATISTICS, egress.SKETCH)  # the kinds of egress entries that come from training records
 _LEAST_FOUND = 1 / 3  # of the digests, of which those of persons may be half
 
 log = structlog.get_logger()

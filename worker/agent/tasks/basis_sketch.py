@@ -1,0 +1,74 @@
+"""The task kind that computes a basis sketch (common/lora/basis_sketch.py)."""
+
+import asyncio
+from pathlib import Path
+
+import structlog
+
+from raflora.common.lora.basis_sketch import sketch_layout
+from raflora.common.lora.codec import check_file
+from raflora.common.reports.quantities import BASIS_SKETCH
+from raflora.common.secure_aggregation.wide_sum import statistics_attempt
+from raflora.worker import egress
+from raflora.worker.agent.secure_aggregation.vector import KeptTraining
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.tasks.context import TaskContext
+from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
+from raflora.worker.trainer_protocol import Sketch
+
+log = structlog.get_logger()
+
+
+class BasisSketch(UploadKind):
+    """An exchange of basis sketches."""
+
+    def __init__(self, site: TaskContext) -> None:
+        terms = site.terms
+        self._site = site
+        self._path = site.state_dir / "sketch.safetensors"
+        self._layout = sketch_layout(terms.spec, site.task.lora_rank, terms.global_rank, terms.wire_dtype)
+
+    @property
+    def upload_bytes(self) -> int:
+        """See UploadKind."""
+        return self._layout.size_bytes
+
+    async def compute(self) -> tuple[Path, Description]:
+        """See UploadKind."""
+        await self._collect()
+        return self._path, self._describe("")
+
+    async def compute_summand(self) -> Summand:
+        """See UploadKind. All sketches of a federation have one identity, so they never go into a second sum."""
+        await self._collect()
+        task = self._site.task
+        identity = statistics_attempt(task.manifest_digest, task.attempt).manifest_digest
+        return Summand(identity, self._site.num_reported_examples)
+
+    async def load_summand(self, identity: str) -> tuple[KeptTraining, Description]:  # noqa: ARG002
+        """See UploadKind."""
+        try:
+            await asyncio.to_thread(check_file, self._path, self._layout, "own basis sketch")
+        except FileNotFoundError:
+            raise TaskFailed("update_lost", "the basis sketch for secure aggregation is no longer on disk") from None
+        return KeptTraining.of_sketch(self._path, self._layout), self._describe(egress.MASKED)
+
+    async def _collect(self) -> None:
+        site = self._site
+        request = Sketch(await site.fetch_slice(), str(self._path), self._layout.rank, site.task.plan)
+        async with site.trainer("collect", "collecting statistics") as trainer:
+            log.info("computing a basis sketch", directions=self._layout.rank)
+            await trainer.collect(request, site.on_progress)
+        site.worker.meter.done(site.task)
+
+    def _describe(self, words: str) -> Description:
+        entry = egress.EgressEntry(
+            kind=egress.SKETCH,
+            attempt=self._site.task.attempt,
+            num_tensors=len(self._layout.shapes),
+            dtype=self._layout.dtype.value,
+            lora_rank=self._layout.rank,
+            num_examples=self._site.num_reported_examples,
+            words=words,
+        )
+        return Description(entry, f"{BASIS_SKETCH.title} sent", {"masked": self._site.task.masked is not None})
