@@ -161,6 +161,23 @@ def convert_medquad(clone: Path) -> Files:
     return _split_files(splits)
 
 
+def convert_e2e(clone: Path) -> Files:
+    """Pair each list of facts with a description, with its kind of food as the site. Every reference is a record."""
+    splits = {}
+    for split, name in (("train", "trainset.csv"), ("test", "testset_w_refs.csv")):
+        with _reading(clone / name), (clone / name).open(encoding="utf-8", newline="") as file:
+            splits[split] = [
+                {"facts": row["mr"], "text": " ".join(row["ref"].split()), "site": _food_in(row["mr"])}
+                for row in csv.DictReader(file)
+            ]
+    return _split_files(splits)
+
+
+def _food_in(facts: str) -> str:
+    found = re.search(r"\bfood\[(.*?)\]", facts)
+    return found[1] if found else "unknown"
+
+
 def convert_pacs(clone: Path) -> Files:
     """Pack a sample of each class and domain into a zip file, and list the images with their domain as the site."""
     splits: dict[str, list[Record]] = {"train": [], "test": []}
@@ -198,6 +215,13 @@ DATASETS = {
         "CC-BY-4.0",
         "https://github.com/abachaa/MedQuAD",
         convert_medquad,
+    ),
+    "e2e": Dataset(
+        "E2E NLG: facts about restaurants and their descriptions",
+        "Novikova, Dušek and Rieser 2017",
+        "CC-BY-SA-4.0",
+        "https://github.com/tuetschek/e2e-dataset",
+        convert_e2e,
     ),
     "pacs": Dataset(
         "PACS: seven classes as photos, paintings, cartoons and sketches",

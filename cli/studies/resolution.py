@@ -19,7 +19,12 @@ from raflora.simulation.schedule import first_plans
 BUILT_IN = Path(__file__).resolve().parents[2] / "simulation" / "experiments"
 RESULTS = Path("runs")
 POOLED_BENCHMARK = "pooled"
-BENCHMARKS = ("real", "epsilon", POOLED_BENCHMARK)  # each stands for the built-in experiments that begin with it
+BENCHMARKS = (
+    "real",
+    "language",
+    "epsilon",
+    POOLED_BENCHMARK,
+)  # each stands for the built-in experiments that begin with it
 
 # Seconds per optimizer step on one CPU core. They were measured once on a busy machine and are only rough estimates.
 _SECONDS_PER_STEP = {"features": 0.003, "layers": 0.2, "images": 0.015, "model": 1.5, "language": 1.4}
