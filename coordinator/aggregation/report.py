@@ -48,14 +48,16 @@ class RoundReport:
     certificate: RoundCertificate = NO_ROUND_CERTIFICATE
     clipping: Clipping = NO_CLIPPING  # also missing from older journals
     lacks_cores: bool = False  # as in MaskedSum
+    lacks_moments: bool = False  # the federation merges cores by input moments, but this round took their mean
 
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""
         content = asdict(self)
         if not self.clipping.clipped_share:  # earlier releases reject the field
             del content["clipping"]["clipped_share"]
-        if not self.lacks_cores:
-            del content["lacks_cores"]
+        for name in ("lacks_cores", "lacks_moments"):
+            if not content[name]:
+                del content[name]
         return content
 
     @classmethod

@@ -145,7 +145,8 @@ def merge(
     aggregated = finish_round(aggregated, command, manifest, levels, previous_tensor)
     digest = blobs.put_pieces(encoded_pieces(aggregated.adapter))
     reach("adapter.stored")
-    report = aggregated.report
+    has_moments = any(manifest.has_moments(each.rank, each.update.size_bytes) for each in command.inputs)
+    report = replace(aggregated.report, lacks_moments=manifest.adapter.merges_by_moments and not has_moments)
     seconds = time.perf_counter() - started
     log.info(
         "aggregated",

@@ -91,7 +91,13 @@ def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) ->
     """Return the problems that the finished rounds, given oldest first, indicate for the coming ones."""
     if not history:
         return ()
-    return (*_divergence(history, options), *_lone_owner(history, options), *_clipped(history), *_no_cores(history[-1]))
+    return (
+        *_divergence(history, options),
+        *_lone_owner(history, options),
+        *_clipped(history),
+        *_no_cores(history[-1]),
+        *_no_moments(history[-1]),
+    )
 
 
 def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:
@@ -229,6 +235,16 @@ def _clipped(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
     if len(newest) > _SHOWN:
         about = "updates of many sites were clipped"
         yield HealthWarning(about, f"{about} in the last {SPAN} rounds: {len(newest)} in all (`raflora rounds`)")
+
+
+def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
+    if _report(record).lacks_moments:
+        yield HealthWarning(
+            "no input moments",
+            f"round {record.number} took the plain mean of the core matrices, which learns more slowly: too few sites "
+            "sent input moments, or a secure sum had a worker of an earlier release. A site sends none with a privacy "
+            "budget, a custom script or policy.may_send_input_moments = false",
+        )
 
 
 def _no_cores(record: RoundRecord) -> Iterator[HealthWarning]:

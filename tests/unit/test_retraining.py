@@ -70,3 +70,25 @@ def test_the_rounds_with_the_site_are_barred_even_if_a_rollback_has_already_disc
     state = after(joins("dora"), *one_round(ADA, BOB), *one_round(ADA, BOB, "dora"), RollBack(TRAINING, 2), start=state)
     with pytest.raises(InvalidRequest, match="may hold data"):
         after(*without("dora"), RollBack(TRAINING, 3), start=state)
+
+
+def sketches(*names):
+    return *(act for name in names for act in trains(name)), lambda state: PublishHead(
+        opened(state).attempt, "bases", "", 0
+    )
+
+
+@pytest.mark.parametrize("offer_of_cem", [offers, joins])
+def test_bases_from_the_data_are_estimated_once_and_again_without_a_removed_site(offer_of_cem):
+    state = founded(num_rounds=4, min_clients=3, exchanges_statistics=True, has_data_bases=True)
+    state = after(offers(ADA), offers(BOB), offer_of_cem(CEM), start=state)
+    state = after(*sketches(*(each.client_id for each in opened(state).assignments)), start=state)
+    assert (opened(state).kind, state.start_digest, state.freezes_head) == (Kind.TRAIN, "bases", False)
+    state = after(offers("dan"), *one_round(), start=state_of(snapshot_of(state)))
+    assert opened(state).kind is Kind.TRAIN, "a site that joins later is not asked"
+    held = [(site.is_in_head, site.is_in_bases) for site in privacy_record(state, 1).sites]
+    assert held == [(False, True), (False, True), (False, offer_of_cem is offers)]
+
+    state = after(*without(CEM), start=state)
+    assert (state.start_digest, state.statistics_in(0)) == ("start", set())
+    assert [each.client_id for each in state.exchange.assignments] == [ADA, BOB, "dan"]

@@ -1,0 +1,99 @@
+"""A language model with the settings of `raflora init`, at sites that send input moments and sketches or do not."""
+
+import asyncio
+import json
+import socket
+from pathlib import Path
+
+import pytest
+from coordinators import serving
+from releases import RELEASES, release_of
+from task_cases import CASES
+
+from raflora.cli.joining.join import JoinOptions, ensure_settings
+from raflora.cli.main import main
+from raflora.cli.support.roles import settings_of
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.worker import egress
+from raflora.worker.agent.run import work
+from raflora.worker.config import WorkerConfig
+
+pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
+
+CASE = CASES["causal-lm"]
+DECLINES = ("policy.may_send_input_moments=false",)
+MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])
+
+
+async def run(capsys, *arguments):
+    capsys.readouterr()
+    code = await asyncio.to_thread(main, list(arguments))
+    said = capsys.readouterr()
+    assert code == 0, said
+    return " ".join(said.out.split())
+
+
+async def federate(capsys, flags, sites, start=None):
+    """Run two rounds in the current folder. Return the consent texts by site, the status and the rounds."""
+    model = str(CASE.save(Path.cwd() / "model"))
+    with socket.create_server(("", 0)) as probe:
+        address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
+    await run(capsys, "init", "fed", "--model", model, "--task", "causal-lm", *address, *flags)
+    everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
+    config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=("rounds.num_rounds=2", *everybody))
+    consents = {}
+    workers = []
+    async with serving(config):
+        for place, (name, settings) in enumerate(sites.items()):
+            token = await run(capsys, "site", "add", name, "--folder", "fed")
+            data = CASE.write(Path.cwd() / f"data/{name}.jsonl", range(16 * place, 16 * place + 16))
+            joining = JoinOptions(token, data, model, rank=1, yes=True)
+            file = await ensure_settings(joining, (*settings, 'home="off"', f"data.test={json.dumps(str(data))}"))
+            consents[name] = " ".join(capsys.readouterr().out.split())
+            workers.append(start(file) if start and not place else work(settings_of(WorkerConfig, file)))
+        await asyncio.gather(*workers)
+        operator = ("--identity", "fed/operator")
+        await run(capsys, "export", "adapter", "--model", model, *operator)
+        rounds = json.loads(await run(capsys, "rounds", *operator, "--format", "json"))
+        return consents, await run(capsys, "status", *operator), rounds["rounds"]
+
+
+def sent_by(name):
+    """Return the numbers of a site's sketches and of its updates with moments."""
+    entries = egress.read_entries(Path(name))[0]
+    return sum(e["kind"] == "sketch" for e in entries), sum("input_moments" in e.get("report", ()) for e in entries)
+
+
+@MODES
+async def test_a_site_that_declines_still_contributes(flags, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    consents, status, rounds = await federate(capsys, flags, {"a": DECLINES, "b": (), "c": (), "d": ()})
+    for words in ("in each round, input moments", "once, a basis sketch"):
+        assert (words in consents["a"], words in consents["b"]) == (False, True)
+    assert "no input moments: withheld by the site's policy" in consents["a"]
+    assert (sent_by("a"), sent_by("b")) == ((0, 0), (1, 2))
+    assert "Bases: estimated from the sketches of 3 sites" in status
+    assert "plain mean" not in status
+    assert [len(each["contributions"]) for each in rounds] == [4, 4]
+    assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
+    card = (tmp_path / "adapter/README.md").read_text()
+    assert ("a basis sketch" in card, "head statistics" in card) == (True, False)
+    assert "input moments, a basis sketch" in await run(capsys, "privacy", "--config", "b.toml")
+
+
+@pytest.mark.nightly
+@MODES
+async def test_a_worker_of_the_last_release_still_contributes(flags, tmp_path, monkeypatch, capsys):
+    release = release_of(RELEASES[-1], tmp_path / "release", "0.5.0")
+    monkeypatch.chdir(tmp_path)
+
+    async def older(file):
+        """Run it with the settings that it knows."""
+        newer = ("may_send_input_moments", "may_send_basis_sketch")
+        file.write_text("".join(line for line in file.read_text().splitlines(True) if not line.startswith(newer)))
+        await asyncio.to_thread(release.run, "worker", "--config", str(file))
+
+    _, status, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), older)
+    assert [len(each["contributions"]) for each in rounds] == [4, 4]
+    assert "Bases: estimated from the sketches of 3 sites" in status
+    assert ("round 2 took the plain mean of the core matrices" in status) == bool(flags)
