@@ -48,6 +48,7 @@ from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, put_lora, read_update, spec_of, write_adapter
+from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.model.task_files import read_drift, read_remainder, read_slice
 from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.registry import task_named
@@ -56,6 +57,7 @@ from raflora.worker.trainer_protocol import Privacy, RemainderFile, Train
 
 RANK = 4
 TASK = "causal-lm"
+_MEAN = ("adapter.core_merge=mean", "adapter.bases=random")
 
 
 @dataclass(frozen=True)
@@ -69,8 +71,9 @@ class Variant:
 
 
 VARIANTS = {
-    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", "training.core_optimizer=adamw")),
+    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", "training.core_optimizer=adamw", *_MEAN)),
     "default": Variant(),
+    "drift correction": Variant(("training.drift_correction=true", *_MEAN)),
     "fine remainder": Variant(("adapter.remainder=fine", "adapter.global_rank=128"), trains=False),
     "coarse remainder": Variant(("adapter.remainder=coarse", "adapter.global_rank=128"), trains=False),
     "DP-SGD": Variant(uses_dp_sgd=True),
@@ -108,13 +111,17 @@ def measure(folder: Path, shape: str, variant: Variant, given: argparse.Namespac
     overrides = (*variant.overrides, f"training.batch_size={given.batch}")
     config = settings_of(CoordinatorConfig, folder / "federation.toml", overrides=overrides)
     manifest = Manifest.of(config, model.spec, "")
-    request = _download(folder, manifest)
+    sends_moments = manifest.adapter.merges_by_moments and not variant.uses_dp_sgd
+    request = replace(_download(folder, manifest), sends_moments=sends_moments)
     found = {}
     found["download"] = sum(path.stat().st_size for path in folder.glob("*.download"))
     if variant.trains and manifest.corrects_drift and not variant.uses_dp_sgd:
         request, drift = _correct_drift(folder, manifest, request)
         found |= drift
     found |= _train(model, request, variant, given) if variant.trains else {}
+    if variant.trains and manifest.adapter.has_data_bases and not variant.uses_dp_sgd:
+        found["sketch, once"] = manifest.sketch_layout(RANK).size_bytes
+        found["upload, mean over a run"] = found["upload"] + found["sketch, once"] // manifest.rounds.num_rounds
     planned = _planned(folder, variant, overrides, given)
     return {
         key: value
@@ -206,6 +213,8 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
         own, remainder, drift = (read(request, model.spec) for read in (read_slice, read_remainder, read_drift))
         has_core = bool(request.extra_core_rank) and not variant.uses_dp_sgd
         write_adapter(model, own, scaling=request.scaling, remainder=remainder, has_extra_core=has_core, drift=drift)
+        if request.sends_moments:
+            collect_moments(model.remainder)
         if request.trains_core:
             summed = Summed(examples, [[number] for number in range(len(examples))], collator)
             values = clipped_sum(model, summed, SumRequest(Query.GRADIENTS, 1.0), given.batch, report)
@@ -224,6 +233,7 @@ def _train(model: AdaptedModel, request: Train, variant: Variant, given: argpars
                 _held = ClippedGradients(model, collator, collected, 1)._gradients(examples[:1])
                 found["one example's gradients"] = meter.live_bytes - before
     update = read_update(model, extra_core_rank=request.extra_core_rank)
+    update = replace(update, tensors={**update.tensors, **collected_moments(model.remainder, lambda _: None)})
     return {"upload": len(encode(update, WireDtype(request.wire_dtype)))} | found
 
 
@@ -238,6 +248,7 @@ def _planned(folder: Path, variant: Variant, overrides: Sequence[str], given: ar
     return {
         "download": exact["slice_bytes"] + exact["remainder_bytes"],
         "upload": exact["update_bytes"],
+        "sketch, once": exact.get("sketch_bytes"),
         "memory": estimated["memory_bytes"] - exact["base_bytes"] - estimated["framework_bytes"],
         "drift, disk": exact.get("drift_disk_bytes"),
     }

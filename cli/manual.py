@@ -41,6 +41,8 @@ _TOPICS = {
     "language-models": "causal-lm chat-template instruction-tuning llm sft",
     "local-federation": "demo try-it",
     "method": "aggregation methods",
+    "method#bases-from-the-data": "bases basis-sketch",
+    "method#merging-by-input-moments": "core_merge input-moments regmean",
     "method#core-matrix": "core core-matrix fed-sb",
     "method#drift-correction": "client-drift drift-correction drift_correction scaffold",
     "method#muon-and-the-step-size": "muon",
