@@ -87,7 +87,7 @@ VERSIONS: Mapping[str, Recipe] = {
     # Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
     "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
     # For `adapter.core_merge` and `adapter.bases`.
-    "4": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, data_bases_step=0.25),
+    "4": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, data_bases_step=0.6),
 }
 LATEST = "4"
 # Versions whose new numbers only the coordinator uses, with the one that sites are told, so that older workers train.
