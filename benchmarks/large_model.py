@@ -57,7 +57,6 @@ from raflora.worker.trainer_protocol import Privacy, RemainderFile, Train
 
 RANK = 4
 TASK = "causal-lm"
-_MEAN = ("adapter.core_merge=mean", "adapter.bases=random")
 
 
 @dataclass(frozen=True)
@@ -71,9 +70,9 @@ class Variant:
 
 
 VARIANTS = {
-    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", "training.core_optimizer=adamw", *_MEAN)),
+    "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", "training.core_optimizer=adamw")),
     "default": Variant(),
-    "drift correction": Variant(("training.drift_correction=true", *_MEAN)),
+    "moments": Variant(("adapter.core_merge=moments", "adapter.bases=data", "training.drift_correction=false")),
     "fine remainder": Variant(("adapter.remainder=fine", "adapter.global_rank=128"), trains=False),
     "coarse remainder": Variant(("adapter.remainder=coarse", "adapter.global_rank=128"), trains=False),
     "DP-SGD": Variant(uses_dp_sgd=True),
@@ -121,7 +120,6 @@ def measure(folder: Path, shape: str, variant: Variant, given: argparse.Namespac
     found |= _train(model, request, variant, given) if variant.trains else {}
     if variant.trains and manifest.adapter.has_data_bases and not variant.uses_dp_sgd:
         found["sketch, once"] = manifest.sketch_layout(RANK).size_bytes
-        found["upload, mean over a run"] = found["upload"] + found["sketch, once"] // manifest.rounds.num_rounds
     planned = _planned(folder, variant, overrides, given)
     return {
         key: value

@@ -54,7 +54,7 @@ class TaskSpec:
     minimized: tuple[str, ...] = ()  # metrics besides the loss of which less is better
     sends: str = ""  # what its evaluation sends besides losses and accuracies, in the words of the consent text
     # Exceptions to the training recipe (common/recipe/)
-    merges_by_moments: bool = False  # `raflora init` writes that merge and bases from the data, and no momentum
+    corrects_drift: bool = False  # `raflora init` turns it on; below a closed-form head, it gains nothing
 
     @property
     def has_head(self) -> bool:
@@ -130,7 +130,7 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              Input.FEATURES, Target.CLASS, "", "", init_metric="balanced_accuracy"),
     TaskSpec("causal-lm", "text generation", "language.causal:CausalLanguageModel",
              Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers",
-             merges_by_moments=True),
+             corrects_drift=True),
     TaskSpec("token-classification", "named-entity recognition", "entities.recognition:TokenClassification",
              Input.TEXT, Target.TAGS, "AutoModelForTokenClassification", "token-classification", "f1", "macro_f1"),
     TaskSpec("multi-label-classification", "multi-label text classification", "multi_label:TextMultiLabel",

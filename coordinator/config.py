@@ -157,12 +157,11 @@ class AdapterConfig(Section):
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
     core_merge: Literal["mean", "moments"] = "mean"
     """How the sites' core matrices are combined. `mean`: their weighted mean. `moments`: each input direction is
-    averaged over the sites that have data in it, for which sites also send input moments. Requires `core`.
-    `raflora init` writes `moments` for `causal-lm`."""
+    averaged over the sites that have data in it, for which sites also send input moments. Requires `core`."""
     bases: Literal["random", "data"] = "random"
     """The directions of the initial adapter, between which core matrices are trained. `data`: estimated from a sketch
     that each site sends before round 1. Requires `core`, and cannot be combined with a closed-form head. A warm start
-    keeps its own directions. `raflora init` writes `data` for `causal-lm`."""
+    keeps its own directions."""
     head: Literal["trained", "closed-form"] = "trained"
     """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
     `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
@@ -345,7 +344,7 @@ class MethodConfig(Section):
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
     It applies from round 3. `auto` chooses it from the numbers of sites and classes. 0: no momentum. `raflora init`
-    writes `auto`, except with `--method core` and for `causal-lm`."""
+    writes `auto`, except with `--method core`."""
 
     @property
     def options(self) -> MethodOptions:
@@ -418,7 +417,7 @@ class TrainingConfig(Section):
     `muon`."""
     drift_correction: bool = False
     """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It applies only with `muon`.
-    Each site keeps two copies of the adapter on disk."""
+    Each site keeps two copies of the adapter on disk. `raflora init` turns it on for `causal-lm`."""
 
 
 class RecoveryConfig(Section):

@@ -33,12 +33,6 @@ _COARSE = (
 _HEAD = """\
 head = "closed-form"              # compute the head from the sites' statistics; see `raflora docs closed-form-head`
 """
-_MOMENTS = """\
-core_merge = "moments"            # sites also send input moments; see `raflora docs input-moments`
-"""
-_BASES = """\
-bases = "data"                    # sites also send a basis sketch before round 1; see `raflora docs basis-sketch`
-"""
 _CORE_RANK = """\
 global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per layer
 """
@@ -59,7 +53,7 @@ _MOMENTUM = """\
 momentum = "auto"                 # server momentum, chosen from the numbers of sites and classes
 """
 _TRAINING = """\
-learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
+learning_rate = {rate}              # decays linearly to {final:.0f} % of this value over the rounds
 local_epochs = 1
 """
 _ADAMW = """\
@@ -68,6 +62,10 @@ batch_size = 32
 _MUON = """\
 batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
+"""
+_DRIFT = """\
+drift_correction = true           # for non-IID sites; each keeps two adapters on disk; see `raflora docs scaffold`
+final_fraction = {final:<16} # the last round's share of the learning rate
 """
 _PRIVATE = {
     "adapter": """\
@@ -113,6 +111,7 @@ def default_sections(
     masks = _MASKED if masked else ""
     learning_rate = "1e-3"
     optimizer = _ADAMW
+    final = 0.1
     if method == "core":
         ranks = _CORE_RANK
         max_rank = 256
@@ -122,11 +121,11 @@ def default_sections(
         ranks = _RANKS
         max_rank = 128
         aggregation = _SHRINKAGE + _MOMENTUM
-        if task_spec(task).merges_by_moments:
-            ranks += _MOMENTS if is_warm else _MOMENTS + _BASES
-            aggregation = _SHRINKAGE
         aggregation = f'method = "raflora-factors"\n{masks}{aggregation}' if masked else aggregation
         optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)
+        if task_spec(task).corrects_drift:
+            final = 0.4
+            optimizer += _DRIFT.format(final=final)
     head = _HEAD if method != "core" and (has_head or not task) else ""
     rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
     remainder = _COARSE if is_large else _FINE
@@ -136,7 +135,7 @@ def default_sections(
     return {
         "adapter": ranks.format(rank=rank, remainder=remainder) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
-        "training": _TRAINING.format(rate=learning_rate) + optimizer,
+        "training": _TRAINING.format(rate=learning_rate, final=100 * final) + optimizer,
     }
 
 
@@ -152,11 +151,6 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
     while rank > 1 and rank * per_rank > _MAX_LORA_NUMBERS:
         rank //= 2
     return min(rank, narrowest_layer or rank)
-
-
-def default_rounds(task: str, method: Literal["raflora", "core"] = "raflora") -> int:
-    """Return the number of rounds. Merging by moments learns in fewer, and more would only memorize the records."""
-    return 10 if method != "core" and task_spec(task).merges_by_moments else 40
 
 
 def private_rounds(num_classes: int) -> str:

@@ -34,7 +34,6 @@ from raflora.common.system.durable import rename_durably, sweep_parts, write_dur
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import (
-    default_rounds,
     default_sections,
     evaluation_section,
     private_rounds,
@@ -201,7 +200,7 @@ def _settings(
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
     masked = bool(updates.masked or updates.epsilon)
-    rounds = f"num_rounds = {default_rounds(task, updates.method)}"
+    rounds = "num_rounds = 40"
     narrowest = sections.narrowest
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]

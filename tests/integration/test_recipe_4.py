@@ -1,4 +1,4 @@
-"""A language model with the settings of `raflora init`, at sites that send input moments and sketches or do not."""
+"""A language model with input moments and bases from the data, at sites that send theirs or do not."""
 
 import asyncio
 import json
@@ -21,6 +21,7 @@ from raflora.worker.config import WorkerConfig
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 CASE = CASES["causal-lm"]
+RECIPE_4 = ("adapter.core_merge=moments", "adapter.bases=data", "rounds.num_rounds=2")
 DECLINES = ("policy.may_send_input_moments=false",)
 MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])
 
@@ -40,7 +41,7 @@ async def federate(capsys, flags, sites, start=None):
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
     await run(capsys, "init", "fed", "--model", model, "--task", "causal-lm", *address, *flags)
     everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
-    config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=("rounds.num_rounds=2", *everybody))
+    config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*RECIPE_4, *everybody))
     consents = {}
     workers = []
     async with serving(config):
