@@ -55,7 +55,7 @@ from raflora.coordinator.federation.state import Recovery, Rules, StoppingRules
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
-_LAYOUTS_KEPT = 16  # cached layouts; with many layers, one header takes megabytes
+_LAYOUTS_KEPT = 8  # cached layouts; with many layers, one header takes megabytes
 _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
     "aggregation": {"processes"},
     "adapter": {"spec", "initial", "initial_digest"},  # the manifest records what they lead to

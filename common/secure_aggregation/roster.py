@@ -11,8 +11,6 @@ from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
 
-from raflora.common.lora.moments import LARGEST
-
 MIN_ORGANISATIONS = 3  # per sum; with only two, each could derive the other's update
 # The minimum number of distinct batches that a site trains on per round. An optimizer's first step moves every
 # parameter up or down by the learning rate, and a few steps on the same records do almost the same. Each site's update
@@ -138,11 +136,6 @@ class Roster:
     def scaled_limit(self) -> float:
         """The clipping limit for lora_B, which is summed with the clients' scaling folded in."""
         return self.limit * max(member.scaling for member in self.members)
-
-    @property
-    def summed_core_limit(self) -> float:
-        """The clipping limit for what a member adds for a core, which may be its product with the input moments."""
-        return self.core_limit * (LARGEST if self.sums_moments else 1.0)
 
     @property
     def threshold(self) -> int:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
+from raflora.common.lora.moments import LARGEST
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import core_reach, core_weight_divisor
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
@@ -27,6 +28,11 @@ def sketch_roster(attempt: Attempt, members: Sequence[Member], global_rank: int,
     """Return the roster of an exchange of basis sketches, which are summed like the changes of LoRA factors."""
     sketching = (replace(member, rank=sketch_rank(member.rank, global_rank), scaling=1.0) for member in members)
     return Roster(attempt, tuple(sketching), SKETCH_LIMIT, min_organisations)
+
+
+def summed_core_limit(roster: Roster) -> float:
+    """Return the clipping limit for what a member adds for a core, which may be its product with the input moments."""
+    return roster.core_limit * (LARGEST if roster.sums_moments else 1.0)
 
 
 def steps_in(plan: TrainingPlan, num_examples: int) -> int:

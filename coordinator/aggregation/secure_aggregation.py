@@ -34,6 +34,7 @@ from raflora.common.secure_aggregation.messages import RevealedShares, open_segm
 from raflora.common.secure_aggregation.quantization import Numbers, Words, from_words
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover
+from raflora.common.secure_aggregation.training_roster import summed_core_limit
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
 from raflora.common.secure_aggregation.wide_sum import WideWords
 from raflora.coordinator.aggregation.clipping import Clipping
@@ -181,7 +182,7 @@ def dequantized(
                 limit = roster.scaled_limit if piece.is_scaled else roster.limit
                 weight = sent
                 if piece.name in cores:
-                    limit = roster.summed_core_limit * layer_factor(piece.name)
+                    limit = summed_core_limit(roster) * layer_factor(piece.name)
                     weight = of_cores
                 elif piece.name in moments:
                     limit = LARGEST

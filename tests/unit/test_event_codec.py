@@ -17,6 +17,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
     "rules": {
         "exchanges_statistics": True,
         "min_organisations": True,
+        "has_data_bases": True,
         **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},

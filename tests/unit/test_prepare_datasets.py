@@ -31,6 +31,10 @@ CLONES: dict[str, dict[str, str]] = {
         for split in ("train", "test")
     },
     "medquad": {f"8_NHLBI_QA_XML/{n}.xml": f"<Document>{2 * ANSWER.format(n)}</Document>" for n in range(7)},
+    "e2e": {
+        "trainset.csv": 'mr,ref\n"name[Aromi], food[Fast food]","Aromi  is quick."\nname[Zizzi],Zizzi costs £20.\n',
+        "testset_w_refs.csv": "mr,ref\nname[Cotto],Cotto is here.\nname[Cotto],Here is Cotto.\n",
+    },
     "pacs": {f"PACS/{domain}/dog/{n}.jpg": f"{domain} {n}" for domain in ("photo", "sketch") for n in range(61)},
     "banking77": {
         "banking_data/train.csv": 'text,category\n"Where is\n my  card?",card\n"I paid £5, twice",Refund\n',
@@ -100,6 +104,13 @@ def test_clinc150_keeps_its_domains_and_drops_out_of_scope_queries(tmp_path: Pat
     assert json.loads((out / "domains.json").read_bytes()) == {"banking": ["balance"], "utility": ["timer"]}
     labels = [[record["label"] for record in records_in(out / f"{split}.jsonl")] for split in ("train", "val", "test")]
     assert labels == [[1, 0], [0], [1]]
+
+
+def test_e2e_has_the_food_as_its_site_and_keeps_every_reference(tmp_path: Path) -> None:
+    assert prepare(tmp_path, "e2e") == 0
+    train = {(record["site"], record["text"]) for record in records_in(tmp_path / "data/e2e/train.jsonl")}
+    assert train == {("Fast food", "Aromi is quick."), ("unknown", "Zizzi costs £20.")}
+    assert [record["facts"] for record in records_in(tmp_path / "data/e2e/test.jsonl")] == ["name[Cotto]"] * 2
 
 
 def test_snips_offsets_exclude_whitespace_and_a_repeated_slot_keeps_its_first_value(tmp_path: Path) -> None:

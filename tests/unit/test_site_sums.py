@@ -42,7 +42,12 @@ from raflora.worker.trainer_protocol import EvaluationPlan
 
 MODEL = ModelRequest("tiny", "", "sequence-classification", ("a", "b", "c"), ("query",), ("classifier",), 8, 0)
 HANDSHAKE = HandshakeResult(
-    1, "notes", MODEL, wants_statistics=True, wants_reports=True, wants_sums=("calibration", "leakage")
+    1,
+    "notes",
+    MODEL,
+    wants_statistics=True,
+    wants_reports=True,
+    wants_sums=("calibration", "leakage", "input_moments", "basis_sketch"),
 )
 SWITCHED_NAMES = tuple(one.name for one in SWITCHED)
 
@@ -82,7 +87,11 @@ def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_su
     assert "policy.may_send_own_results=false" in consent_settings(site(tmp_path), secure)
     assert "with each evaluation, a data summary" in " ".join(upload_lines(config, secure))
     assert offered_reports(config, secure).sent == SWITCHED_NAMES
-    assert offered_reports(config, replace(secure, sums_reports=False)).sent == ("head_statistics",)
+    assert offered_reports(config, replace(secure, sums_reports=False)).sent == (
+        "head_statistics",
+        "input_moments",
+        "basis_sketch",
+    )
 
 
 @pytest.mark.parametrize(

@@ -254,10 +254,7 @@ class Agent:
         certificates = self._context.client.tls_credentials
         if handshake.protection.is_masked and certificates is not None and certificates.key is not None:
             private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
-        spec = AdapterSpec(
-            tuple(ModuleShape(*module) for module in loaded.modules),
-            tuple(TensorShape(*tensor) for tensor in loaded.tensors),
-        )
+        spec = _spec_of(loaded)
         if handshake.trained_parts is TrainedParts.CORE:
             await self._refuse_unless(lambda: policy.check_core(config.policy, spec, handshake.model.global_rank))
         if handshake.sums_reports and not is_summing(config, handshake):
@@ -448,6 +445,13 @@ class Agent:
 
 def _message_or_placeholder(message: str) -> str:
     return printable(message) or "see the worker's log for details"
+
+
+def _spec_of(loaded: Loaded) -> AdapterSpec:
+    return AdapterSpec(
+        tuple(ModuleShape(*module) for module in loaded.modules),
+        tuple(TensorShape(*tensor) for tensor in loaded.tensors),
+    )
 
 
 def _profile_of(

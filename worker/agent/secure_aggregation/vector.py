@@ -26,6 +26,7 @@ from raflora.common.recipe.versions import Recipe
 from raflora.common.secure_aggregation.crypto import MaskStream
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, to_words
 from raflora.common.secure_aggregation.roster import Roster
+from raflora.common.secure_aggregation.training_roster import summed_core_limit
 from raflora.common.secure_aggregation.vectors import METERS, segment_words
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
@@ -178,7 +179,7 @@ class QuantizedUpdate:
         core = changes.of_tensor(name)
         if roster.sums_moments:
             core = core @ changes.weighting(name.removesuffix(CORE))
-        return self._words(core, weight, roster.summed_core_limit * layer_factor(name), dither)
+        return self._words(core, weight, summed_core_limit(roster) * layer_factor(name), dither)
 
     def _words(self, changes: Numbers, weight: float, limit: float, dither: str = "") -> Words:
         self._count += changes.size
