@@ -15,7 +15,7 @@ from raflora.common.lora.basis_sketch import bounded
 from raflora.common.lora.core_matrix import directions
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
-from raflora.worker.trainer.input_moments import counted_directions
+from raflora.worker.trainer.measuring.input_moments import counted_directions
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
