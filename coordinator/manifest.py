@@ -29,7 +29,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.rules import core_weight_divisor, muon_step
-from raflora.common.recipe.versions import AT_SITES, LATEST, VERSIONS, Recipe, recipe_named
+from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
@@ -431,7 +431,7 @@ class Manifest:
             muon_step=step if self.muon_ratio else 0.0,
             skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
-            recipe_name=AT_SITES.get(self.recipe_name, self.recipe_name),
+            recipe_name=self.recipe_name,
         )
 
     @property

@@ -27,7 +27,7 @@ class Recipe:
     max_slope: float = 4.0  # the slope differs tenfold between models, so bounding it lets one setting serve all
     slope_decay: float = 0.95  # slope and loss are decaying maxima, so that one easy batch does not get a large step
     slice_rate: float = 1.0  # the share of the learning rate for everything that Muon does not train
-    data_bases_step: float = 1.0  # the factor on Muon's step between bases from the data, where a step does more
+    data_bases_step: float = 0.6  # the factor on Muon's step between bases from the data, where a step does more
 
     # Drift correction (common/lora/drift.py)
     drift_share: float = 0.8  # less than all, because the steps shrink from round to round
@@ -86,12 +86,8 @@ VERSIONS: Mapping[str, Recipe] = {
     "2": replace(FIRST, two_classes_confidence=0.2),
     # Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
     "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
-    # For `adapter.core_merge` and `adapter.bases`.
-    "4": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, data_bases_step=0.6),
 }
-LATEST = "4"
-# Versions whose new numbers only the coordinator uses, with the one that sites are told, so that older workers train.
-AT_SITES: Mapping[str, str] = {"4": "3"}
+LATEST = "3"
 
 
 @lru_cache(maxsize=64)

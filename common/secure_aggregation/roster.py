@@ -110,7 +110,7 @@ class Roster:
         header += [self.limit.hex(), self.min_organisations]
         if self.core_limit:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
-        header += [f"{name} has moments" for name in self._moment_weights if self.sums_moments]
+        header += [f"{m.client_id} has moments" for m in self.members if m.has_moments and self.sums_moments]
         header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]
         header += [m.key_digest for m in self.members if self.is_confirmed]  # all must accept the same signatures
         members = [
@@ -179,12 +179,12 @@ class Roster:
 
     @cached_property
     def sums_moments(self) -> bool:
-        """Whether the cores are summed with input moments. The members that have their own must hide each other."""
-        return all(m.knows_moments for m in self.members) and self._hides(self._moment_weights, self.places)
-
-    @cached_property
-    def _moment_weights(self) -> Mapping[str, float]:
-        return {name: weight for name, weight in self.core_weights.items() if self.member(name).has_moments}
+        """Whether the cores are summed with input moments. If some members have none, the rest must hide each other."""
+        trained = {name: weight for name, weight in self.core_weights.items() if weight}
+        own = {name: weight for name, weight in trained.items() if self.member(name).has_moments}
+        if not own or not all(member.knows_moments for member in self.members):
+            return False
+        return own == trained or self._hides_after_dropouts(own)
 
     @cached_property
     def sums_loss(self) -> bool:
@@ -194,9 +194,7 @@ class Roster:
         """
         if all(member.has_loss for member in self.members):
             return True
-        own = self._by_organisation({c: weight for c, weight in self.weights(0).items() if self.member(c).has_loss})
-        weights = sorted(own.values(), reverse=True)
-        return self._are_hidden(weights[:1] + weights[1 + len(self.members) - self.threshold :])
+        return self._hides_after_dropouts({c: w for c, w in self.weights(0).items() if self.member(c).has_loss})
 
     @cached_property
     def clipping_weights(self) -> Mapping[str, float]:
@@ -206,8 +204,6 @@ class Roster:
     def opens(self, segment: int, arrived: Collection[str]) -> bool:
         """Return whether a segment may be unmasked, given the clients whose vectors arrived."""
         if not segment and any(self.core_weights.values()) and not self._hides(self.core_weights, arrived):
-            return False
-        if not segment and self.sums_moments and not self._hides(self._moment_weights, arrived):
             return False
         return self._hides(self.weights(segment), arrived)
 
@@ -226,6 +222,10 @@ class Roster:
     def _hides(self, weights: Mapping[str, float], arrived: Collection[str]) -> bool:
         sent = self._by_organisation({c: weight for c, weight in weights.items() if weight and c in arrived})
         return self._are_hidden(sent.values())
+
+    def _hides_after_dropouts(self, own: Mapping[str, float]) -> bool:
+        weights = sorted(self._by_organisation(own).values(), reverse=True)
+        return self._are_hidden(weights[:1] + weights[1 + len(self.members) - self.threshold :])
 
     def _are_hidden(self, sent: Collection[float]) -> bool:
         return len(sent) >= self.min_organisations and max(sent) <= _MAX_ORGANIZATION_WEIGHT * sum(sent)

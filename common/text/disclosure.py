@@ -14,7 +14,7 @@ INPUT_MOMENTS = (
 )
 BASIS_SKETCH = (
     "once, a basis sketch: the main directions of each adapted layer's inputs and gradients over the training records, "
-    "from which the frequent words and topics of both inputs and targets can be inferred"
+    "from which the frequent words and topics of both inputs and targets can be inferred; again after a retraining"
 )
 CLASS_COUNTS = (
     "with each evaluation, class counts: the confusion matrix of the test records, and histograms of each class's "

@@ -7,7 +7,8 @@ from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
 
 NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
-SECOND_SUM = "a second secure sum of {} would reveal those of the removed site"
+SECOND_SUM = "a second secure sum of head statistics would reveal those of the removed site"
+_SECOND_SKETCH_SUM = "a second secure sum of basis sketches could reveal a site's own"
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,7 @@ def with_retraining(state: State, retraining: Retraining) -> State:
     head = state.head
     if head is not None and retraining.dropped_head:
         is_secure = state.known_rules.masks_updates
-        failure = SECOND_SUM.format(state.known_rules.exchanged) * is_secure
+        failure = (_SECOND_SKETCH_SUM if state.known_rules.has_data_bases else SECOND_SUM) * is_secure
         head = Head(exchanges=head.exchanges, is_trained=is_secure, failure=failure)
     elif head is not None and retraining.start_digest:  # as if it were late, so that it is computed again
         head = replace(head, after_round=max(1, head.after_round)).back_at(0)

@@ -37,7 +37,7 @@ NUM_EXAMPLES = 60
 WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}
 CORRECTED = {"preset": "init", "drift_correction": True}
 TERNARY = {**CORRECTED, "preset": "init-secure", "set": {"adapter.remainder": "ternary"}}
-RECIPE_4 = {"adapter.head": "trained", "adapter.core_merge": "moments", "adapter.bases": "data"}
+MOMENTS = {"adapter.head": "trained", "adapter.core_merge": "moments", "adapter.bases": "data"}
 JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expectation
 
 
@@ -176,8 +176,8 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({**WHOLE, "max_change": 1.05, "core": True}, 2, 2, ()),
         ({"preset": "init"}, 3, 3, ("classifier",)),
         pytest.param({"preset": "init-secure"}, 3, 3, ("classifier",), marks=pytest.mark.search),
-        ({"preset": "init", "set": RECIPE_4}, 3, 2, ("classifier",)),
-        ({"preset": "init-secure", "set": RECIPE_4}, 3, 2, ()),
+        ({"preset": "init", "set": MOMENTS}, 3, 2, ("classifier",)),
+        ({"preset": "init-secure", "set": MOMENTS}, 3, 2, ()),
         pytest.param(TERNARY, 3, 3, (), marks=pytest.mark.nightly),
         pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.nightly),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.nightly),

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from masked_sums import ATTEMPT, roster_of, sites_of, summed
 
-from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.codec import Layout
 from raflora.common.lora.core_matrix import slice_and_core_spec
@@ -119,7 +118,8 @@ def plain_core(roster, has_moments, lost=()):
 
 
 @pytest.mark.parametrize(
-    ("has_moments", "lost"), [([True] * 9, ()), ([True] * 5, ("site-01",)), ([False, True, True, True], ())]
+    ("has_moments", "lost"),
+    [([True] * 9, ()), ([True] * 5, ("site-01",)), ([False, True, True, True, True], ("site-04",))],
 )
 def test_the_secure_sum_gives_the_same_core(tmp_path, has_moments, lost):
     found, roster = secure_core(tmp_path, has_moments, lost=lost)
@@ -128,17 +128,12 @@ def test_the_secure_sum_gives_the_same_core(tmp_path, has_moments, lost):
 
 
 @pytest.mark.parametrize(
-    ("has_moments", "knows_moments"), [([False, False, True, True], True), ([False, True, True, True], False)]
+    ("has_moments", "knows_moments"), [([False, True, True, True], True), ([False, *[True] * 5], False)]
 )
 def test_moments_that_too_few_hide_or_an_older_worker_cannot_add_stay_at_the_sites(
     tmp_path, has_moments, knows_moments
 ):
     found, roster = secure_core(tmp_path, has_moments, knows_moments)
-    np.testing.assert_allclose(found, plain_core(roster, [False] * 4), atol=1e-3)
+    np.testing.assert_allclose(found, plain_core(roster, [False] * 9), atol=1e-3)
     unaware = [replace(member, knows_moments=False, has_moments=False) for member in roster.members]
     assert roster.digest == replace(roster, members=tuple(unaware)).digest
-
-
-def test_a_sum_is_not_unmasked_if_a_dropout_leaves_too_few_to_hide_the_moments(tmp_path):
-    with pytest.raises(InvalidRequest, match="unmasking needs at least 3"):
-        secure_core(tmp_path, [False, False, True, True, True], lost=("site-04",))

@@ -28,10 +28,9 @@ T5 = "decoder.block.0.layer.2.DenseReluDense.wo"
 def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
     config = config_of(tmp_path, adapter__download="whole", adapter__core=True, training__core_optimizer="muon")
     manifest = Manifest.of(config, SPEC, "")
-    assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "3", "which older workers know"
-    assert manifest.recipe_name == "4"
+    assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "3"
     assert b"recipe" not in Manifest.of(config_of(tmp_path), SPEC, "").content
-    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3, 4; upgrade"):
+    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3; upgrade"):
         Manifest.from_content(replace(manifest, recipe_name="99").content)
     assert replace(manifest, recipe_name="1 muon_ratio=10").plan(1, "ada").muon_step == pytest.approx(10 * 0.1)
 

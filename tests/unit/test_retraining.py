@@ -8,7 +8,7 @@ from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.requests import Join, Outcome, PublishHead, Retrain, RollBack, Withdraw
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Profile
+from raflora.coordinator.federation.state import Profile, Recovery
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
 TRAINING = Training(1e-3, "linear", 0.1, 0, 1.0, 8)
@@ -92,3 +92,10 @@ def test_bases_from_the_data_are_estimated_once_and_again_without_a_removed_site
     state = after(*without(CEM), start=state)
     assert (state.start_digest, state.statistics_in(0)) == ("start", set())
     assert [each.client_id for each in state.exchange.assignments] == [ADA, BOB, "dan"]
+
+
+def test_stored_bases_that_never_held_the_removed_site_are_kept():
+    rules = {"exchanges_statistics": True, "has_data_bases": True, "recovery": Recovery(3, 1e-3, True)}
+    state = founded(num_rounds=4, min_clients=3, training=TRAINING, **rules)
+    state = after(offers(ADA), offers(BOB), joins(CEM), *sketches(ADA, BOB), *one_round(), *without(CEM), start=state)
+    assert (state.start_digest, state.statistics_in(0), state.exchange) == ("bases", {ADA, BOB}, None)

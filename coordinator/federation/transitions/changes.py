@@ -111,14 +111,16 @@ def retrain(state: State, request: Retrain, now: float) -> Decision:
             "a private federation cannot start again, because its sites have spent their privacy budgets; remove the "
             "site without --retrain, which leaves its noised sums in the adapter, or start a new federation"
         )
-    if state.known_rules.has_data_bases and not number:  # the start has random bases again
-        drops_head = bool(head.counted)
+    start_digest = request.start_digest
+    if state.known_rules.has_data_bases and head.counted and not (number or drops_head):
+        if state.initial is None:  # the bases do not hold these clients' data, but they are no longer stored
+            drops_head = True
+        else:
+            start_digest = state.initial.adapter_digest
     target = state.record_of(number) or RoundRecord(0, 0, "", 0.0, 0.0, 0.0, ())
     change = rollback_to(state, number, _training_after(state, target, request.initial))
     change = replace(change, sentence=f"to go on without a removed site, the operator {change.sentence}")
-    retraining = Retraining(
-        state.round, number, "" if number else request.start_digest, head.since if drops_head else {}
-    )
+    retraining = Retraining(state.round, number, "" if number else start_digest, head.since if drops_head else {})
     event = RolledBack(change, now, kept=tuple(each for each in candidates if each <= number), retraining=retraining)
     return Outcome.ACCEPTED, (paused_if_unmasking(state, event),)
 

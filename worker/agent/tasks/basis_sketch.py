@@ -13,6 +13,7 @@ from raflora.worker import egress
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext
+from raflora.worker.agent.tasks.head_statistics import check_distinct
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
 from raflora.worker.trainer_protocol import Sketch
 
@@ -34,9 +35,10 @@ class BasisSketch(UploadKind):
         return self._layout.size_bytes
 
     async def compute(self) -> tuple[Path, Description]:
-        """See UploadKind."""
+        """See UploadKind. Raises PolicyRefused if the site has already sent too many different sketches."""
         await self._collect()
-        return self._path, self._describe("")
+        words = await asyncio.to_thread(check_distinct, self._site, self._path, egress.SKETCH, "basis sketches")
+        return self._path, self._describe(words)
 
     async def compute_summand(self) -> Summand:
         """See UploadKind. All sketches of a federation have one identity, so they never go into a second sum."""

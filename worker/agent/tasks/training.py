@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 import structlog
 
+from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import check_file
 from raflora.common.modes import TrainedParts
 from raflora.common.reports.quantities import INPUT_MOMENTS
@@ -72,6 +73,10 @@ class Training(UploadKind):
         done = await asyncio.to_thread(load_result, site.state_dir, None, self._path)
         if done is None or done.update.digest != identity:
             raise TaskFailed("update_lost", "the update trained for secure aggregation is no longer on disk")
+        try:
+            await asyncio.to_thread(check_file, self._path, site.update_layout, "own update")
+        except AdapterMismatch:  # the worker was restarted with another policy on input moments
+            raise TaskFailed("update_lost", "the update for secure aggregation was trained under other terms") from None
         steps = steps_in(plan, done.trained.num_examples)
         trained = KeptTraining(
             slice=Path((await site.fetch_slice()).slice_path),

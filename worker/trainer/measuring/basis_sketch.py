@@ -15,8 +15,8 @@ from raflora.common.lora.basis_sketch import bounded
 from raflora.common.lora.core_matrix import directions
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
-from raflora.worker.trainer.measuring.input_moments import counted_directions
 from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer.moments.tokens import counted_directions
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, train
@@ -36,10 +36,11 @@ class _LayerSketch:
 
     def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> None:
         if output.requires_grad:  # not in DPO's pass with the reference model
-            output.register_hook(partial(self._add, inputs[0].detach()))
+            # On the GPU, the inputs would take the memory that gradient checkpointing saves.
+            output.register_hook(partial(self._add, inputs[0].detach().cpu()))
 
     def _add(self, inputs: torch.Tensor, gradients: torch.Tensor) -> None:
-        units = counted_directions(inputs, gradients)
+        units = counted_directions(inputs.to(gradients.device), gradients)
         gradients = gradients.flatten(0, -2).float()
         gradients = torch.nan_to_num(gradients / gradients.norm(), posinf=0.0, neginf=0.0)  # float16 may overflow
         self.of_inputs += ((units @ self._into.to(units.device).T).T @ units).cpu()

@@ -22,8 +22,8 @@ from raflora.common.lora.drift import Drift
 from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
-from raflora.worker.trainer.measuring.input_moments import add_products
 from raflora.worker.trainer.model.fused_core import FusedCore
+from raflora.worker.trainer.moments.tokens import add_products
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 _CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`

@@ -21,7 +21,7 @@ from raflora.worker.config import WorkerConfig
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 CASE = CASES["causal-lm"]
-RECIPE_4 = ("adapter.core_merge=moments", "adapter.bases=data", "rounds.num_rounds=2")
+OPTIONS = ("adapter.core_merge=moments", "adapter.bases=data", "rounds.num_rounds=2")
 DECLINES = ("policy.may_send_input_moments=false",)
 MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])
 
@@ -41,7 +41,7 @@ async def federate(capsys, flags, sites, start=None):
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
     await run(capsys, "init", "fed", "--model", model, "--task", "causal-lm", *address, *flags)
     everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
-    config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*RECIPE_4, *everybody))
+    config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*OPTIONS, *everybody))
     consents = {}
     workers = []
     async with serving(config):
@@ -68,14 +68,14 @@ def sent_by(name):
 @MODES
 async def test_a_site_that_declines_still_contributes(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    consents, status, rounds = await federate(capsys, flags, {"a": DECLINES, "b": (), "c": (), "d": ()})
+    consents, status, rounds = await federate(capsys, flags, {"a": DECLINES, "b": (), "c": (), "d": (), "e": ()})
     for words in ("in each round, input moments", "once, a basis sketch"):
         assert (words in consents["a"], words in consents["b"]) == (False, True)
     assert "no input moments: withheld by the site's policy" in consents["a"]
     assert (sent_by("a"), sent_by("b")) == ((0, 0), (1, 2))
-    assert "Bases: estimated from the sketches of 3 sites" in status
+    assert "Bases: estimated from the sketches of 4 sites" in status
     assert "plain mean" not in status
-    assert [len(each["contributions"]) for each in rounds] == [4, 4]
+    assert [len(each["contributions"]) for each in rounds] == [5, 5]
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
     card = (tmp_path / "adapter/README.md").read_text()
     assert ("a basis sketch" in card, "head statistics" in card) == (True, False)

@@ -1,0 +1,1 @@
+"""Second moments of the adapted layers' inputs, for merging core matrices and for basis sketches."""
