@@ -95,7 +95,9 @@ async def test_a_removed_site_leaves_only_its_contribution_to_published_adapters
             status, out, _ = await run(capsys, *remove, "--format", "json")
             said = json.loads(out)
             assert (status, said["had_identity"], said["dropped_round"]) == (0, True, 2)
-            assert said["clients"] == [{"client_id": "dan", "rounds": [1], "evaluations": [1], "is_in_head": False}]
+            assert said["clients"] == [
+                {"client_id": "dan", "rounds": [1], "evaluations": [1], "is_in_head": False, "is_in_bases": False}
+            ]
             assert not [path for path in sent if path.exists()]
             site = identities.registry.site("dan")
             assert site is not None
