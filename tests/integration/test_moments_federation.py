@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 CASE = CASES["causal-lm"]
 OPTIONS = ("adapter.core_merge=moments", "adapter.bases=data", "rounds.num_rounds=2")
 DECLINES = ("policy.may_send_input_moments=false",)
+BUDGET = ("policy.privacy.epsilon=8", 'policy.privacy.num_examples="exact"')
 MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])
 
 
@@ -66,16 +67,18 @@ def sent_by(name):
 
 
 @MODES
-async def test_a_site_that_declines_still_contributes(flags, tmp_path, monkeypatch, capsys):
+async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    consents, status, rounds = await federate(capsys, flags, {"a": DECLINES, "b": (), "c": (), "d": (), "e": ()})
+    consents, status, rounds = await federate(
+        capsys, flags, {"a": DECLINES, "b": (), "c": (), "d": (), "e": (), "f": BUDGET}
+    )
     for words in ("in each round, input moments", "once, a basis sketch"):
         assert (words in consents["a"], words in consents["b"]) == (False, True)
     assert "no input moments: withheld by the site's policy" in consents["a"]
-    assert (sent_by("a"), sent_by("b")) == ((0, 0), (1, 2))
+    assert (sent_by("a"), sent_by("b"), sent_by("f")) == ((0, 0), (1, 2), (0, 0))
     assert "Bases: estimated from the sketches of 4 sites" in status
     assert "plain mean" not in status
-    assert [len(each["contributions"]) for each in rounds] == [5, 5]
+    assert [len(each["contributions"]) for each in rounds] == [6, 6]
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
     card = (tmp_path / "adapter/README.md").read_text()
     assert ("a basis sketch" in card, "head statistics" in card) == (True, False)
