@@ -113,6 +113,7 @@ nav:
       - gRPC API: reference/grpc.md
       - reference/protocol.md
       - Limits and quotas: reference/limits.md
+      - reference/chat-templates.md
       - reference/it-department.md
       - reference/glossary.md
   - Explanation:

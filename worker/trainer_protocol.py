@@ -214,6 +214,8 @@ class Previewed:
     summary: DataSummary
     num_test_groups: int = 0  # as in Loaded.num_groups
     opt_outs: str = ""  # as in Loaded
+    notes: tuple[str, ...] = ()  # counts of the records that were changed or lost a part, in words
+    example: str = ""  # one rendered example of a language model, with its trained tokens marked; it stays at the site
 
 
 @dataclass(frozen=True)

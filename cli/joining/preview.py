@@ -65,6 +65,9 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
         lines.append(
             f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"
         )
+    lines += [f"! {note}" for note in found.notes]
+    if found.example:
+        lines += ["one example as the model reads it, with the trained tokens in [[ ]]:", found.example]
     return [plain(line) for line in lines]
 
 

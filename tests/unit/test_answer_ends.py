@@ -48,7 +48,10 @@ def foreign_llama(folder: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def taught(tmp_path_factory: pytest.TempPathFactory) -> Taught:
-    folder = foreign_llama(tmp_path_factory.mktemp("llama"))
+    return teach(foreign_llama(tmp_path_factory.mktemp("llama")))
+
+
+def teach(folder: Path) -> Taught:
     path = folder / "train.jsonl"
     path.write_text((json.dumps({"prompt": QUESTION, "response": ANSWER}) + "\n") * 4)
     order = dataclasses.replace(LLAMA_ORDER, target_modules=("all-linear",), lora_rank=8)
@@ -68,6 +71,18 @@ def test_the_federated_evaluation_sees_where_the_answer_ends(taught: Taught) -> 
     _, metrics = evaluate_by(EvaluationPlan(GENERATION, 50, EXACT), taught.model, taught.tests, pace)
     assert metrics["exact_match"] == 1.0
     assert len(heard) < 20, "generation stops at the end-of-turn token, instead of being truncated afterwards"
+
+
+def test_answers_stop_although_the_base_model_never_learned_the_end_of_turn_token(tmp_path: Path) -> None:
+    base = AutoModelForCausalLM.from_pretrained(foreign_llama(tmp_path / "chat"))
+    with torch.no_grad():
+        base.lm_head.weight[3] = base.lm_head.weight[2]  # greedy decoding prefers the padding token to FOREIGN_END
+    base.save_pretrained(foreign_llama(tmp_path / "base"))
+    taught = teach(tmp_path / "base")
+    heard: list[tuple[int, int, float]] = []
+    pace = EvaluationOptions(memory_batch=4, report=lambda *how_far: heard.append(how_far))
+    assert evaluate_by(EvaluationPlan(GENERATION, 50, EXACT), taught.model, taught.tests, pace)[1]["exact_match"] == 1.0
+    assert len(heard) < 20
 
 
 def test_a_merged_model_stops_generating_at_the_end_of_turn_token(taught: Taught, tmp_path: Path) -> None:

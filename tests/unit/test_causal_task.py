@@ -177,14 +177,14 @@ def test_templates_of_well_known_models(folder: Path, base: Any, name: str, spec
     tokenizer.save_pretrained(folder)
     preparation = prepared(folder, base)
     assert texts(preparation, row(messages=CHAT[1:3]))[1] == turn.format(5)
-    learnt = texts(preparation, row(messages=CHAT[1:]))[1]
-    assert learnt.replace(">\n<", "><").rstrip("\n") == turn.format(5) + turn.format(8)
+    examples = preparation.examples_of(row(messages=CHAT[1:]))
+    learnt = [text for example in examples for text, is_trained in preparation.shown(example) if is_trained]
+    assert learnt == [turn.format(5), turn.format(8)]
 
 
-def test_an_unknown_template_with_ambiguous_turns_is_rejected(folder: Path, base: Any) -> None:
-    use_template(folder, "{{ messages | length }}{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}")
-    with pytest.raises(DataError, match=r"line 7: the chat template renders message 2 .*endgeneration"):
-        prepared(folder, base).example(row(messages=CHAT[1:3]))
+def test_an_answer_follows_its_prompt_even_if_the_template_changes_its_first_token(folder: Path, base: Any) -> None:
+    use_template(folder, "{{ messages | length }}:{% for m in messages %}{{ m.content }}{{ eos_token }}{% endfor %}")
+    assert texts(prepared(folder, base), row(messages=CHAT[1:3])) == (f"1:2 + 3?{EOS}It is 5.{EOS}", f"It is 5.{EOS}")
 
 
 def test_a_template_error_is_reported_with_its_location(folder: Path, base: Any) -> None:

@@ -52,10 +52,11 @@ def beginning_by_itself(folder: Path) -> Tokens:
 
 
 def learnt(made: Tokens, **record: Any) -> tuple[str, str]:
-    """Return the decoded example and its labeled part."""
+    """Return the decoded examples and their labeled parts."""
     row = Row("line 7", Path(), record)
     config = DataConfig(train="train.jsonl")
-    ids, labels = made.of_record(read_record(row, config, format_of(row, config)), row.where)
+    found = made.tokenize(read_record(row, config, format_of(row, config)), row.where)
+    ids, labels = ([token for example in found.examples for token in example[side]] for side in (0, 1))
     return made.tokenizer.decode(ids), made.tokenizer.decode([label for label in labels if label != -100])
 
 
@@ -66,8 +67,7 @@ def test_an_answer_with_weight_0_is_in_the_input_but_not_in_the_labels(folder: P
     assert "six" in whole
     assert "five" in said
     assert "six" not in said
-    whole, said = learnt(made, messages=[ASK, TELL, DOUBT, WRONG | {"weight": 0}])
-    assert "six" in whole
+    _, said = learnt(made, messages=[ASK, TELL, DOUBT, WRONG | {"weight": 0}])
     assert "five" in said
     assert "six" not in said
 
@@ -127,19 +127,9 @@ def test_tool_calls_and_reasoning_that_the_template_renders_are_labeled(folder: 
     assert '"name": "add"' in learnt(made, messages=[ASK, TELL], tools=json.dumps([TOOL]))[0]
 
 
-@pytest.mark.parametrize(
-    ("record", "complaint"),
-    [
-        ({"messages": [ASK, CALL]}, "message 2 has tool_calls"),
-        ({"messages": [ASK, TELL | {"reasoning_content": "two and three"}]}, "message 2 has thoughts"),
-        ({"messages": [ASK, TELL], "tools": [TOOL]}, "the conversation has tools"),
-    ],
-)
-def test_fields_that_the_template_ignores_are_rejected_by_name(
-    folder: Path, record: dict[str, Any], complaint: str
-) -> None:
-    with pytest.raises(DataError, match=f"line 7: {complaint}, which this model's chat template does not render"):
-        learnt(tokens(folder), **record)
+def test_a_tool_call_that_the_template_ignores_is_rejected(folder: Path) -> None:
+    with pytest.raises(DataError, match="line 7: message 2 has tool_calls, which this model's chat template does not"):
+        learnt(tokens(folder), messages=[ASK, CALL])
 
 
 def test_the_reference_answer_is_the_training_target(folder: Path) -> None:

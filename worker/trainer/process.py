@@ -244,14 +244,15 @@ class _Trainer:
         # The Trainer collects garbage every round; freeze the long-lived objects so that they are not scanned.
         gc.collect()
         gc.freeze()
+        num_tested = len(data.scored_items(model.task.name))
         return Loaded(
             base_model_digest=model.base_model_digest,
             modules=tuple((m.name, m.out_features, m.in_features) for m in model.spec.modules),
             tensors=tuple((t.name, t.shape) for t in model.spec.tensors),
-            num_examples=len(data.test) if config.evaluator else data.num_examples,
+            num_examples=num_tested if config.evaluator else data.num_examples,
             device=str(model.device),
             memory_bytes=memory_bytes(model.device),
-            num_test_examples=len(data.test),
+            num_test_examples=num_tested,
             reading=preprocessing_digests(model, config.data.image_size),
             class_counts=data.class_counts,
             summary=data.summary,

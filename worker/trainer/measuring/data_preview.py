@@ -1,5 +1,7 @@
 """The summary of a site's data before it joins. It needs the model's tokenizer and configuration, not its weights."""
 
+from collections.abc import Sequence
+
 from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.model.base_model import resolve_folder
@@ -9,6 +11,9 @@ from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.site_records import history_of
 from raflora.worker.trainer_protocol import ModelOrder, Previewed
+
+_MAX_PIECES = 6  # of the example that is shown: three prompts and their answers
+_END_CHARACTERS = 160  # shown at each end of a piece
 
 
 def preview_data(config: WorkerConfig, order: ModelOrder) -> DataSummary:
@@ -34,4 +39,15 @@ def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
         is_independent=is_independent,
         history=history,
     )
-    return Previewed(data.summary, data.count_units(per_person=True)[1], data.opt_outs)
+    return Previewed(data.summary, data.count_units(per_person=True)[1], data.opt_outs, data.notes, _marked(data.shown))
+
+
+def _marked(pieces: Sequence[tuple[str, bool]]) -> str:
+    """Write an example on one line, with its trained pieces in double brackets. Long pieces lose their middle."""
+    texts = []
+    for text, is_trained in pieces[:_MAX_PIECES]:
+        hidden = len(text) - 2 * _END_CHARACTERS
+        shortened = f"{text[:_END_CHARACTERS]} ({hidden:,} more characters) {text[-_END_CHARACTERS:]}"
+        shown = min(text, shortened, key=len).replace("\n", "\\n")
+        texts.append(f"[[{shown}]]" if is_trained else shown)
+    return "".join(texts) + (" (more turns follow)" if pieces[_MAX_PIECES:] else "")

@@ -133,7 +133,7 @@ def evaluate_by(
     """
     work = _Evaluation(plan, model, tests, pace)
     if plan.method == LOSS:
-        return len(work.chosen(tests.data.test)), work.losses()
+        return len(work.items()), work.losses()
     if _writes_texts(work):
         found = _by_texts(work)
         return len(found.scores), found.others
@@ -161,7 +161,7 @@ def example_sums(
     plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions, names: Sequence[str]
 ) -> Sums:
     """Return the exact sums over the evaluated examples, for those of these quantities that are in `EXAMPLE_VALUES`."""
-    examples = _Evaluation(plan, model, tests, pace).chosen(tests.data.test)
+    examples = _Evaluation(plan, model, tests, pace).examples()
     starts = range(0, len(examples), pace.batch)
     sums = {}
     for name in sorted(EXAMPLE_VALUES.keys() & names):
@@ -190,7 +190,7 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
         return Evaluated(len(right), metrics, tuple(map(float, right)), metric=name)
     seen: list[EvalPrediction] = []
     metrics = work.losses(seen.append)
-    found = _record_scores(model, seen[0], plan.metric)
+    found = _record_scores(model, seen[0], plan.metric, work.items())
     return Evaluated(
         num_examples=len(found.scores),
         metrics=metrics | found.others,
@@ -202,14 +202,18 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
     )
 
 
-def _record_scores(model: AdaptedModel, prediction: EvalPrediction, metric: str) -> RecordScores:
+def _record_scores(
+    model: AdaptedModel, prediction: EvalPrediction, metric: str, items: Sequence[Sequence[int]]
+) -> RecordScores:
     if isinstance(model.task, ScoredTask):
         return model.task.record_scores(prediction, metric)
     outputs = prediction.predictions
     labels = np.asarray(prediction.label_ids)
     found = np.asarray(outputs[0] if isinstance(outputs, tuple) else outputs)
     if not isinstance(model.task, SupportsCounts):
-        return token_scores(found[:, 1].astype(np.float64), labels.astype(np.float64), metric)
+        starts = list(accumulate(map(len, items[:-1]), initial=0))
+        right, tokens = (np.add.reduceat(each.astype(np.float64), starts) for each in (found[:, 1], labels))
+        return token_scores(right, tokens, metric)
     if labels.ndim == 1:
         return class_scores(found.argmax(axis=-1), labels, metric)
     texts = [
@@ -237,8 +241,18 @@ class _Evaluation:
         if not 0 < self.plan.max_examples < len(items):
             return items
         order = np.random.Generator(np.random.PCG64(self.tests.seed)).permutation(len(items))
+        return [items[number] for number in sorted(order[: self.plan.max_examples].tolist())]
+
+    def items(self) -> list[list[int]]:
+        """Return the indices of the examples of each selected record."""
+        return list(self.chosen(self.tests.data.scored_items(self.model.task.name)))
+
+    def examples(self) -> Sequence[Example]:
+        """Return the examples of the selected records."""
+        test = self.tests.data.test
+        numbers = [number for item in self.items() for number in item]
         # A Subset instead of a list, because images are prepared lazily.
-        return Subset(items, sorted(order[: self.plan.max_examples].tolist()))  # type: ignore[arg-type, return-value]
+        return test if len(numbers) == len(test) else Subset(test, numbers)  # type: ignore[arg-type, return-value]
 
     def losses(self, look: Callable[[EvalPrediction], None] = lambda _: None) -> dict[str, float]:
         """Return the loss on the selected examples and the task's other metrics."""
@@ -248,7 +262,7 @@ class _Evaluation:
         """Evaluate the selected examples. `look` receives the predictions."""
         return evaluate(
             self.model,
-            self.chosen(self.tests.data.test),
+            self.examples(),
             collator=self.tests.preparation.collator,
             memory_batch=self.pace.memory_batch,
             report=self.pace.report,
@@ -276,7 +290,7 @@ def _by_texts(work: _Evaluation) -> RecordScores:
     """Return the scores of the generated texts, with their metrics and the losses as `others`."""
     task: Any = work.model.task
     losses = work.losses()
-    (mine, share) = share_of(work.chosen(work.tests.data.test), work.pace.group)
+    (mine, share) = share_of(work.examples(), work.pace.group)
     terms = text_terms(work.model, mine, work.tests.preparation.collator, work.plan.max_new_tokens, work.pace)
     found: RecordScores = task.text_scores(share.of_all(terms.tolist()))
     return replace(found, others=losses | found.others)

@@ -22,6 +22,7 @@ from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName, DataError, Row, unsaved_formulas
 from raflora.worker.trainer.tasks.columns.checks import (
+    CAUSAL_LM,
     Table,
     check_class_order,
     filled_records,
@@ -69,6 +70,9 @@ class PreparedExamples:
     lengths: TextLengths = field(default_factory=TextLengths)
     fingerprints: Sequence[Fingerprint] = ()  # if they are more complete than those of `given`
     sources: Sequence[int] = ()  # the index of each example's record; empty if they correspond one to one, or if packed
+    notes: tuple[str, ...] = ()  # counts of the records that were changed or lost a part, in words
+    shown: tuple[tuple[str, bool], ...] = ()  # the pieces of one example's text, each with whether it is trained
+    mixes_records: bool = False  # records were divided and then packed, so equal counts do not mean one to one
 
 
 class ExamplePreparer(Protocol):
@@ -112,11 +116,17 @@ class LocalData:
     test_units: Units = field(default_factory=Units)
     opt_outs: str = ""  # their count in words; empty without `data.opt_out`
     split: SiteSplit = field(default_factory=SiteSplit, compare=False)  # the records behind `train` and `test`
+    notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
+    shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
 
     @property
     def num_examples(self) -> int:
         """The number of training records, which is this site's aggregation weight."""
         return self.num_packed or len(self.train)
+
+    def scored_items(self, task: str) -> list[list[int]]:
+        """Return the indices of the test examples that an evaluation counts as one, such as a conversation's."""
+        return (self.test_units if task == CAUSAL_LM else Units()).of(len(self.test), per_person=False)
 
     def count_units(self, *, per_person: bool) -> tuple[int, int]:
         """Return the numbers of records or of persons in the training and the test split."""
@@ -258,7 +268,7 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
         train=train.examples,
         test=tested.examples,
         test_rows=test,
-        num_packed=train.num_records if train.num_records != len(train.examples) else 0,
+        num_packed=train.num_records if train.mixes_records or train.num_records != len(train.examples) else 0,
         class_counts=train.class_counts,
         summary=summary_of(_split(rows, train, given), _split(test, tested, given)),
         preprocessing=preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None,
@@ -266,6 +276,8 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
         test_units=units_of(test, tested.sources, config),
         opt_outs=opt_outs,
         split=split.only([*rows, *test]),
+        notes=train.notes + tested.notes,
+        shown=train.shown or tested.shown,
     )
 
 

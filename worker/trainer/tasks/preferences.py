@@ -8,7 +8,7 @@ move in every round, and it puts a record's two texts into rows that DP-SGD cann
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from os.path import commonprefix
@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import structlog
 import torch
 from torch.nn import functional
 from transformers import EvalPrediction
@@ -24,15 +23,17 @@ from trl.trainer.utils import disable_dropout_in_model
 
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
 from raflora.worker.trainer.tasks.language.conversations import prompt_in, response_in
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, turns_in
+from raflora.worker.trainer.tasks.language.side_columns import TOOLS, side_columns
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, parse_turns, turns_in
 from raflora.worker.trainer.tasks.record_scores import RecordScores
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
@@ -42,8 +43,8 @@ _TARGETS = "token_labels"  # of both texts; `labels` has one entry per record, b
 _SPEAKER = re.compile(r"(?:^|\n\n)(Human|Assistant):")  # the turns of hh-rlhf
 _ANSWER_MARK = "\n\nAssistant:"
 _LAST_WORD = re.compile(r"\S*\s*")  # in a reversed text, with the space before it
-
-log = structlog.get_logger()
+_LEFT_OUT = "the pair is left out, because a turn is empty or the responses do not differ within data.max_length tokens"
+_LATER_ANSWERS = "answers after the first that differs are left out, because their prompts render it differently"
 
 
 class _PreferenceTrainer(ExampleLossTrainer):
@@ -116,7 +117,9 @@ class _Pairs:
     def example(self, row: Row) -> Example:
         if not (sides := self._sides(row)):
             raise DataError(f"{row.where}: a turn or a response is empty, so there is nothing to compare")
-        return _joined(*map(self._reader(row).example, sides))
+        chosen, rejected = map(self._reader(row).examples_of, sides)
+        place = _first_difference(chosen, rejected)
+        return _joined(chosen[place], rejected[place])
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         reader = self._reader(rows[0])
@@ -125,23 +128,33 @@ class _Pairs:
         if not usable:
             raise DataError(f"{rows[0].where} and all after it: a turn or a response is empty in every record")
         chosen, rejected = (
-            reader.fitting(each, is_training=is_training) for each in zip(*usable.values(), strict=True)
+            reader.fit_records(each, is_training=is_training) for each in zip(*usable.values(), strict=True)
         )
-        pairs = zip(usable, chosen[0], rejected[0], strict=True)
-        kept = {number: _joined(one, other) for number, one, other in pairs if one and other and one != other}
+        kept: dict[int, tuple[Example, Example]] = {}
+        notes = [[_LEFT_OUT] for _ in rows]
+        for index, number in enumerate(usable):
+            one = chosen.examples[index]
+            other = rejected.examples[index]
+            place = _first_difference(one, other)
+            if one and other and one[place] != other[place]:
+                kept[number] = one[place], other[place]
+                later = [_LATER_ANSWERS] if max(len(one), len(other)) > place + 1 else []
+                notes[number] = [*chosen.notes[index], *rejected.notes[index], *later]
         if not kept:
             raise DataError(
                 f"{rows[0].where} and all after it: the two responses never differ within data.max_length tokens; "
                 "raise it, or check data.chosen_column and data.rejected_column"
             )
-        left_out = len(rows) - len(kept)
-        if left_out:
-            why = "a turn or a response is empty, or the responses do not differ within data.max_length tokens"
-            log.warning("preference pairs left out", left_out=left_out, of=len(rows), why=why)
-        longer = list(map(max, chosen[1].tokens, rejected[1].tokens))
-        num_cut = sum(length > chosen[1].max_length for length in longer)
-        lengths = replace(chosen[1], tokens=longer, num_truncated=num_cut)
-        return PreparedExamples(list(kept.values()), len(kept), lengths=lengths, sources=list(kept))
+        longer = list(map(max, chosen.lengths.tokens, rejected.lengths.tokens))
+        num_cut = sum(length > chosen.lengths.max_length for length in longer)
+        return PreparedExamples(
+            [_joined(*pair) for pair in kept.values()],
+            len(kept),
+            lengths=replace(chosen.lengths, tokens=longer, num_truncated=num_cut),
+            sources=list(kept),
+            notes=warn_changed_records(rows, notes, is_training=is_training),
+            shown=reader.shown(kept[min(kept)][0]),
+        )
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         empty = {self._config.prompt_column: None, self._config.response_column: None}  # which has no fingerprint
@@ -168,13 +181,29 @@ class _Pairs:
         Raises DataError.
         """
         config = self._config
-        columns = (self._config.chosen_column, self._config.rejected_column)
-        if _is_whole_text(row, config):
-            return [replace(row, values=values) for values in self._split(row)]
+        is_whole = _is_whole_text(row, config)
+        sides = self._split(row) if is_whole else self._from_columns(row)
+        if sides and all(config.messages_column in side for side in sides):
+            masked = _with_shared_turns_masked([side[config.messages_column] for side in sides], row.where)
+            sides = [{**side, config.messages_column: turns} for side, turns in zip(sides, masked, strict=True)]
+        # In capitals, these are read only as side columns, so they never change what identifies a record.
+        beside = {
+            name.upper(): row.values[column]
+            for name, column in side_columns(row, config).items()
+            if is_whole or column != SYSTEM
+        }
+        asked = row.values.get(config.prompt_column)
+        if turns_in(asked) and isinstance(request := parse_literal(asked), Mapping):  # OpenAI's `input`
+            beside |= {name: request[name] for name in TOOLS if request.get(name)}
+        return [replace(row, values=side | beside) for side in sides]
+
+    def _from_columns(self, row: Row) -> list[dict[str, Any]]:
+        """Put the prompt before each of the two responses. Raises DataError."""
+        config = self._config
         sides = []
         asked = row.values.get(config.prompt_column)
         system = None if config.context_column == SYSTEM or is_null(row.values.get(SYSTEM)) else row.text(SYSTEM)
-        for column in columns:
+        for column in (config.chosen_column, config.rejected_column):
             before = turns_in(asked)
             after = turns_in(row[column])
             if not (before or after or (system and config.chat)):
@@ -187,7 +216,7 @@ class _Pairs:
                 if len(after) == 1 or (before and after[0] != before[0]):  # else the response repeats the conversation
                     after = [*(before or [{"role": USER, "content": prompt_in(row, config)}]), *after]
                 values = {config.messages_column: after, SYSTEM: system}
-            sides.append(replace(row, values=values | {name: None for name in (config.context_column,) if name}))
+            sides.append(values | {name: None for name in (config.context_column,) if name})
         return sides
 
     def _split(self, row: Row) -> list[dict[str, Any]]:
@@ -215,6 +244,24 @@ class _Pairs:
 def _is_whole_text(row: Row, config: DataConfig) -> bool:
     """Return whether the record has no prompt, because each of its two texts begins with it, as in hh-rlhf."""
     return config.prompt_column not in row.values and not turns_in(row[config.chosen_column])
+
+
+def _with_shared_turns_masked(sides: Sequence[list[Any]], where: str) -> list[list[Any]]:
+    """Make the turns before the first difference context. The last answer of each side stays a target."""
+    shared = 0
+    for number, (one, other) in enumerate(zip(*sides, strict=False), start=1):
+        if one != other:
+            break
+        shared = number
+    for turns in sides:
+        roles = [message.role for message in parse_turns(turns, where)]
+        shared = min(shared, len(turns) - 1 - roles[::-1].index(ASSISTANT) if ASSISTANT in roles else 0)
+    return [[*({**turn, "masked": True} for turn in turns[:shared]), *turns[shared:]] for turns in sides]
+
+
+def _first_difference(chosen: Sequence[Example], rejected: Sequence[Example]) -> int:
+    """Return the index of the first examples that differ, or else 0."""
+    return next((n for n, (one, other) in enumerate(zip(chosen, rejected, strict=False)) if one != other), 0)
 
 
 def _joined(chosen: Example, rejected: Example) -> Example:

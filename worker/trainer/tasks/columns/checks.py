@@ -38,6 +38,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
     TEXT,
     columns_not_read,
     format_of,
+    side_columns_read,
 )
 from raflora.worker.trainer.tasks.targets import LabelSetReader
 
@@ -121,6 +122,8 @@ class Table:
             read |= {config.context_column, "system" if self.spec.target is Target.PREFERENCE else None}
         elif config.one_hot:
             read |= class_columns(self.names, tuple(self.labels)).keys()
+        if self.format in (MESSAGES, PROMPT_RESPONSE) or self.spec.target is Target.PREFERENCE:
+            read |= side_columns_read(self.rows, config)
         return tuple(name for name in self.names if name not in read)
 
 

@@ -6,6 +6,7 @@ Records are tokenized once, when the data is loaded. `conversations` parses the 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +34,9 @@ from raflora.worker.trainer.tasks.language.conversations import (
     columns_not_read,
     format_of,
     is_chat,
+    read_main_columns,
     read_record,
+    side_columns_dropped,
 )
 from raflora.worker.trainer.tasks.language.language_trainer import (
     IGNORE_INDEX,
@@ -46,9 +49,9 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
     losses_of_examples,
 )
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
-from raflora.worker.trainer.tasks.language.tokens import Tokens
+from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records, warn_truncated
 from raflora.worker.trainer.tasks.site_data.hold_out import (
     Fingerprint,
     answer_fingerprints,
@@ -109,6 +112,15 @@ class _Limits:
     num_embeddings: int  # the model's vocabulary size
 
 
+@dataclass(frozen=True)
+class FittedRecords:
+    """What remains of each record within the maximum length."""
+
+    examples: Sequence[Sequence[Example]]  # none for a record whose answers are all cut off
+    notes: Sequence[Sequence[str]]  # as in TokenizedRecord
+    lengths: TextLengths
+
+
 class LanguagePreparation:
     """The preparation for language models. An example has `input_ids`, and `labels` for the target tokens only."""
 
@@ -127,13 +139,21 @@ class LanguagePreparation:
         return LanguagePreparation(self._tokens, plain, self._limits)
 
     def example(self, row: Row) -> Example:
-        """Tokenize a record and truncate it to the maximum length. Raises DataError if the whole answer is cut off."""
-        ids, labels = self._truncate(*self._example(row, format_of(row, self._config)))
-        if not _has_target(labels):
-            raise DataError(
-                f"{row.where}: the answer begins after token {len(ids)}, which is the last (data.max_length)"
-            )
-        return {"input_ids": ids, "labels": labels}
+        """Return the last of `examples_of`, which is the only one unless the record has several answers."""
+        return self.examples_of(row)[-1]
+
+    def examples_of(self, row: Row) -> list[Example]:
+        """Tokenize a record and truncate it to the maximum length. Raises DataError if every answer is cut off."""
+        if not (found := self._truncate(self._tokenize(row, format_of(row, self._config)))):
+            last = self._limits.max_length
+            raise DataError(f"{row.where}: the answer begins after token {last}, which is the last (data.max_length)")
+        return found
+
+    def shown(self, example: Example) -> tuple[tuple[str, bool], ...]:
+        """Return an example's text in pieces, each with whether it is trained."""
+        pairs = zip(example["input_ids"], example["labels"], strict=True)
+        runs = groupby(pairs, key=lambda pair: bool(pair[1] != IGNORE_INDEX))
+        return tuple((self.tokenizer.decode([token for token, _ in run]), is_trained) for is_trained, run in runs)
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         """Return a fingerprint of each record's question, or of its whole text."""
@@ -141,15 +161,29 @@ class LanguagePreparation:
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert the records that fit, packing them for training if configured. Raises DataError if none fits."""
-        found, lengths = self.fitting(rows, is_training=is_training)
-        kept = [example for example in found if example]
-        if is_training and self._config.packing:
-            return PreparedExamples(_packed(kept, self._limits.max_length), len(kept), lengths=lengths)
-        sources = [number for number, example in enumerate(found) if example]
-        return PreparedExamples(as_dataset(kept), len(kept), lengths=lengths, sources=sources)
+        found = self.fit_records(rows, is_training=is_training)
+        kept = [example for own in found.examples for example in own]
+        sources = [number for number, own in enumerate(found.examples) for _ in own]
+        split = "answers become separate examples, because a later prompt renders them differently"
+        notes = [[*told, split] if own[1:] else told for told, own in zip(found.notes, found.examples, strict=True)]
+        is_packed = is_training and self._config.packing
+        return PreparedExamples(
+            _packed(kept, self._limits.max_length) if is_packed else as_dataset(kept),
+            len(set(sources)),
+            lengths=found.lengths,
+            sources=() if is_packed else sources,
+            notes=warn_changed_records(rows, notes, is_training=is_training),
+            shown=self.shown(kept[0]),
+            mixes_records=is_packed and len(kept) > len(set(sources)),
+        )
 
     def fitting(self, rows: Sequence[Row], *, is_training: bool) -> tuple[list[Example], TextLengths]:
-        """Return an example for each record, which is empty if the whole answer is cut off. Raises like `examples`."""
+        """Return each record's last example, or an empty one, for programs of earlier releases."""
+        found = self.fit_records(rows, is_training=is_training)
+        return [own[-1] if own else {} for own in found.examples], found.lengths
+
+    def fit_records(self, rows: Sequence[Row], *, is_training: bool) -> FittedRecords:
+        """Tokenize and truncate the records. Raises like `examples`."""
         kind = format_of(rows[0], self._config)
         self._kind = self._kind or kind
         if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
@@ -161,25 +195,24 @@ class LanguagePreparation:
             is_chat=is_chat(kind, self._config),
             not_read=columns_not_read(rows[0], self._config, kind),
         )
-        kept: list[Example] = []
-        num_cut = 0
-        tokens = list[int]()
+        kept = []
+        notes = []
+        tokens = []
         for row in rows:
-            full = self._example(row, kind)
-            tokens.append(len(full[0]))
-            ids, labels = self._truncate(*full)
-            if _has_target(labels):
-                num_cut += len(ids) < len(full[0])
-            kept.append({"input_ids": ids, "labels": labels} if _has_target(labels) else {})
+            full = self._tokenize(row, kind)
+            kept.append(self._truncate(full))
+            notes.append(full.notes)
+            tokens.append(max(len(ids) for ids, _ in full.examples))
         longest = self._limits.max_length
-        left_out = kept.count({})
+        left_out = kept.count([])
+        num_cut = sum(length > longest for length, own in zip(tokens, kept, strict=True) if own)
         warn_truncated(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
         if not any(kept):
             raise DataError(
                 f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than data.max_length "
                 f"({self._limits.max_length} tokens) before its answer begins, so there is nothing to learn; raise it"
             )
-        return kept, TextLengths(tokens, longest, num_cut + left_out)
+        return FittedRecords(kept, notes, TextLengths(tokens, longest, num_cut + left_out))
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""
@@ -207,13 +240,17 @@ class LanguagePreparation:
         """Tokenize `text` as an answer, without an end-of-sequence token."""
         return self._tokens.of_answer(text)
 
-    def _example(self, row: Row, kind: str) -> tuple[list[int], list[int]]:
-        ids, labels = self._tokens.of_record(read_record(row, self._config, kind), row.where)
-        check_known(ids, self._limits.num_embeddings, row.where)
-        return ids, labels
+    def _tokenize(self, row: Row, kind: str) -> TokenizedRecord:
+        record = read_record(row, self._config, kind)
+        found = self._tokens.tokenize(record, row.where)
+        for ids, _ in found.examples:
+            check_known(ids, self._limits.num_embeddings, row.where)
+        why = "it has an unknown form, or needs a chat template"
+        unread = (f"column {name!r} is not read: {why}" for name in side_columns_dropped(row, self._config, record))
+        return replace(found, notes=(*found.notes, *unread))
 
     def _pair_fingerprints(self, row: Row) -> tuple[bytes, bytes]:
-        match read_record(row, self._config, format_of(row, self._config)):
+        match read_main_columns(row, self._config, format_of(row, self._config)):
             case Instruction(prompt, response):
                 return text_fingerprint(prompt), text_fingerprint(response)
             case PlainText(text):
@@ -225,8 +262,10 @@ class LanguagePreparation:
                 ]
                 return text_fingerprint(*texts[0]), text_fingerprint(*texts[1])
 
-    def _truncate(self, ids: list[int], labels: list[int]) -> tuple[list[int], list[int]]:
-        return ids[: self._limits.max_length], labels[: self._limits.max_length]
+    def _truncate(self, record: TokenizedRecord) -> list[Example]:
+        most = self._limits.max_length
+        cut = ((ids[:most], labels[:most]) for ids, labels in record.examples)
+        return [{"input_ids": ids, "labels": labels} for ids, labels in cut if _has_target(labels)]
 
     def _prompted_record(self, row: Row) -> Instruction | Conversation:
         record = read_record(row, self._config, format_of(row, self._config))

@@ -5,15 +5,17 @@ This module is pure and uses no tokenizer, torch or file. Every error names the 
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypeAlias
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 from raflora.worker.trainer.tasks.language.answers import choices_of
+from raflora.worker.trainer.tasks.language.side_columns import HISTORY, OPTIONS, TOOLS, side_columns, side_values
 from raflora.worker.trainer.tasks.language.turns import (
     ASSISTANT,
     SYSTEM,
+    USER,
     Message,
     check_weight,
     read_tools,
@@ -29,9 +31,7 @@ _COLUMNS = {  # the columns of each format, as named in the settings
 }
 _AUTO = "auto"
 _PLACE = "{prompt}"
-# Extra columns in the formats of fine-tuning services.
-_TOOLS = ("tools", "functions")
-_WEIGHT = "weight"
+_WEIGHT = "weight"  # a column in the formats of fine-tuning services
 _SHOWN = 60  # characters of a value shown in a message
 
 
@@ -53,6 +53,7 @@ class Conversation:
 
     messages: tuple[Message, ...]
     tools: tuple[Mapping[str, Any], ...] = ()  # JSON schemas of the tools that the assistant may call
+    options: Mapping[str, Any] = field(default_factory=dict)  # variables of the chat template, such as enable_thinking
 
     @property
     def answers(self) -> list[int]:
@@ -133,8 +134,25 @@ def columns_not_read(row: Row, config: DataConfig, kind: str) -> tuple[str, ...]
     """Return the record's unused columns, so that a context column that is not configured does not go unnoticed."""
     read = {str(getattr(config, f"{what}_column")) for what in _COLUMNS[kind]}
     if kind == MESSAGES:
-        read |= {*_TOOLS, _WEIGHT, SYSTEM}
+        read |= {*TOOLS, _WEIGHT, SYSTEM}
+    if kind != TEXT:
+        read |= side_columns_read([row], config)
     return tuple(column for column in row.values if column not in read)
+
+
+def side_columns_read(rows: Sequence[Row], config: DataConfig) -> set[str]:
+    """Return the side columns that have a readable value in any of the records."""
+    return {
+        side_columns(row, config)[name] for row in rows for name, value in side_values(row, config).items() if value
+    }
+
+
+def side_columns_dropped(row: Row, config: DataConfig, record: Record) -> list[str]:
+    """Return the side columns that the row fills, but whose content is not in the record that was read from it."""
+    if isinstance(record, PlainText):
+        return []
+    needs_template = (*TOOLS, OPTIONS) if isinstance(record, Instruction) else ()
+    return [name for name, value in side_values(row, config).items() if value is None or name in needs_template]
 
 
 def is_chat(kind: str, config: DataConfig) -> bool:
@@ -144,13 +162,33 @@ def is_chat(kind: str, config: DataConfig) -> bool:
 
 def read_record(row: Row, config: DataConfig, kind: str) -> Record:
     """Parse the record in the format `kind`, one of FORMATS. Raises DataError."""
+    record = read_main_columns(row, config, kind)
+    if isinstance(record, PlainText) or not (beside := side_values(row, config)):
+        return record
+    system = [Message(SYSTEM, beside[SYSTEM])] if beside.get(SYSTEM) else []
+    history: tuple[Message, ...] = beside.get(HISTORY) or ()
+    if isinstance(record, Instruction):
+        return replace(record, prompt=_as_text([*system, *history], config) + record.prompt)
+    first = next(number for number, turn in enumerate(record.messages) if turn.role != SYSTEM)
+    # Some datasets repeat in these columns what the messages hold.
+    said = {(turn.role, turn.content) for turn in record.messages}
+    before, earlier = (() if {(t.role, t.content) for t in each} <= said else each for each in (system, history))
+    return Conversation(
+        (*before, *record.messages[:first], *earlier, *record.messages[first:]),
+        record.tools or tuple(tool for name in TOOLS for tool in beside.get(name) or ()),
+        beside.get(OPTIONS) or {},
+    )
+
+
+def read_main_columns(row: Row, config: DataConfig, kind: str) -> Record:
+    """Parse what identifies the record. Stored digests and test splits depend on it, so it must never read more."""
     if kind == MESSAGES:
         where = f"{row.where}: column"
         turns = read_turns(row[config.messages_column], f"{where} {config.messages_column!r}")
         if not is_null(row.values.get(SYSTEM)) and all(turn.role != SYSTEM for turn in turns):
             turns = (Message(SYSTEM, row.text(SYSTEM)), *turns)
         check_weight(row.values.get(_WEIGHT), f"{where} {_WEIGHT!r}")
-        tools = (tool for column in _TOOLS for tool in read_tools(row.values.get(column), f"{where} {column!r}"))
+        tools = (tool for column in TOOLS for tool in read_tools(row.values.get(column), f"{where} {column!r}"))
         return Conversation(turns, tuple(tools))
     if kind == TEXT:
         return PlainText(row.text(config.text_column))
@@ -167,10 +205,9 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
 
 
 def render(conversation: Conversation, template: ChatTemplate, where: str) -> RenderedConversation:
-    """Render the conversation and locate the target turns in the text.
+    """Render a conversation as one text, for programs of earlier releases. Training uses `rendering.render_answers`.
 
-    A turn starts where its generation prompt ends, so that training and generation see the same prefix. Raises
-    AmbiguousTemplate if the template renders earlier turns differently when more turns follow.
+    Raises AmbiguousTemplate if the template renders earlier turns differently when more turns follow.
     """
     messages = conversation.messages
     full = template(messages, add_generation_prompt=False)
@@ -198,6 +235,15 @@ def prompt_in(row: Row, config: DataConfig) -> str:
     if column is None or is_null(row.values.get(column), may_lack=True):  # many records have no context
         return prompt
     return f"{prompt}\n\n{row.text(column)}"
+
+
+def _as_text(messages: Sequence[Message], config: DataConfig) -> str:
+    """Write the turns before a prompt that has no chat template."""
+    is_bare = config.prompt_template == _PLACE
+    return "".join(
+        f"{turn.content}\n\n" if is_bare or turn.role != USER else config.prompt_template.replace(_PLACE, turn.content)
+        for turn in messages
+    )
 
 
 def _response(row: Row, config: DataConfig) -> str:

@@ -3,33 +3,50 @@
 A record gives the same tokens on any date and on any machine. This module does not truncate.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import structlog
-from jinja2 import TemplateError
-from trl.chat_template_utils import get_training_chat_template, has_generation_markers
 
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, answer_ends, turn_marks, with_fixed_date
-from raflora.worker.trainer.tasks.language.conversations import (
-    AmbiguousTemplate,
-    Conversation,
-    Instruction,
-    PlainText,
-    Record,
-    render,
+from raflora.worker.trainer.tasks.language.chat_templates import (
+    REFUSALS,
+    Template,
+    answer_ends,
+    conversation_end,
+    template_of,
+    turn_marks,
 )
+from raflora.worker.trainer.tasks.language.conversations import Conversation, Instruction, PlainText, Record
+from raflora.worker.trainer.tasks.language.coverage import Part, best_coverage
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, THOUGHTS, TOOL_CALLS, USER, Message
+from raflora.worker.trainer.tasks.language.rendering import RenderedAnswer, render_answers
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, Message
+from raflora.worker.trainer.tasks.language.untrained_tokens import untrained_tokens
 from raflora.worker.trainer.tasks.task import ModelError
 
-_TOOLS = "tools"
+Labeled: TypeAlias = tuple[list[int], list[int]]  # token IDs, and labels of equal length
+_THINKING = "enable_thinking"
 
 log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class TokenizedRecord:
+    """The examples of one record."""
+
+    examples: Sequence[Labeled]
+    notes: Sequence[str] = ()  # what was changed or dropped, in words that hold none of the record's content
+
+
+@dataclass(frozen=True)
+class _Rendered:
+    answers: Sequence[RenderedAnswer]
+    dropped: Sequence[Part]
+    notes: Sequence[str]
 
 
 class Tokens:
@@ -43,40 +60,35 @@ class Tokens:
         self._beginning = tokenizer.bos_token_id
         self._written_end = str(tokenizer.eos_token)
         self._written_beginning = tokenizer.bos_token
-        self._variant: str | None = None  # None until looked up
         self.ends = answer_ends(tokenizer)  # the stop tokens; every training answer ends with one of them
         self._written_ends = tuple(map(str, tokenizer.convert_ids_to_tokens(list(self.ends))))
         self._marks = turn_marks(tokenizer)
-        self._written: set[str] = set()  # the non-text parts of a conversation that the template is known to render
+        self._conversation_end = conversation_end(tokenizer, self._written_ends)
+        self._templates: dict[bool, Template] = {}  # by whether a record has tools
 
     @property
     def appends_eos(self) -> bool:
         """Whether the tokenizer ends every text with the end-of-sequence token, which a prompt must not have."""
         return list(self.tokenizer("a")["input_ids"])[-1:] == [self._end] != self.of_answer("a")[-1:]
 
-    def of_record(self, record: Record, where: str) -> tuple[list[int], list[int]]:
-        """Return token IDs and labels of equal length. The first token has no context, so it is never a target."""
-        ids, labels = self._of_record(record, where)
-        return ids, [IGNORE_INDEX, *labels[1:]]
+    def tokenize(self, record: Record, where: str) -> TokenizedRecord:
+        """Return the record's examples. The first token has no context, so it is never a target. Raises DataError."""
+        found = self._of_record(record, where)
+        return replace(found, examples=[(ids, [IGNORE_INDEX, *labels[1:]]) for ids, labels in found.examples])
+
+    def of_record(self, record: Record, where: str) -> Labeled:
+        """Return the example that holds the record's last answer."""
+        return self.tokenize(record, where).examples[-1]
 
     def of_prompt(self, record: Instruction | Conversation, where: str) -> list[int]:
         """Return the tokens before the (last) answer."""
         if isinstance(record, Instruction):
             return self._start_tokens(record.prompt)
-        record = self._without_markers(record)
-        text = self._template(record, where)(record.messages[: record.last_answer], add_generation_prompt=True)
-        return self.of_answer(text)
+        return self.of_answer(self._render(record, where).answers[-1].prompt)
 
     def reference_text(self, record: Instruction | Conversation, where: str) -> str:
         """Return the (last) answer as trained, including tool calls and reasoning but not the stop token."""
-        if isinstance(record, Instruction):
-            text = record.response
-        else:
-            record, last = self._without_markers(record), record.last_answer
-            template = self._template(record, where)
-            before = template(record.messages[:last], add_generation_prompt=True)
-            until = template(record.messages[: last + 1], add_generation_prompt=False)
-            text = until[len(before) :] if until.startswith(before) else record.messages[last].content
+        text = record.response if isinstance(record, Instruction) else self._render(record, where).answers[-1].text
         ids = self.of_answer(text)
         end = next((place for place, token in enumerate(ids) if token in self.ends), len(ids))
         return str(self.tokenizer.decode(ids[:end], skip_special_tokens=True))
@@ -114,133 +126,114 @@ class Tokens:
             text = text.rstrip().removesuffix(end)
         return text if text.strip() else turn.content
 
-    def _of_record(self, record: Record, where: str) -> tuple[list[int], list[int]]:
+    def _of_record(self, record: Record, where: str) -> TokenizedRecord:
         match record:
             case Instruction():
                 # Tokenize separately, as in generation, where no token spans both the prompt and the answer.
                 before = self.of_prompt(record, where)
                 answer = self._with_eos(self.of_answer(record.response), record.response)
-                return before + answer, [IGNORE_INDEX] * len(before) + answer
+                return TokenizedRecord([(before + answer, [IGNORE_INDEX] * len(before) + answer)])
             case PlainText():
                 ids = self._with_eos(self._start_tokens(record.text), record.text)
-                return ids, ids
+                return TokenizedRecord([(ids, ids)])
             case Conversation():
-                record = self._without_markers(record)
-                self._check_written(record, where)
                 return self._of_conversation(record, where)
 
-    def _of_conversation(self, conversation: Conversation, where: str) -> tuple[list[int], list[int]]:
-        text = self._template_text(conversation, where)
-        if has_generation_markers(text):
-            ids, loss_mask = self._mask_by_markers(conversation, text, where)
-        else:
-            ids, loss_mask = self._mask_by_rendering(conversation, where)
-        # Some templates mark the line break after a turn as the assistant's, but it is not part of the answer.
-        last = max(n for n, is_target in enumerate(loss_mask) if is_target and self.tokenizer.decode(ids[n]).strip())
-        if conversation.last_answer == len(conversation.messages) - 1 and ids[last] not in self.ends:
-            # This template ends the turn without a stop token. Append one, or generation would never stop.
-            ids = [*ids[: last + 1], self._end]
-            loss_mask = [*loss_mask[: last + 1], True]
-        labels = [token if is_target else IGNORE_INDEX for token, is_target in zip(ids, loss_mask, strict=True)]
-        return ids, labels
-
-    def _mask_by_markers(self, conversation: Conversation, template: str, where: str) -> tuple[list[int], list[bool]]:
-        """Return token IDs and a target mask from the template's generation markers, without the excluded turns."""
-        with _refusals(where):
-            found = self.tokenizer.apply_chat_template(
-                [message.for_template() for message in conversation.messages],
-                tools=list(conversation.tools) or None,
-                **with_fixed_date(template),
-                tokenize=True,
-                return_dict=True,
-                return_assistant_tokens_mask=True,
-                tokenizer_kwargs={"return_offsets_mapping": True},
-            )
-        left_out = self._excluded_ranges(conversation, template, where)
-        loss_mask = [
-            bool(number) and not any(start < until and since < end for since, until in left_out)
-            for number, (start, end) in zip(found["assistant_masks"], found["offset_mapping"], strict=True)
-        ]
-        if not any(loss_mask):
-            raise DataError(f"{where}: the chat template marks nothing as the assistant's with {{% generation %}}")
-        return list(found["input_ids"]), loss_mask
-
-    def _excluded_ranges(self, conversation: Conversation, template: str, where: str) -> list[tuple[int, int]]:
-        """Return the character ranges of the assistant turns that are excluded from training."""
-        messages = conversation.messages
-        write = _Template(self.tokenizer, template, conversation.tools, where)
-        full = ""
-        places = []
-        for number, message in enumerate(messages):
-            if message.is_target:
-                continue
-            full = full or write(messages, add_generation_prompt=False)
-            before, until = (write(messages[:end], add_generation_prompt=False) for end in (number, number + 1))
-            if not full.startswith(until) or not until.startswith(before):
+    def _of_conversation(self, conversation: Conversation, where: str) -> TokenizedRecord:
+        rendered = self._render(conversation, where)
+        for part in rendered.dropped:
+            if part.is_essential:
                 raise DataError(
-                    f"{where}: message {number + 1} is marked as excluded from training, but the chat template renders "
-                    "it differently when more follow, so it cannot be located; remove the mark or the record"
+                    f"{where}: message {part.message} has {part.name}, which this model's chat template does not "
+                    f"render; write that into the content, or put a chat_template.jinja that does into {self._folder}"
                 )
-            places.append((len(before), len(until)))
-        return places
+        notes = [*rendered.notes, *(f"the chat template drops {part.name}" for part in rendered.dropped)]
+        first = next(turn for turn in conversation.messages if turn.role != SYSTEM)
+        if first.role == ASSISTANT and not first.is_target:
+            notes.append("the greeting is context and is not trained")
+        if conversation.messages[conversation.last_answer + 1 :]:
+            notes.append("messages after the last trained answer are left out")
+        if any(
+            end in turn.content for turn in self._without_markers(conversation).messages for end in self._written_ends
+        ):
+            notes.append("a message spells out a stop token, which is read as that token")
+        answers = []
+        for answer in rendered.answers:
+            text, note = self._with_stop_token(answer.text)
+            answers.append(replace(answer, text=text))
+            notes.append(note)
+        return TokenizedRecord(self._examples(answers), tuple(dict.fromkeys(filter(None, notes))))
 
-    def _mask_by_rendering(self, conversation: Conversation, where: str) -> tuple[list[int], list[bool]]:
-        """Return token IDs and a target mask, locating the assistant turns by rendering turn by turn."""
+    def _render(self, conversation: Conversation, where: str) -> _Rendered:
+        messages = conversation.messages[: conversation.last_answer + 1]
+        conversation = self._without_markers(replace(conversation, messages=messages))
+        usual = self._template(conversation, where)
+        has_reasoning = any(messages[n].reasoning or messages[n].split_content()[0] for n in conversation.answers)
+        template = replace(usual, variables={_THINKING: True, **usual.variables}) if has_reasoning else usual
         try:
-            rendered = render(conversation, self._template(conversation, where), where)
-        except AmbiguousTemplate:
-            known = self._marked_variant()
-            if not known:
-                raise
-            return self._mask_by_markers(conversation, known, where)
-        try:
-            found = self.tokenizer(rendered.text, add_special_tokens=False, return_offsets_mapping=True)
-        except NotImplementedError:
-            raise ModelError(
-                f"{self._folder}: the tokenizer does not provide token offsets; put tokenizer.json into the folder"
-            ) from None
-        spans = rendered.target_spans
-        loss_mask = [
-            any(start < until and since < end for since, until in spans) for start, end in found["offset_mapping"]
-        ]
-        return list(found["input_ids"]), loss_mask
+            found = best_coverage(conversation, template)
+            answers = render_answers(found.conversation, template)
+            notes = list(found.rewrites)
+            context = found.conversation.messages[:-1]
+            if has_reasoning and usual(context, add_generation_prompt=True) != answers[-1].prompt:
+                notes.append(f"reasoning is trained with {_THINKING}, which must also be set at inference")
+        except REFUSALS as error:
+            raise DataError(f"{where}: the chat template refuses these messages: {error}") from None
+        return _Rendered(answers, found.dropped, notes)
 
-    def _marked_variant(self) -> str:
-        """Return trl's variant of the template, which renders every turn as if it were the last, or "" if none."""
-        if self._variant is None:
-            try:
-                self._variant = get_training_chat_template(self.tokenizer) or ""
-            except (ValueError, TemplateError):
-                self._variant = ""
-            if self._variant:
-                log.info("chat template", why="using trl's variant, which renders every turn as if it were the last")
-        return self._variant
+    def _with_stop_token(self, text: str) -> tuple[str, str]:
+        """Return the answer up to a stop token, and a note if the base model cannot write the template's."""
+        turn = text.removesuffix(self._conversation_end).rstrip()  # a line break after a turn is not the model's
+        text = turn if turn.endswith(self._written_ends) else text.rstrip()
+        end = next((each for each in self._written_ends if text.endswith(each)), self._written_end)
+        text = text.removesuffix(end)
+        if end not in self._untrained_ends:
+            return text + end, ""
+        found = f"the base model never learned the stop token {end}"
+        if self._written_end in self._untrained_ends:
+            return text + end, f"{found}, so answers may not stop; use its chat variant, or lm_head in modules_to_save"
+        return text + self._written_end, f"{found}, so answers end with {self._written_end}"
 
-    def _template(self, conversation: Conversation, where: str) -> "_Template":
-        return _Template(self.tokenizer, self._template_text(conversation, where), conversation.tools, where)
+    @cached_property
+    def _untrained_ends(self) -> list[str]:
+        found = untrained_tokens(self._folder, self.tokenizer, self.ends)
+        return [text for token, text in zip(self.ends, self._written_ends, strict=True) if token in found]
 
-    def _check_written(self, conversation: Conversation, where: str) -> None:
-        """Raise DataError if the template drops something that is a training target or that an answer depends on."""
-        for what, rich, bare in _with_and_without(conversation):
-            place = "the conversation" if what == _TOOLS else f"message {len(rich.messages)}"
-            if what in self._written:
-                continue
-            text = self._template(rich, where)(rich.messages, add_generation_prompt=False)
-            if text == self._try_render(bare, where):
-                raise DataError(
-                    f"{where}: {place} has {what}, which this model's chat template does not render; "
-                    f"write them into the content, or put a chat_template.jinja that does into {self._folder}"
-                )
-            self._written.add(what)
+    def _examples(self, answers: Sequence[RenderedAnswer]) -> list[Labeled]:
+        """Tokenize the answers. One continues the previous example if its prompt begins with all of that example."""
+        examples: list[Labeled] = []
+        written = ""  # the text of the last example, if a later prompt would have the same tokens for it
+        for answer in answers:
+            prompt = answer.prompt + answer.given
+            if not (written and prompt.startswith(written)):
+                examples.append(([], []))
+                written = ""
+            ids, labels = examples[-1]
+            # No token spans a stop token, so the text before it need not be tokenized again.
+            end = next((each for each in self._written_ends if written.endswith(each)), "")
+            context = self._tokens_after(end, prompt[len(written) :])
+            both = self._tokens_after(end, prompt[len(written) :] + answer.text)
+            is_divided = both[: len(context)] == context  # else a token spans both, which generation cannot produce
+            target = both[len(context) :] if is_divided else self._tokens_after("\n", answer.text)
+            ids += context + target
+            labels += [IGNORE_INDEX] * len(context) + target
+            written = prompt + answer.text if is_divided else ""
+        return examples
 
-    def _try_render(self, conversation: Conversation, where: str) -> str:
-        """Render the conversation, or return an empty string if the template rejects it."""
-        try:
-            return self._template(conversation, where)(conversation.messages, add_generation_prompt=False)
-        except DataError:
-            return ""
+    def _tokens_after(self, before: str, text: str) -> list[int]:
+        """Tokenize a text that continues another, without the space that SentencePiece puts before a first word."""
+        start = self.of_answer(before) if before else []
+        ids = self.of_answer(before + text)
+        return ids[len(start) :] if ids[: len(start)] == start else self.of_answer(text)
 
-    def _template_text(self, conversation: Conversation, where: str) -> str:
+    def _template(self, conversation: Conversation, where: str) -> Template:
+        has_tools = bool(conversation.tools)
+        if has_tools not in self._templates:
+            self._templates[has_tools] = self._load_template(conversation, where)
+        template = self._templates[has_tools]
+        return replace(template, variables={**template.variables, **conversation.options}, tools=conversation.tools)
+
+    def _load_template(self, conversation: Conversation, where: str) -> Template:
         if not self.tokenizer.chat_template:
             raise ModelError(
                 f"{self._folder}: the tokenizer has no chat template, which messages and data.chat need ({where}); "
@@ -248,51 +241,6 @@ class Tokens:
                 "columns with data.chat = false"
             )
         try:
-            return str(self.tokenizer.get_chat_template(tools=conversation.tools or None))
+            return template_of(self.tokenizer, conversation.tools)
         except ValueError as error:
             raise ModelError(f"{self._folder}: none of its chat templates can be chosen: {error}") from None
-
-
-@dataclass(frozen=True)
-class _Template:
-    """An implementation of `conversations.ChatTemplate` for a tokenizer."""
-
-    tokenizer: Any
-    text: str
-    tools: Sequence[Mapping[str, Any]]
-    where: str  # the record's location, for messages
-
-    def __call__(self, messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
-        with _refusals(self.where):
-            text = self.tokenizer.apply_chat_template(
-                [message.for_template() for message in messages],
-                tools=list(self.tools) or None,
-                **with_fixed_date(self.text),
-                tokenize=False,
-                add_generation_prompt=add_generation_prompt,
-            )
-        return str(text)
-
-
-def _with_and_without(conversation: Conversation) -> Iterator[tuple[str, Conversation, Conversation]]:
-    """Yield the name of each non-text part, the conversation up to that part, and the same conversation without it."""
-    if conversation.tools:
-        yield _TOOLS, conversation, replace(conversation, tools=())
-    for number, message in enumerate(conversation.messages):
-        for what, keys in ((TOOL_CALLS, {TOOL_CALLS}), ("thoughts", set(THOUGHTS))):
-            if keys & message.more.keys():
-                *before, last = conversation.messages[: number + 1]
-                bare = replace(last, more={key: value for key, value in last.more.items() if key not in keys})
-                yield (
-                    what,
-                    replace(conversation, messages=(*before, last)),
-                    replace(conversation, messages=(*before, bare)),
-                )
-
-
-@contextmanager
-def _refusals(where: str) -> Iterator[None]:
-    try:
-        yield
-    except REFUSALS as error:
-        raise DataError(f"{where}: the chat template refuses these messages: {error}") from None

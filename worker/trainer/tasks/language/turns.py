@@ -5,7 +5,7 @@ This module is pure and uses no tokenizer, torch or file. A turn's other fields 
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raflora.worker.readers.names import normalize_name
@@ -15,6 +15,8 @@ ROLES = ("system", "user", "assistant", "tool")
 SYSTEM, USER, ASSISTANT, TOOL = ROLES
 THOUGHTS = ("reasoning_content", "thinking", "reasoning")  # synonyms; each template uses one of them
 TOOL_CALLS = "tool_calls"
+# What opens and what closes a reasoning block: in most families, and in Gemma 4.
+REASONING_TAGS = (("<think>", "\n</think>\n\n"), ("<|channel>thought", "\n<channel|>"))
 # Keys used by OpenAI, Mistral, axolotl, ms-swift and torchtune, each with the value that marks a training target.
 _IS_TARGET = {"weight": True, "train": True, "training": True, "loss": True, "masked": False}
 _YES_OR_NO = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True}
@@ -22,8 +24,10 @@ _YES_OR_NO = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, 
 _OTHER_ROLES = {
     **{"developer": SYSTEM, "function": TOOL, "observation": TOOL, "human": USER},
     **{"gpt": ASSISTANT, "ai": ASSISTANT, "model": ASSISTANT},
+    **{"ipython": TOOL, "tool_response": TOOL},
 }
 _CALL = "function_call"  # the legacy key for a turn's single tool call
+_CALLING_ROLES = (_CALL, "tool_call")  # in LLaMA-Factory and ms-swift, an assistant turn whose content is its calls
 _PARTLY = "train_detail"  # axolotl's key for training on parts of a turn
 _SHOWN = 60  # characters of a value shown in a message
 
@@ -37,13 +41,50 @@ class Message:
     is_target: bool = True  # whether an assistant turn is a training target; other turns never are
     more: Mapping[str, Any] = field(default_factory=dict)  # for the chat template: tool_calls, reasoning, a name
 
+    @property
+    def calls(self) -> Sequence[Mapping[str, Any]]:
+        """The turn's tool calls."""
+        return tuple(self.more.get(TOOL_CALLS, ()))
+
+    @property
+    def reasoning(self) -> str:
+        """The reasoning that the turn holds apart from its content."""
+        return str(self.more.get(THOUGHTS[0], ""))
+
+    def with_calls(self, calls: Sequence[Mapping[str, Any]]) -> "Message":
+        """Return the turn with these tool calls."""
+        return replace(self, more={**self.more, TOOL_CALLS: list(calls)})
+
+    def with_reasoning(self, text: str) -> "Message":
+        """Return the turn with this reasoning, unless that is empty."""
+        return replace(self, more={**self.more, **dict.fromkeys(THOUGHTS, text)}) if text else self
+
+    def without_reasoning(self) -> "Message":
+        """Return the turn without the reasoning in its content or beside it."""
+        more = {key: value for key, value in self.more.items() if key not in THOUGHTS}
+        return replace(self, content=self.split_content()[1], more=more)
+
+    def closing_tag(self) -> str:
+        """Return the tag that closes a reasoning block inside an answer's content, or "" if there is none."""
+        tags = (closing.strip() for _, closing in REASONING_TAGS)
+        return next((tag for tag in tags if self.role == ASSISTANT and tag in self.content), "")
+
+    def split_content(self) -> tuple[str, str]:
+        """Return the reasoning inside the content, and the text after it."""
+        if not (tag := self.closing_tag()):
+            return "", self.content
+        reasoning, _, text = self.content.partition(tag)
+        for opening, _ in REASONING_TAGS:
+            reasoning = reasoning.lstrip().removeprefix(opening)
+        return reasoning.strip(), text.lstrip()
+
     def for_template(self) -> dict[str, Any]:
         """Return the turn as the dict that chat templates expect."""
         return {"role": self.role, "content": self.content, **self.more}
 
 
 class Arguments(dict[str, Any]):
-    """The arguments of a tool call. They work with `tojson` and in templates that expect a string of JSON."""
+    """The arguments of a tool call. As a string, they are JSON."""
 
     def __str__(self) -> str:
         return json.dumps(self, ensure_ascii=False)
@@ -62,16 +103,24 @@ def read_turns(value: Any, where: str) -> tuple[Message, ...]:
         raise DataError(
             f'{where} holds {value!r:.{_SHOWN}}; a list of {{"role": ..., "content": ...}} is expected, in csv as JSON'
         )
-    parsed = [_turn(turn, f"{where}, message {number}") for number, turn in enumerate(turns, start=1)]
-    # Many datasets give every conversation a system turn and leave it empty if there is no system prompt.
-    messages = tuple(message for message in parsed if message.content or message.role != SYSTEM)
+    messages = parse_turns(turns, where)
     if all(message.role != ASSISTANT for message in messages):
         raise DataError(f"{where} has no assistant turn, so there is nothing to learn from it; remove the record")
+    if all(message.role != ASSISTANT for message in messages[1:]):
+        raise DataError(f"{where} begins with an assistant turn and has no answer after it; remove the record")
     if not any(message.role == ASSISTANT and message.is_target for message in messages):
         raise DataError(f"{where}: every assistant turn is marked as excluded from training; remove the record")
-    if messages[0].role == ASSISTANT and messages[0].is_target:
-        raise DataError(f"{where} begins with an assistant turn; a user or system turn is expected first")
     return messages
+
+
+def parse_turns(turns: Sequence[Any], where: str) -> tuple[Message, ...]:
+    """Parse turns that need not hold a training target. Raises DataError."""
+    parsed = [_turn(turn, f"{where}, message {number}") for number, turn in enumerate(turns, start=1)]
+    # Many datasets give every conversation a system turn and leave it empty if there is no system prompt.
+    messages = [message for message in parsed if message.content or message.role != SYSTEM]
+    if messages and messages[0].role == ASSISTANT:  # a greeting, which follows no prompt
+        messages[0] = replace(messages[0], is_target=False)
+    return tuple(messages)
 
 
 def turns_in(cell: Any) -> list[Any]:
@@ -108,15 +157,13 @@ def read_tools(value: Any, where: str) -> tuple[Mapping[str, Any], ...]:
 def _turn(turn: Any, where: str) -> Message:
     if not isinstance(turn, Mapping):
         raise DataError(f'{where} is {turn!r:.{_SHOWN}}; {{"role": ..., "content": ...}} is expected')
-    if turn.keys() >= {"from", "value"} and not turn.keys() & {"role", "content"}:  # ShareGPT's format
-        turn = {{"from": "role", "value": "content"}.get(key, key): value for key, value in turn.items()}
+    turn = _in_standard_form(turn)
     role = turn.get("role")
     content = turn.get("content")
-    role = _OTHER_ROLES.get(normalize_name(role), normalize_name(role)) if isinstance(role, str) else role
     # Tabular formats give every turn every key, and most of the values are empty.
     more = {str(key): value for key, value in turn.items() if not is_null(value) and value not in ([], {}, ())}
     if _CALL in more:
-        more[TOOL_CALLS] = [{"type": "function", "function": more.pop(_CALL)}]
+        more[TOOL_CALLS] = [{"type": "function", "function": parse_literal(more.pop(_CALL))}]
     may_be_empty = role in (SYSTEM, TOOL) or (role == ASSISTANT and TOOL_CALLS in more)
     needed = {"role": role, "content": "" if may_be_empty else content}
     if missing := [key for key, value in needed.items() if value is None]:
@@ -128,12 +175,28 @@ def _turn(turn: Any, where: str) -> Message:
         raise DataError(f"{where} has {_PARTLY}, but training on part of a turn is not supported; remove the key")
     is_missing = is_null(content) and not isinstance(content, str)  # a tool may return the string "NULL"
     text = "" if may_be_empty and is_missing else _text_of(content)
+    if role == TOOL and isinstance(text, Mapping | list | tuple | int | float):
+        text = json.dumps(text, ensure_ascii=False, default=str)
     if not isinstance(text, str):
         raise DataError(f"{where}: content is {content!r:.{_SHOWN}}; a text is expected")
     if not may_be_empty and not text.strip():
         raise DataError(f"{where}: content is empty; fill it or remove the record")
     text = replace_surrogates(text) if text.strip() else ""
-    return Message(role, text, role != ASSISTANT or _is_target(more, where), _for_template(more))
+    return Message(role, text, role != ASSISTANT or _is_target(more, where), _for_template(more, where))
+
+
+def _in_standard_form(turn: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the turn with OpenAI's keys and roles."""
+    if turn.keys() >= {"from", "value"} and not turn.keys() & {"role", "content"}:  # ShareGPT's format
+        turn = {{"from": "role", "value": "content"}.get(key, key): value for key, value in turn.items()}
+    if not isinstance(turn.get("role"), str):
+        return turn
+    role = normalize_name(turn["role"])
+    if role not in _CALLING_ROLES:
+        return {**turn, "role": _OTHER_ROLES.get(role, role)}
+    if isinstance(calls := parse_literal(turn.get("content")), Mapping | list):
+        return {**turn, "role": ASSISTANT, "content": None, TOOL_CALLS: calls}
+    return {**turn, "role": ASSISTANT}  # the calls are already written in the model's format
 
 
 def _text_of(content: Any) -> Any:
@@ -161,25 +224,26 @@ def _is_target(turn: Mapping[str, Any], where: str) -> bool:
     return found
 
 
-def _for_template(turn: Mapping[str, Any]) -> dict[str, Any]:
+def _for_template(turn: Mapping[str, Any], where: str) -> dict[str, Any]:
     """Return the fields of a turn other than its role, content and training flag."""
     more = {key: value for key, value in turn.items() if key not in ("role", "content", *_IS_TARGET, *THOUGHTS)}
     if thoughts := [turn[key] for key in THOUGHTS if key in turn]:
         more |= dict.fromkeys(THOUGHTS, thoughts[0])
-    calls = parse_literal(more.get(TOOL_CALLS))
-    if isinstance(calls, Sequence) and not isinstance(calls, str):
-        more[TOOL_CALLS] = [_call(_without_nulls(call)) for call in calls]
+    if calls := parse_literal(more.pop(TOOL_CALLS, None)):
+        listed = calls if isinstance(calls, list | tuple) else [calls]
+        more[TOOL_CALLS] = [_call(_without_nulls(parse_literal(call)), where) for call in listed]
     return more
 
 
-def _call(call: Any) -> Any:
-    """Parse a tool call's arguments if they are a string. Templates would otherwise render the quotation marks too."""
-    if not isinstance(call, Mapping):
-        return call
-    if isinstance(call.get("function"), Mapping):
-        return {**call, "function": _call(call["function"])}
-    arguments = parse_literal(call.get("arguments"))
-    return {**call, "arguments": Arguments(arguments)} if isinstance(arguments, Mapping) else call
+def _call(call: Any, where: str) -> dict[str, Any]:
+    """Return a call in OpenAI's form, with parsed arguments. Templates would render a string's quotation marks too."""
+    function = call.get("function", call) if isinstance(call, Mapping) else None
+    if not isinstance(function, Mapping):
+        raise DataError(f'{where}: a tool call is {call!r:.{_SHOWN}}; {{"name": ..., "arguments": ...}} is expected')
+    written: Any = next((function[key] for key in ("arguments", "args", "parameters") if function.get(key)), {})
+    arguments = parse_literal(written)
+    function = {**function, "arguments": Arguments(arguments) if isinstance(arguments, Mapping) else written}
+    return {"type": "function", **(call if "function" in call else function), "function": function}
 
 
 def _without_nulls(value: Any) -> Any:

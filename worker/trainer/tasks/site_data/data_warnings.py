@@ -9,6 +9,8 @@ from pathlib import Path
 
 import structlog
 
+from raflora.worker.readers.rows import Row
+
 _SHOWN = 5  # names per log line
 _MANY_UNKNOWN = 0.2  # fraction of all tokens
 
@@ -28,6 +30,17 @@ def warn_truncated(*, num_cut: int, num_left_out: int = 0, num_records: int, max
             if num_left_out
             else "the model does not see the truncated part",
         )
+
+
+def warn_changed_records(rows: Sequence[Row], notes: Sequence[Sequence[str]], *, is_training: bool) -> tuple[str, ...]:
+    """Count the records that have each note, warn about them, and return the same as lines for the site to read."""
+    split = "training" if is_training else "test"
+    lines = []
+    for note, count in Counter(note for own in notes for note in dict.fromkeys(own)).items():
+        first = next(row.where for row, own in zip(rows, notes, strict=True) if note in own)
+        log.warning(f"{split} records are not used as written", why=note, records=count, of=len(rows), first=first)
+        lines.append(f"{count:,} of {len(rows):,} {split} records: {note} (first: {first})")
+    return tuple(lines)
 
 
 def warn_unknown_tokens(texts: Iterable[Sequence[int]], unknown: int | None) -> None:

@@ -18,7 +18,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
     Instruction,
     PlainText,
     format_of,
-    read_record,
+    read_main_columns,
 )
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.site_data.groups import persons_of
@@ -84,7 +84,7 @@ def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, bytes]:
 
 
 def _text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes]:
-    match read_record(row, config, format_of(row, config)):
+    match read_main_columns(row, config, format_of(row, config)):
         case Instruction(prompt, response):
             return text_fingerprint(prompt), text_fingerprint(response)
         case PlainText(text):
