@@ -12,7 +12,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 import numpy as np
-from safetensors import SafetensorError
+from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load, save
 
 from raflora.common.errors import AdapterMismatch
@@ -167,6 +167,16 @@ def read_peft_folder(folder: Path) -> tuple[Adapter, float]:
     if adapter.rank != rank:
         raise AdapterMismatch(f"{folder}: {CONFIG_FILE} says rank {rank}, {WEIGHTS_FILE} holds rank {adapter.rank}")
     return adapter, alpha / (sqrt(rank) if config.get("use_rslora") else rank)
+
+
+def adapted_layers(folder: Path) -> list[str]:
+    """Return the names of the layers that a PEFT folder adapts, without reading its values. Raises AdapterMismatch."""
+    try:
+        with safe_open(folder / WEIGHTS_FILE, "np") as file:
+            keys: list[str] = file.keys()
+    except (OSError, SafetensorError) as error:
+        raise AdapterMismatch(f"{folder}: {WEIGHTS_FILE} is missing or damaged: {error}") from None
+    return [key.removeprefix(PREFIX).removesuffix(_LORA_A) for key in keys if key.endswith(_LORA_A)]
 
 
 def public_name(base_model: str) -> str:

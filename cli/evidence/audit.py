@@ -37,6 +37,7 @@ from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, un
 from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
+from raflora.worker.layer_names import renamed, text_only_name
 from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.trainer_protocol import Loaded
@@ -158,6 +159,8 @@ def _export_in(folder: Path, past: TrainingHistory) -> tuple[Export, str]:
     if origin.manifest_digest != past.federation.manifest_digest:
         raise ConfigError(f"{folder}: is of another federation than the one in which this site trained")
     adapter, scaling = read_peft_folder(folder)
+    if origin.is_renamed:
+        adapter = renamed(adapter, text_only_name)
     what = f"the export of round {origin.round}, SHA-256 {blob_of(folder / WEIGHTS_FILE).digest}"
     return Export(in_standard_units(adapter, origin.task, origin.labels), scaling, origin.round), what
 

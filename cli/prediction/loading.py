@@ -198,7 +198,7 @@ def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max
         raise ConfigError(f"predictions need {error.name}: pip install 'raflora[worker]'") from None
     adapter = None if merged else folder
     exported = ExportedModel(
-        config, adapter, origin.base_model_digest, origin.task, origin.labels, origin.modules_to_save
+        config, adapter, origin.base_model_digest, origin.task, origin.labels, origin.modules_to_save, origin.modules
     )
     return Inference(exported, export.config, batch_size=batch_size, max_new_tokens=max_new_tokens)
 

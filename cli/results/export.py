@@ -1,8 +1,8 @@
 """`raflora export`: save the published adapter as a standard PEFT folder, or merge it into its base model.
 
-Only --merged needs torch, and observer access to the coordinator is sufficient. Files are written to a staging folder
-and moved into place once they are complete. The preprocessing is the one that the sites reported; --worker takes a
-language model's prompt format from one site's settings instead.
+Only --merged and --with-base need torch, and observer access to the coordinator is sufficient. Files are written to a
+staging folder and moved into place once they are complete. The preprocessing is the one that the sites reported;
+--worker takes a language model's prompt format from one site's settings instead.
 """
 
 import json
@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import UInt32
@@ -24,6 +24,8 @@ from cyclopts.types import UInt32
 from raflora.cli.results.card import CARD_FILE, CURVE_FILES, ExportDetails, card_of, figures_of
 from raflora.cli.results.download import fetch_adapter, fetch_header, read_adapter
 from raflora.cli.results.hub import check_can_push, push
+from raflora.cli.results.layer_check import LayerCheck, check_layers
+from raflora.cli.results.llama_cpp.commands import ADAPTER_FILE, MERGED_FILE, MODELFILE
 from raflora.cli.results.loading import (
     CUSTOM_TASK,
     FEATURES,
@@ -47,6 +49,7 @@ from raflora.cli.results.vllm import (
     unknown_request,
     warnings_for,
 )
+from raflora.cli.setup.model_files import local_copy
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
@@ -63,6 +66,7 @@ from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.layer_names import published_name, renamed
 from raflora.worker.peft_format import (
     CHAT_TEMPLATE_FILE,
     CONFIG_FILE,
@@ -75,6 +79,10 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_first
 from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, format_of, is_chat
 
+if TYPE_CHECKING:
+    from raflora.cli.results.llama_cpp.export import GgufExport
+
+_LLAMA_CPP = "llama.cpp"
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 _READ_BYTES = 1 << 20
 _WEIGHTS = ("model.safetensors", "model.safetensors.index.json", WEIGHTS_FILE)  # the first one found is hashed
@@ -95,8 +103,9 @@ class ExportOptions:
     """Truncate the adapter to this rank. 0 keeps the full rank."""
     pad_to: UInt32 = 0
     """Pad the adapter with zeros to this rank, for software that supports only certain ranks."""
-    for_: Annotated[Literal["vllm"] | None, Parameter(name="--for")] = None
-    """Check compatibility with vLLM, pad to a rank that vLLM supports, and print the serve command."""
+    for_: Annotated[Literal["vllm", "llama.cpp"] | None, Parameter(name="--for")] = None
+    """Prepare the folder for a server and print its commands. vllm pads the adapter to a rank that vLLM supports.
+    llama.cpp adds a GGUF adapter and an Ollama Modelfile."""
     merged: bool = False
     """Export the full model with the adapter merged into its weights. Requires torch and --model."""
     with_client_names: bool = False
@@ -107,6 +116,8 @@ class ExportOptions:
     """Export this round's adapter, one of the kept rounds that `raflora status` lists. 0 exports the latest."""
     initial: bool = False
     """Export round 0: the initial adapter, with its computed head if the federation has one."""
+    with_base: bool = False
+    """With --for llama.cpp, also write the base model as GGUF. For Llama 3, Qwen2, Qwen3 and SmolLM2."""
 
 
 @Parameter(name="*")
@@ -171,23 +182,12 @@ async def export(
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)
-    if base.model is not None:
-        origin = replace(published.origin, base_model=_name_of(base.model, published.origin))
-        published = replace(published, origin=replace(origin, answer_ends=_stop_tokens(origin, base)))
     if form.worker is not None and task_spec(published.origin.task).is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
-    with staged(folder) as staging:
-        place = ModelLocation(hub.push_to or folder.name, published.origin.base_model, form.merged)
-        details = _write(staging, published, form, base, place)
-        write_origin(staging, published.origin)
-        (staging / CARD_FILE).write_text(card_of(published.origin, details), encoding="utf-8")
-        for name, image in figures_of(published.origin).items():
-            (staging / name).write_text(image, encoding="utf-8")
-        files = files_in(staging)
-    made = ExportResult(folder, files, published.origin, details, _usage(folder, published.origin, details, form, base))
+    made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
     if format == "table":
         print("\n".join(lines_of(made)))
-    pushed = None if hub.push_to is None else push(folder, files, hub.push_to, private=hub.private)
+    pushed = None if hub.push_to is None else push(folder, made.files, hub.push_to, private=hub.private)
     if format == "json":
         print(json.dumps({**as_json(made), "uploaded_to": pushed}, indent=2, allow_nan=False))
     elif pushed is not None:
@@ -211,11 +211,12 @@ def _check_flags(
 ) -> None:
     """Validate the options before any network request. Raises ConfigError or Failed."""
     _check_source(form, best=best, from_=from_)
+    _check_gguf_flags(form, base)
     if form.merged and base.model is None:
         raise ConfigError("--merged needs --model BASE, the folder or hub id of the base model")
     if form.merged and form.pad_to:
         raise ConfigError("--pad-to is for adapters; a merged model has no rank to pad")
-    if not form.merged and (base.revision or base.offline or base.dtype != "auto"):
+    if not (form.merged or form.with_base) and (base.revision or base.offline or base.dtype != "auto"):
         raise ConfigError("--revision, --dtype and --offline control how the base model is loaded and require --merged")
     if form.for_ == "vllm" and form.pad_to not in (0, *ACCEPTED_RANKS):
         ranks = ", ".join(str(rank) for rank in ACCEPTED_RANKS)
@@ -235,6 +236,19 @@ def _check_source(form: ExportOptions, *, best: bool, from_: Path | None) -> Non
         raise ConfigError("--round cannot be combined with --best or --from")
     if form.initial and (form.round or best or from_ is not None):
         raise ConfigError("--initial cannot be combined with --round, --best or --from")
+
+
+def _check_gguf_flags(form: ExportOptions, base: BaseModelOptions) -> None:
+    if form.for_ != _LLAMA_CPP:
+        if form.with_base:
+            raise ConfigError("--with-base requires --for llama.cpp")
+        return
+    if form.merged or form.pad_to or base.dtype != "auto":
+        raise ConfigError("--for llama.cpp takes no --merged, --pad-to or --dtype; it prints the command that merges")
+    if find_spec("gguf") is None:
+        raise Failed('--for llama.cpp needs the gguf package; install it with: pip install "raflora[gguf]"')
+    if form.with_base and (find_spec("torch") is None or find_spec("peft") is None):
+        raise Failed('--with-base needs torch and peft; install them with: pip install "raflora[worker]"')
 
 
 def _check_form(form: ExportOptions, origin: Origin) -> None:
@@ -301,13 +315,78 @@ def _truncate(adapter: Adapter, rank: int) -> Adapter:
     return Adapter(modules, adapter.tensors)
 
 
+def _write_folder(
+    folder: Path, published: LoadedAdapter, form: ExportOptions, base: BaseModelOptions, name: str
+) -> ExportResult:
+    """Check the adapter against its base model and write all files. The model card loads the export as `name`."""
+    origin = published.origin
+    gguf = _plan_gguf(origin, form, base) if form.for_ == _LLAMA_CPP else None
+    checkpoint = gguf.checkpoint if gguf else _checkpoint_of(origin, form, base)
+    if base.model is not None:
+        origin = replace(origin, base_model=_name_of(base.model, origin), answer_ends=_stop_tokens(origin, base))
+    elif gguf and not origin.answer_ends:
+        origin = replace(origin, answer_ends=_stop_tokens(origin, replace(base, model=checkpoint)))
+    published, layers = _with_checked_layers(replace(published, origin=origin), checkpoint, form)
+    origin = published.origin
+    with staged(folder) as staging:
+        details = _write(staging, published, form, base, ModelLocation(name, origin.base_model, form.merged))
+        use = _usage(folder, origin, details, form, base)
+        if gguf:
+            served = gguf.write(staging, folder, published.adapter, published.scaling, origin)
+            use = Usage(use.load, served.serve, use.warnings + served.warnings)
+        write_origin(staging, origin)
+        (staging / CARD_FILE).write_text(card_of(origin, details), encoding="utf-8")
+        for file, image in figures_of(origin).items():
+            (staging / file).write_text(image, encoding="utf-8")
+        files = files_in(staging)
+    return ExportResult(folder, files, origin, details, replace(use, warnings=use.warnings + layers.warnings), layers)
+
+
+def _plan_gguf(origin: Origin, form: ExportOptions, base: BaseModelOptions) -> "GgufExport":
+    from raflora.cli.results.llama_cpp.export import plan_export  # noqa: PLC0415 - gguf is optional
+
+    model = ModelConfig(path=_checkpoint_of(origin, form, base), revision=base.revision, offline=base.offline)
+    return plan_export(origin, model, with_base=form.with_base)
+
+
+def _checkpoint_of(origin: Origin, form: ExportOptions, base: BaseModelOptions) -> str:
+    """Return the base model's folder if it is on this machine, or else its name. A merge downloads it."""
+    name = base.model or origin.base_model
+    if not form.merged:
+        return local_copy(name, base.revision)
+    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
+
+    silence_libraries()  # must run before the next import loads them
+    from raflora.worker.trainer.model.base_model import resolve_folder  # noqa: PLC0415 - torch is slow and optional
+
+    return str(resolve_folder(ModelConfig(path=name, revision=base.revision, offline=base.offline)))
+
+
+def _with_checked_layers(
+    published: LoadedAdapter, checkpoint: str, form: ExportOptions
+) -> tuple[LoadedAdapter, LayerCheck]:
+    """Return the adapter under the names that the checkpoint has, and the result of looking them up."""
+    origin = published.origin
+    layers = check_layers(published.adapter.modules, origin, checkpoint, is_served=bool(form.for_) and not form.merged)
+    if not layers.is_renamed:
+        return published, layers
+    origin = replace(
+        origin,
+        modules=tuple(map(published_name, origin.modules)),
+        modules_to_save=tuple(map(published_name, origin.modules_to_save)),
+        is_renamed=True,
+    )
+    return LoadedAdapter(renamed(published.adapter, published_name), published.scaling, origin), layers
+
+
 def _write(
     staging: Path, published: LoadedAdapter, form: ExportOptions, base: BaseModelOptions, place: ModelLocation
 ) -> ExportDetails:
     """Write the weights to the staging folder."""
     origin = published.origin
     adapter = published.adapter
-    written_rank = form.pad_to or (accepted_rank(adapter.rank) if form.for_ and not form.merged else adapter.rank)
+    is_for_vllm = form.for_ == "vllm" and not form.merged
+    written_rank = form.pad_to or (accepted_rank(adapter.rank) if is_for_vllm else adapter.rank)
     peft = staging / "adapter-to-merge" if form.merged else staging
     try:
         write_peft_folder(
@@ -487,7 +566,9 @@ def _put_in_place(staging: Path, folder: Path) -> None:
     if not folder.exists():
         staging.rename(folder)
         return
-    for pattern in _EXPORT_FILE_PATTERNS:
+    has_gguf = (folder / ADAPTER_FILE).exists() and (folder / MODELFILE).exists()
+    stale = (ADAPTER_FILE, MERGED_FILE) if has_gguf else ()  # a server would go on using the earlier adapter
+    for pattern in (*_EXPORT_FILE_PATTERNS, *stale):
         for path in folder.glob(pattern):
             path.unlink()
     for name in files_in(staging):

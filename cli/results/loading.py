@@ -10,6 +10,7 @@ from raflora.cli.results.preprocessing import encoding_lines
 from raflora.cli.support.formatting import plain
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import SEQ2SEQ, WHISPER_TOKENS, Input, Target, task_spec
+from raflora.worker.layer_names import MULTIMODAL_CLASS, are_multimodal
 from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
 
 _NAMESPACED_ID = re.compile(r"[\w.-]+/[\w.-]+", re.ASCII)  # USER/NAME, the form of nearly every Hub model ID
@@ -100,7 +101,7 @@ def _stop_token_lines(origin: Origin) -> Iterator[str]:
 
 def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
     spec = task_spec(origin.task)
-    auto_class = spec.auto_class
+    auto_class = _auto_class(origin)
     name = _variable_of(spec.processor)
     processor = spec.processor
     where = repr(plain(place.where))
@@ -109,6 +110,11 @@ def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
         f"model = {auto_class}.from_pretrained({where})",
         f"{name} = {processor}.from_pretrained({where})",
     ]
+
+
+def _auto_class(origin: Origin) -> str:
+    spec = task_spec(origin.task)
+    return MULTIMODAL_CLASS if spec.is_language_model and are_multimodal(origin.modules) else spec.auto_class
 
 
 def _variable_of(processor: str) -> str:
@@ -125,7 +131,7 @@ def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
         lines.append("from raflora.worker.trainer.tasks.features import FeatureClassifier  # needs raflora[worker]")
         loader = "FeatureClassifier"
     else:
-        loader = spec.auto_class
+        loader = _auto_class(origin)
         lines.append(f"from transformers import {loader}, {spec.processor}")
     # A trained head has the federation's labels, whereas a frozen head keeps those of the checkpoint.
     trained = outputs and origin.modules_to_save

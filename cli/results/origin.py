@@ -131,6 +131,7 @@ class Origin:
     chat_template: str = ""  # which replaces the base model's; the folder also holds it as chat_template.jinja
     temperature: float | None = None  # by which the output layer's weight and bias are divided; None: not calibrated
     privacy: PrivacySection | None = None  # None if it is not recorded
+    is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
 
     @property
     def is_evaluated(self) -> bool:

@@ -1,11 +1,12 @@
 """The output of `raflora export`, as text or JSON. All functions are pure."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
 from raflora.cli.results.card import ExportDetails
+from raflora.cli.results.layer_check import LayerCheck
 from raflora.cli.results.origin import Origin
 from raflora.cli.results.privacy_section import privacy_facts, privacy_tables
 from raflora.cli.support.formatting import plain
@@ -32,6 +33,7 @@ class ExportResult:
     origin: Origin
     details: ExportDetails
     use: Usage
+    layers: LayerCheck | None = None  # None if no files were written
 
 
 def lines_of(made: ExportResult) -> list[str]:
@@ -44,6 +46,7 @@ def lines_of(made: ExportResult) -> list[str]:
     return [
         f"{made.folder}: round {origin.round}, rank {details.rank}{padded}, {what}",
         f"trained on {plain(origin.base_model)}, weights sha256 {plain(origin.base_model_digest)}",
+        *([made.layers.summary] if made.layers else []),
         *(f"  {line}" for line in made.use.load),
         *made.use.warnings,
         *made.use.serve,
@@ -71,6 +74,7 @@ def as_json(made: ExportResult) -> dict[str, Any]:
         "load": list(made.use.load),
         "serve": list(made.use.serve),
         "warnings": list(made.use.warnings),
+        "layer_check": asdict(made.layers) if made.layers else None,
         "privacy": {"facts": privacy_facts(origin), "tables": privacy_tables(origin)},
     }
 

@@ -112,17 +112,19 @@ def serve_lines(name: str, folder: str, server: Server) -> list[str]:
     return [
         f"vllm serve {quote(server.base_model)} --enable-lora --max-lora-rank {server.rank} "
         f"--lora-modules {quote(f'{model}={folder}')}{template}",
-        _request(model, server.asked, server.answer_ends),
+        example_request(model, server.asked, server.answer_ends),
     ]
 
 
 def serve_merged_lines(folder: str, origin: Origin) -> list[str]:
     """Return the command that serves a merged model and, for a language model, an example request."""
-    request = [_request(folder, origin.asked)] if task_spec(origin.task).is_language_model else []
+    request = [example_request(folder, origin.asked)] if task_spec(origin.task).is_language_model else []
     return [f"vllm serve {quote(folder)}", *request]
 
 
-def _request(model: str, asked: PromptFormat | None, answer_ends: Sequence[int] = ()) -> str:
+def example_request(
+    model: str, asked: PromptFormat | None, answer_ends: Sequence[int] = (), *, port: int = 8000
+) -> str:
     """Return a curl command that sends an example question in the training prompt format."""
     question: Mapping[str, object]
     if asked is not None and asked.chat:
@@ -135,7 +137,7 @@ def _request(model: str, asked: PromptFormat | None, answer_ends: Sequence[int] 
     # By default vLLM uses the base model's stop tokens, which may differ from those the adapter was trained with.
     stops = {"stop_token_ids": list(answer_ends)} if answer_ends else {}
     request = json.dumps({"model": model, **question, "max_tokens": 32, **stops})
-    return f"curl http://localhost:8000/v1/{path} -H 'Content-Type: application/json' -d {quote(request)}"
+    return f"curl http://localhost:{port}/v1/{path} -H 'Content-Type: application/json' -d {quote(request)}"
 
 
 def served_name(name: str) -> str:

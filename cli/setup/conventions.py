@@ -1,6 +1,6 @@
-"""What a model or an adapter folder needs besides its weights: languages, a chat template, and tokens of its own."""
+"""What a model or an adapter folder needs: weights that sites can train, languages, a chat template, and tokens."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from importlib.util import find_spec
 from os.path import expanduser
 from pathlib import Path
@@ -11,12 +11,13 @@ from raflora.cli.support.formatting import named
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.text.languages import LANGUAGE_CODE
-from raflora.worker.peft_format import chat_template_in
+from raflora.worker.peft_format import CONFIG_FILE, chat_template_in
 
 _TOKENIZER = "tokenizer_config.json"
 # The tokenizers that mark each text with its language, and the usual ones of the families that have them.
 _EXAMPLES = {"Nllb": "deu_Latn", "MBart50": "de_DE", "MBart": "de_DE", "M2M100": "de"}
 _TOKENIZERS = {"m2m_100": "M2M100", "nllb-moe": "Nllb", "mbart": "MBart", "marian": "Marian"}
+_OUTPUT_LAYERS = frozenset({"lm_head", "embed_out", "output_projection"})
 _EMBEDDINGS = {"embed_tokens", "lm_head", "wte", "word_embeddings", "shared", "embed_in", "embed_out"}
 
 
@@ -33,11 +34,6 @@ def translation_languages(model: str, family: str, given: Sequence[str]) -> tupl
     """Return the languages of a seq2seq federation. Raises ConfigError if the model needs others, or cannot be used."""
     if family not in _TOKENIZERS:
         return tuple(given)
-    if has_only_pickled_weights(model):
-        raise ConfigError(
-            f"--model {model}: its weights are only in pytorch_model.bin, a pickle, which sites never load; save the "
-            "model and its tokenizer to a folder with save_pretrained, give that to the sites, and name it with --model"
-        )
     kind = str(read_settings(model, _TOKENIZER).get("tokenizer_class") or _TOKENIZERS[family]).partition("Tokenizer")[0]
     prefixes = [key.strip("<>") for key in read_settings(model, "vocab.json") if key[:2] + key[-2:] == ">><<"]
     languages = tuple(given) or (() if prefixes else languages_in(model))
@@ -49,6 +45,31 @@ def translation_languages(model: str, family: str, given: Sequence[str]) -> tupl
     if languages and find_spec("torch") and find_spec("transformers"):
         _check_languages(model, languages)
     return languages
+
+
+def check_weight_files(model: str, *, has_config: bool) -> None:
+    """Raise ConfigError if the model's weights are known to be in a form that no site loads."""
+    path = Path(model).expanduser()
+    if (path / CONFIG_FILE).is_file():
+        raise ConfigError(f"--model {model}: holds an adapter ({CONFIG_FILE}); to start from it, pass --from-adapter")
+    is_gguf = any(path.glob("*.gguf")) if path.is_dir() else model.lower().endswith((".gguf", "-gguf"))
+    if is_gguf and not any(path.glob("*.safetensors")):
+        raise ConfigError(f"--model {model}: GGUF weights cannot be trained; name the model that they were made from")
+    if has_config and has_only_pickled_weights(model):
+        raise ConfigError(
+            f"--model {model}: its weights are only in pytorch_model.bin, a pickle, which sites never load; save the "
+            "model and its tokenizer to a folder with save_pretrained, give that to the sites, and name it with --model"
+        )
+
+
+def check_output_layer(folder: str, layers: Iterable[str]) -> None:
+    """Raise ConfigError if a language model's adapter has LoRA on the output layer."""
+    if heads := sorted(name for name in layers if not _OUTPUT_LAYERS.isdisjoint(name.split("."))):
+        raise ConfigError(
+            f"{folder}: has LoRA on the output layer {named(heads)}, which no site can train, because the loss "
+            "bypasses that layer to save memory; merge the adapter with PEFT's merge_and_unload, and use the result "
+            "as --model at every site"
+        )
 
 
 def read_chat_template(folder: Path) -> str:

@@ -155,6 +155,7 @@ def init(
         if ask and updates.masked is None and not (subject.model or updates.epsilon):
             updates = replace(updates, masked=input(_ASK_SECURE).strip().lower() in ("y", "yes"))
         text = _settings(place, sections, updates)
+        note = sections.note
     if text:
         note += _SEES_SUMS if tomllib.loads(text)["aggregation"].get("masked") else _SEES_UPDATES
         note += _PROPOSES.format(updates.epsilon) if updates.epsilon else ""

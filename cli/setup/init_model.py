@@ -10,7 +10,7 @@ from pathlib import Path
 
 from cyclopts import Parameter
 
-from raflora.cli.setup.conventions import translation_languages
+from raflora.cli.setup.conventions import check_weight_files, translation_languages
 from raflora.cli.setup.model_families import ENCODERS, model_refusal
 from raflora.cli.setup.model_files import MetadataUnavailable, ModelMetadata, read_metadata, read_tensor_names
 from raflora.cli.setup.model_heads import (
@@ -23,13 +23,21 @@ from raflora.cli.setup.model_heads import (
     needs_pooler,
     takes_lora,
 )
-from raflora.cli.setup.model_layers import ALL_LINEAR, PLAIN_FAMILIES, AdaptedLayers, layers_by_family, layers_by_width
-from raflora.cli.support.formatting import named, plain
+from raflora.cli.setup.model_layers import (
+    ALL_LINEAR,
+    PLAIN_FAMILIES,
+    AdaptedLayers,
+    in_language_model,
+    layers_by_family,
+    layers_by_width,
+)
+from raflora.cli.support.formatting import named, percent, plain
 from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.tasks import SEQ2SEQ, TASKS, Input, Target, task_spec
 from raflora.coordinator.tasks import labels_error
 from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig
+from raflora.worker.layer_names import are_multimodal
 from raflora.worker.trainer_protocol import ModelOrder
 
 EXAMPLE = """\
@@ -88,6 +96,7 @@ class ModelSections:
     text: str
     narrowest: int = 0  # the width of the narrowest adapted layer, which bounds the rank; 0 if unknown
     per_rank: int = 0  # the number of LoRA parameters per rank, which also bounds it; 0 if unknown
+    note: str = ""  # lines for the operator
 
 
 def narrowest_layer_of(model: str) -> int:
@@ -137,6 +146,8 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
     labels = _labels_for(task, subject)
     if refused := model_refusal(task, about):
         raise ConfigError(f"--model {subject.model}: {refused}")
+    if task != CUSTOM:
+        check_weight_files(subject.model, has_config=not unknown)
     if task == SEQ2SEQ:
         labels = translation_languages(subject.model, about.family, labels)
     head = _head_line(subject, task, labels, about, unknown)
@@ -153,7 +164,15 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
         *_target_lines(layers),
         *([head] if head else []),
     ]
-    return ModelSections("\n".join(lines) + "\n", layers.narrowest, layers.per_rank)
+    return ModelSections("\n".join(lines) + "\n", layers.narrowest, layers.per_rank, _experts_note(layers, about))
+
+
+def _experts_note(layers: AdaptedLayers, about: ModelMetadata) -> str:
+    start = "LoRA leaves out the experts of this mixture-of-experts model, which are not linear layers."
+    if layers.expert_share:
+        return f"{start} They hold {percent(layers.expert_share)} of its weights.\n"
+    is_unknown = layers.expert_share is None and about.has_experts
+    return f"{start} Each worker logs their share of the weights.\n" if is_unknown else ""
 
 
 def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
@@ -187,7 +206,18 @@ def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
 
 def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLayers:
     """Choose the layers to adapt. Raises ConfigError if transformers cannot build the model for the task."""
-    is_decoder = task_spec(order.task).is_language_model and not _is_vision(about)
+    if not (about.is_multimodal and task_spec(order.task).is_language_model):
+        return _wide_layers(model, order, about)
+    try:
+        layers = _wide_layers(model, replace(order, target_modules=in_language_model(ALL_LINEAR)), about)
+    except ConfigError:  # a few families, such as Emu3, have another name for their language model
+        return _wide_layers(model, order, about)
+    return replace(layers, targets=in_language_model(layers.targets))
+
+
+def _wide_layers(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLayers:
+    """Choose among the order's targets. A decoder with fully trained modules is built, since they may be tied."""
+    is_decoder = task_spec(order.task).is_language_model and not (_is_vision(about) or order.modules_to_save)
     is_usual = about.family in PLAIN_FAMILIES and (bool(head_of_family(order.task, about.family)) or is_decoder)
     if order.task == CUSTOM or not about.family or is_usual or not _has_torch():
         return layers_by_family(about)
@@ -197,19 +227,25 @@ def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLa
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow to import
 
     try:
-        modules = shapes_of(ModelConfig(path=model, device="cpu"), order).spec.modules
+        shapes = shapes_of(ModelConfig(path=model, device="cpu"), order)
     except RafloraError as error:
         reason = str(error).partition("\n")[0]  # transformers goes on to list every model that it supports
+        if reason.startswith("modules_to_save"):
+            raise ConfigError(f"--model {model}: {reason}") from None
         raise ConfigError(
             f"--model {model}: a {about.family} model cannot be used for {order.task}; choose another --task, or "
             f"--task custom with a custom training script ({reason})"
         ) from None
+    modules = shapes.spec.modules
     widths = {each.name: min(each.in_features, each.out_features) for each in modules}
     per_rank = sum(each.in_features + each.out_features for each in modules)
-    return replace(layers_by_width(widths, about.narrowest), per_rank=per_rank)
+    return replace(layers_by_width(widths, about.narrowest), per_rank=per_rank, expert_share=shapes.expert_share)
 
 
 def _target_lines(layers: AdaptedLayers) -> list[str]:
+    if are_multimodal(layers.targets):
+        line = f"target_modules = {_toml_value(layers.targets)}  # without the vision tower, which no text reaches"
+        return [line] if layers.is_checked else [line, _UNCHECKED]
     if layers.targets != ALL_LINEAR:
         return [f"target_modules = {_toml_value(layers.targets)}  # without narrow layers, which would limit the rank"]
     line = 'target_modules = ["all-linear"]   # all linear layers of the base model; fewer layers train faster'

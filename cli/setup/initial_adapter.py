@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
-from raflora.cli.setup.conventions import check_vocabulary, languages_in, read_chat_template
+from raflora.cli.setup.conventions import check_output_layer, check_vocabulary, languages_in, read_chat_template
 from raflora.cli.setup.init_model import ModelOptions, ModelSections, model_sections
 from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
 from raflora.common.errors import AdapterMismatch, ConfigError, NotFinite, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, MixedRankAdapter, ModuleShape, TensorShape
+from raflora.common.tasks import task_spec
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.global_adapter.warm_start import GivenAdapter, check_base_name, warm_adapter
 from raflora.coordinator.manifest import Manifest, WarmStart
@@ -94,6 +95,8 @@ def warm_sections(folder: AdapterFolder, subject: ModelOptions) -> ModelSections
     if subject.task == CUSTOM or folder.modules_to_save:
         subject = replace(subject, head=subject.head or folder.modules_to_save)
     first, _, adapter = model_sections(subject).text.partition("\n[adapter]\n")
+    if task_spec(tomllib.loads(first)["model"]["task"]).is_language_model:
+        check_output_layer(given.name, given.factors.modules)
     labels = tomllib.loads(first)["model"].get("labels")
     saved = tomllib.loads(adapter).get("modules_to_save", [])
     if not folder.modules_to_save and not subject.head and tuple(labels or ()) == _labels_of_checkpoint(model):

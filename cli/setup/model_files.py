@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from http.client import HTTPException
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO
 from urllib.error import HTTPError
@@ -38,6 +39,8 @@ class ModelMetadata:
     is_encoder_decoder: bool = False
     is_decoder: bool = False  # an encoder family that is configured to attend only to earlier tokens
     per_rank: int = 0  # LoRA parameters per rank on all linear layers, rather too many than too few; 0 if unknown
+    is_multimodal: bool = False  # the checkpoint holds a vision tower beside its language model
+    has_experts: bool = False
 
 
 def read_metadata(model: str) -> ModelMetadata:
@@ -54,6 +57,8 @@ def read_metadata(model: str) -> ModelMetadata:
         is_encoder_decoder=content.get("is_encoder_decoder") is True,
         is_decoder=content.get("is_decoder") is True or content.get("causal") is True,
         per_rank=_per_rank(content),
+        is_multimodal=all(isinstance(content.get(part), dict) for part in ("text_config", "vision_config")),
+        has_experts=_number(content, "num_experts", "num_local_experts", "n_routed_experts") > 1,
     )
 
 
@@ -106,6 +111,22 @@ def has_only_pickled_weights(model: str) -> bool:
 
     pickled, safe = ((name, f"{name}.index.json") for name in ("pytorch_model.bin", "model.safetensors"))
     return any(map(exists, pickled)) and not any(map(exists, safe))
+
+
+def local_copy(model: str, revision: str | None = None) -> str:
+    """Return the model's folder, or its snapshot with weights in the Hub's cache, or else `model` unchanged."""
+    folder = Path(model).expanduser()
+    if folder.is_dir():
+        return str(folder)
+    if not (_HUB_ID.fullmatch(model) and find_spec("huggingface_hub")):
+        return model
+    from huggingface_hub import try_to_load_from_cache  # noqa: PLC0415 - optional
+
+    for name in ("model.safetensors", "model.safetensors.index.json"):
+        with suppress(ValueError):  # not a valid ID
+            if isinstance(found := try_to_load_from_cache(model, name, revision=revision), str):
+                return str(Path(found).parent)
+    return model
 
 
 def read_tensor_names(model: str) -> frozenset[str]:

@@ -11,6 +11,7 @@ from statistics import median_low
 
 from raflora.cli.setup.model_files import ModelMetadata
 from raflora.cli.setup.model_heads import families_in
+from raflora.worker.layer_names import LANGUAGE_MODEL
 
 ALL_LINEAR = ("all-linear",)
 _WIDE_ENOUGH = 64  # a layer of this width is always adapted
@@ -32,6 +33,7 @@ class AdaptedLayers:
     narrowest: int = 0  # 0: unknown
     is_checked: bool = True  # False: a layer may be narrower than `narrowest`
     per_rank: int = 0  # LoRA parameters per rank; 0: unknown
+    expert_share: float | None = None  # of the weights, in experts that LoRA cannot adapt; None: unknown
 
 
 def layers_by_family(about: ModelMetadata) -> AdaptedLayers:
@@ -53,6 +55,12 @@ def layers_by_width(widths: Mapping[str, int], usual: int) -> AdaptedLayers:
     patterns = {form: _pattern_for(form, narrow) for form in dict.fromkeys(map(_without_numbers, wide))}
     targets = dict.fromkeys(patterns[_without_numbers(name)] or name for name in wide)
     return AdaptedLayers(tuple(targets), min(wide.values()))
+
+
+def in_language_model(targets: tuple[str, ...]) -> tuple[str, ...]:
+    """Restrict the targets to the language model of a multimodal checkpoint."""
+    patterns = ("*",) if targets == ALL_LINEAR else targets
+    return tuple(each if LANGUAGE_MODEL in each else f"{LANGUAGE_MODEL}.{each}" for each in patterns)
 
 
 def _without_numbers(name: str) -> str:

@@ -13,7 +13,7 @@ from typing import Any
 
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import chat_template_in
+from raflora.worker.peft_format import adapted_layers, chat_template_in
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SHOWN = 5  # names in an error message
@@ -157,13 +157,16 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     """
     from lm_eval.models.huggingface import HFLM  # noqa: PLC0415
     from peft import PeftModel  # noqa: PLC0415
-    from transformers import AutoModelForCausalLM, AutoTokenizer  # noqa: PLC0415
+    from transformers import AutoConfig, AutoTokenizer  # noqa: PLC0415
 
     from raflora.worker.trainer.model.base_model import emulates_bfloat16  # noqa: PLC0415
+    from raflora.worker.trainer.model.model_class import model_class  # noqa: PLC0415
     from raflora.worker.trainer.modes import is_quantized  # noqa: PLC0415
 
     fixed: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}
-    model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=benchmark.dtype, use_safetensors=True, **fixed)
+    layers = adapted_layers(benchmark.folder) if benchmark.base_model else []
+    auto_class = model_class("causal-lm", AutoConfig.from_pretrained(folder, **fixed), layers)
+    model = auto_class.from_pretrained(folder, dtype=benchmark.dtype, use_safetensors=True, **fixed)
     if benchmark.dtype == "auto" and device == "cpu" and not is_quantized(model) and emulates_bfloat16(model.device):
         model = model.float()
     if benchmark.base_model:

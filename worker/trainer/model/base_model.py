@@ -27,7 +27,8 @@ from raflora.worker.hardware import OLDER_GPU_ADVICE
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
-from raflora.worker.trainer.model.targets import is_linear, is_under, layers_of_the_base
+from raflora.worker.trainer.model.model_class import model_class
+from raflora.worker.trainer.model.targets import expert_share, is_linear, is_under, layers_of_the_base
 from raflora.worker.trainer.modes import is_quantized
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.registry import task_named
@@ -170,11 +171,12 @@ def weight_files(folder: Path) -> list[Path]:
 
 
 def from_checkpoint(
-    folder: Path, config: ModelConfig, task: str, labels: Sequence[str], **how: Any
+    folder: Path, config: ModelConfig, task: str, labels: Sequence[str], *, layers: Iterable[str] = (), **how: Any
 ) -> tuple[Any, frozenset[str]]:
     """Load the task's model from `folder`, and return it with the keys that are missing or have another shape.
 
-    The caller decides whether those keys are acceptable. Raises ModelError if the model cannot be loaded.
+    The caller decides whether those keys are acceptable. `layers` are those to adapt, which select the model's class.
+    Raises ModelError if the model cannot be loaded.
     """
     if (folder / CONFIG_FILE).is_file():
         raise ModelError(
@@ -184,7 +186,9 @@ def from_checkpoint(
     if how.get("dtype") == "auto" and task_spec(task).target is Target.NUMBER and "quantization_config" not in how:
         how["dtype"] = "float32"  # an exported head predicts in the target's units, which 16 bits round too much
     try:
-        base, found = task_named(task).auto_class.from_pretrained(
+        task_named(task)  # importing a task registers its model type
+        model_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        base, found = model_class(task, model_config, layers).from_pretrained(
             folder,
             local_files_only=True,
             use_safetensors=True,
@@ -232,7 +236,8 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
 
     Raises ModelError if the model cannot be loaded, or if weights would be initialized at random.
     """
-    base, new = from_checkpoint(folder, config, order.task, order.labels, **_dtype_and_bits(folder, config, order))
+    how = _dtype_and_bits(folder, config, order)
+    base, new = from_checkpoint(folder, config, order.task, order.labels, layers=order.target_modules, **how)
     _check_quantization(base, config)
     _check_frozen_head(base, folder, config, order)
     saved = tuple(order.modules_to_save)
@@ -251,6 +256,8 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
             modules_to_save=replaced,
             why="the federation initializes modules_to_save from the coordinator's seed",
         )
+    if share := expert_share(base):
+        log.warning("LoRA leaves out the experts", share_of_weights=f"{share:.0%}", why="they are not linear layers")
     _enable_checkpointing(base, config)
     inner = base.config.get_text_config()
     if getattr(inner, _ROUTERS, False):
@@ -342,11 +349,10 @@ def _is_quantized_checkpoint(folder: Path) -> bool:
 
 def _unquantized_layers(folder: Path, config: ModelConfig, order: ModelOrder) -> list[str]:
     """Return the layers to leave unquantized, the head and the fully trained modules, using a model without weights."""
-    auto_class = task_named(order.task).auto_class
     try:
         model_config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         with torch.device("meta"):
-            meta_model = auto_class.from_config(model_config)
+            meta_model = model_class(order.task, model_config, order.target_modules).from_config(model_config)
     except (OSError, ValueError, KeyError, AttributeError) as error:
         raise ModelError(
             f'{config.path}: cannot be quantized for {order.task}: {error}; use quantization = "none"'
@@ -359,6 +365,7 @@ def _unquantized_layers(folder: Path, config: ModelConfig, order: ModelOrder) ->
 
 def _enable_checkpointing(base: Any, config: ModelConfig) -> None:
     base.config.use_cache = False  # only generation needs the key-value cache, and it enables the cache itself
+    base.config.get_text_config().use_cache = False
     if not config.gradient_checkpointing:
         return
     if not base.supports_gradient_checkpointing:

@@ -20,7 +20,7 @@ from peft import PeftModel
 from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import SEQ2SEQ, task_spec
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import read_peft_folder, with_chat_template
+from raflora.worker.peft_format import adapted_layers, read_peft_folder, with_chat_template
 from raflora.worker.trainer.model.base_model import digest_of_weights, from_checkpoint, not_under, resolve_folder
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.language.chat_templates import answer_ends
@@ -75,8 +75,7 @@ def merge(order: MergeRequest, into: Path) -> str:
     Raises ModelError if the base model is not the federation's, is quantized or cannot be merged into, or if the
     reloaded model differs from the saved one. Raises AdapterMismatch if the adapter does not fit the base model.
     """
-    folder = resolve_folder(order.model)
-    _check_base(folder, order)
+    folder = verified_base(order.model, order.base_model_digest)
     with TemporaryDirectory() as scratch:
         folder = with_chat_template(folder, order.chat_template, Path(scratch))
         written = _write_merged(order, folder, into)
@@ -99,22 +98,25 @@ def named_answer_ends(model: ModelConfig, chat_template: str = "") -> dict[str, 
     return {str(tokenizer.convert_ids_to_tokens(token)): token for token in answer_ends(tokenizer)}
 
 
-def _check_base(folder: Path, order: MergeRequest) -> None:
+def verified_base(model: ModelConfig, digest: str) -> Path:
+    """Return the base model's folder. Raises ModelError if its weights are quantized or have another digest."""
+    folder = resolve_folder(model)
     try:
         config = json.loads((folder / _CONFIG).read_text(encoding="utf-8"))
     except (OSError, ValueError) as error:
         raise ModelError(f"{folder / _CONFIG}: cannot be used: {error}") from None
     if config.get("quantization_config"):
         raise ModelError(
-            f"{order.model.path}: its weights are quantized, so the merged weights would be quantized again; "
+            f"{model.path}: its weights are quantized, so the merged weights would be quantized again; "
             "specify the model with its original weights"
         )
     found = digest_of_weights(folder)
-    if found != order.base_model_digest:
+    if found != digest:
         raise ModelError(
-            f"{order.model.path}: its weights have the digest {found}, but the federation trained on "
-            f"{order.base_model_digest}; specify exactly that model (--revision pins a Hub commit)"
+            f"{model.path}: its weights have the digest {found}, but the federation trained on "
+            f"{digest}; specify exactly that model (--revision pins a Hub commit)"
         )
+    return folder
 
 
 def _write_merged(order: MergeRequest, folder: Path, into: Path) -> _SavedModel:
@@ -146,7 +148,7 @@ def _check_written(order: MergeRequest, into: Path, written: _SavedModel) -> Non
     transformers saves tied weights only once, and renames, splits or concatenates other weights along the way.
     """
     here = ModelConfig(path=str(into), offline=True)
-    found, new = from_checkpoint(into, here, order.task, (), dtype="auto")
+    found, new = from_checkpoint(into, here, order.task, (), layers=adapted_layers(order.adapter), dtype="auto")
     state = found.state_dict()
     known = written.digests
     other = {
@@ -167,7 +169,8 @@ def _digests(tensor: torch.Tensor, dtype: torch.dtype) -> frozenset[str]:
 
 
 def _load_base(folder: Path, order: MergeRequest) -> Any:
-    base, new = from_checkpoint(folder, order.model, order.task, order.labels, dtype=order.model.dtype)
+    layers = adapted_layers(order.adapter)
+    base, new = from_checkpoint(folder, order.model, order.task, order.labels, layers=layers, dtype=order.model.dtype)
     uninitialized = not_under(new, order.modules_to_save)
     if uninitialized:
         raise ModelError(

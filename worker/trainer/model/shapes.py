@@ -18,8 +18,14 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of
 from raflora.worker.config import ModelConfig, not_found_hint
-from raflora.worker.trainer.model.targets import is_transposed, layers_of_the_base, resolve_heads, resolve_targets
-from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.model.model_class import model_class
+from raflora.worker.trainer.model.targets import (
+    expert_share,
+    is_transposed,
+    layers_of_the_base,
+    resolve_heads,
+    resolve_targets,
+)
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
@@ -30,6 +36,7 @@ class Shapes:
 
     spec: AdapterSpec
     base: Mapping[str, int | str]  # the "base" object of a spec file
+    expert_share: float = 0.0  # of the weights, in experts that LoRA cannot adapt
 
 
 def shapes_of(config: ModelConfig, order: ModelOrder) -> Shapes:
@@ -43,7 +50,7 @@ def shapes_of(config: ModelConfig, order: ModelOrder) -> Shapes:
         for head in heads
         for name, parameter in base.get_submodule(head).named_parameters()
     )
-    return Shapes(AdapterSpec(modules, tensors), base_facts(base))
+    return Shapes(AdapterSpec(modules, tensors), base_facts(base), expert_share(base))
 
 
 def head_of(config: ModelConfig, order: ModelOrder) -> tuple[str, ...]:
@@ -94,7 +101,9 @@ def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
             **named,
         )
         with torch.device("meta"):
-            return task_named(order.task).auto_class.from_config(settings, trust_remote_code=False)
+            return model_class(order.task, settings, order.target_modules).from_config(
+                settings, trust_remote_code=False
+            )
     except ImportError as error:
         message = " ".join(str(error).split())
         raise ModelError(

@@ -6,6 +6,7 @@ A name that matches no layer is rejected with a list of valid names. This module
 import re
 from collections.abc import Mapping, Sequence
 from fnmatch import translate
+from math import prod
 from typing import Any
 
 from torch import nn
@@ -87,6 +88,19 @@ def layers_of_the_base(base: Any) -> list[str]:
     return [
         name for name, each in base.named_modules() if is_linear(each) and name.startswith(start) and each is not head
     ]
+
+
+def expert_share(base: Any) -> float:
+    """Return the share of the weights that belong to experts stored as one tensor, which no target can match."""
+    total = 0
+    in_experts = 0
+    for name, parameter in base.named_parameters():
+        quantized = getattr(parameter, "quant_state", None)  # 4-bit weights are packed
+        size = parameter.numel() if quantized is None else prod(quantized.shape)
+        total += size
+        if parameter.dim() == 3 and ("expert" in name or "moe" in name):
+            in_experts += size
+    return in_experts / max(1, total)
 
 
 def is_under(name: str, module: str) -> bool:

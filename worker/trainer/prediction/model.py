@@ -14,7 +14,7 @@ from transformers import AutoConfig
 from raflora.common.errors import AdapterMismatch
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig
-from raflora.worker.peft_format import chat_template_in, with_chat_template
+from raflora.worker.peft_format import adapted_layers, chat_template_in, with_chat_template
 from raflora.worker.trainer.model.base_model import (
     device_of,
     digest_of_weights,
@@ -40,6 +40,7 @@ class ExportedModel:
     task: str
     labels: tuple[str, ...]  # empty for a language model, or if the labels are those of the checkpoint's head
     modules_to_save: tuple[str, ...]
+    merged_layers: tuple[str, ...] = ()  # those that were adapted, for a merged model
 
 
 @dataclass(frozen=True)
@@ -93,7 +94,8 @@ def load_for_inference(exported: ExportedModel, folder: Path) -> InferenceModel:
     dtype = "float32" if device.type == "cpu" and config.dtype == "auto" else config.dtype
     if task_spec(exported.task).target is Target.NUMBER and exported.base.dtype == "auto":
         dtype = "auto"  # which is float32 for a regression
-    base, new = from_checkpoint(folder, config, exported.task, exported.labels, dtype=dtype)
+    layers = adapted_layers(exported.adapter) if exported.adapter else exported.merged_layers
+    base, new = from_checkpoint(folder, config, exported.task, exported.labels, layers=layers, dtype=dtype)
     if missing := not_under(new, exported.modules_to_save if exported.adapter else ()):
         raise ModelError(f"{config.path}: has no matching weights for {missing[:_SHOWN]}, and the export provides none")
     live = base if exported.adapter is None else _with_adapter(base, exported.adapter)

@@ -1,0 +1,1 @@
+"""`raflora export --for llama.cpp`: GGUF files, and the commands that serve them."""

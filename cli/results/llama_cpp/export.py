@@ -1,0 +1,111 @@
+"""The files that `--for llama.cpp` adds to an exported PEFT folder."""
+
+from dataclasses import dataclass, replace
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from raflora.cli.results.llama_cpp import commands, ollama_template
+from raflora.cli.results.llama_cpp.adapter_file import write_adapter
+from raflora.cli.results.llama_cpp.base_file import base_refusal, write_base
+from raflora.cli.results.llama_cpp.layouts import MERGE_INSTEAD, Layout, layout_of
+from raflora.cli.results.llama_cpp.vocabulary import CONVERT_INSTEAD
+from raflora.cli.results.origin import Origin
+from raflora.cli.results.report import Usage
+from raflora.cli.results.vllm import unknown_request
+from raflora.cli.setup.model_files import read_settings
+from raflora.cli.support.errors import Failed
+from raflora.common.errors import ConfigError
+from raflora.common.lora.adapter import Adapter
+from raflora.common.tasks import task_spec
+from raflora.worker.config import ModelConfig
+from raflora.worker.peft_format import with_chat_template
+from raflora.worker.trainer.quiet import silence_libraries
+
+_VISION_LAYERS = ("model.vision_tower.", "model.visual.", "model.multi_modal_projector.")
+_NO_TEMPLATE = (
+    "warning: the Modelfile has no TEMPLATE, so Ollama may format prompts differently from training; writing one needs "
+    "raflora[worker], the base model on this machine, and a chat template that writes all turns alike"
+)
+
+
+@dataclass(frozen=True)
+class GgufExport:
+    """A checked request for GGUF files."""
+
+    checkpoint: str  # the base model's folder, or its Hub ID if it is not on this machine
+    layout: Layout
+    with_base: bool
+
+    def write(self, staging: Path, folder: Path, adapter: Adapter, scaling: float, origin: Origin) -> Usage:
+        """Write the files to `staging`, and return how to serve them from `folder`. Raises Failed."""
+        kept = {name: each for name, each in adapter.modules.items() if not name.startswith(_VISION_LAYERS)}
+        self._check_sizes(Adapter(kept, {}))
+        write_adapter(staging / commands.ADAPTER_FILE, Adapter(kept, {}), scaling, self.layout)
+        template = self._ollama_template(origin)
+        (staging / commands.MODELFILE).write_text(commands.modelfile(origin, template), encoding="utf-8")
+        lines = commands.serving_lines(folder, origin)
+        if self.with_base:
+            self._write_base(staging / commands.BASE_FILE, origin)
+        else:
+            can_write = not base_refusal(self.layout)
+            lines = commands.conversion_lines(folder, self.checkpoint, can_write_base=can_write) + lines
+        warnings = unknown_request(origin) or ([] if template else [_NO_TEMPLATE])
+        if num_left_out := len(adapter.modules) - len(kept):
+            warnings.append(f"warning: {commands.ADAPTER_FILE} omits {num_left_out} vision layers, which no text uses")
+        return Usage((), tuple(lines), tuple(warnings))
+
+    def _check_sizes(self, adapter: Adapter) -> None:
+        """Refuse another size of the same family, whose layers have the same names."""
+        width = self.layout.size("hidden_size")
+        for name, factors in adapter.modules.items():
+            if width not in (len(factors.lora_B), factors.lora_A.shape[1]):
+                raise Failed(f"{self.checkpoint}: has the width {width}, which {name} does not fit; check --model")
+
+    def _ollama_template(self, origin: Origin) -> str:
+        if origin.asked is None:
+            return ""
+        if not origin.asked.chat:
+            return ollama_template.from_prompt_template(origin.asked.prompt_template)
+        if not (find_spec("torch") and find_spec("transformers")):
+            return ""
+        silence_libraries()  # must run before the next import loads them
+        from raflora.worker.trainer.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
+
+        return ollama_template.from_chat_template(prompt_renderer(Path(self.checkpoint), origin.chat_template))
+
+    def _write_base(self, path: Path, origin: Origin) -> None:
+        from raflora.worker.trainer.model.base_model import weight_files  # noqa: PLC0415 - needs torch
+
+        with TemporaryDirectory() as scratch:
+            folder = with_chat_template(Path(self.checkpoint), origin.chat_template, Path(scratch))
+            write_base(path, sorted(weight_files(folder)), self.layout, list(origin.answer_ends.values()))
+
+
+def plan_export(origin: Origin, base: ModelConfig, *, with_base: bool) -> GgufExport:
+    """Check that the adapter can be converted, and fetch the base model if it is to be written.
+
+    Raises Failed, ConfigError or ModelError.
+    """
+    if not task_spec(origin.task).is_language_model:
+        raise Failed(f"--for llama.cpp: the task is {origin.task!r}, but only causal-lm and dpo are supported")
+    if origin.modules_to_save:
+        raise Failed(
+            f"--for llama.cpp: the federation fully trained {list(origin.modules_to_save)}, which a GGUF adapter "
+            f"cannot hold; {MERGE_INSTEAD}"
+        )
+    config = read_settings(base.path, "config.json") if Path(base.path).is_dir() or not base.offline else {}
+    if not config:
+        raise ConfigError(
+            f"--for llama.cpp: the config.json of the base model {base.path!r} cannot be read; name its folder with "
+            "--model, or fetch a gated model with `hf download` first"
+        )
+    plan = GgufExport(base.path, layout_of(config), with_base)
+    if not with_base:
+        return plan
+    if unsupported := base_refusal(plan.layout):
+        raise Failed(f"--with-base does not support {unsupported}; {CONVERT_INSTEAD}")
+    silence_libraries()  # must run before the next import loads them
+    from raflora.worker.trainer.model.merge import verified_base  # noqa: PLC0415 - needs torch
+
+    return replace(plan, checkpoint=str(verified_base(base, origin.base_model_digest)))

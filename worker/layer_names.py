@@ -1,0 +1,48 @@
+"""The names of a language model's layers inside a multimodal checkpoint. This module imports no torch.
+
+One layer can have three names:
+
+    model.layers.0.mlp.up_proj                 in the text-only class
+    model.language_model.layers.0.mlp.up_proj  in the published class; PEFT and vLLM need this one
+    language_model.model.layers.0.mlp.up_proj  in the weight files of older families, such as Gemma 3
+"""
+
+from collections.abc import Callable, Iterable
+
+from raflora.common.lora.adapter import Adapter
+
+LANGUAGE_MODEL = "language_model"
+MULTIMODAL_CLASS = "AutoModelForImageTextToText"
+_TEXT_ONLY = "model."
+_PUBLISHED = f"model.{LANGUAGE_MODEL}."
+_IN_OLDER_FILES = f"{LANGUAGE_MODEL}.model."
+
+
+def are_multimodal(names: Iterable[str]) -> bool:
+    """Return whether any of these names or patterns addresses the language model inside a multimodal model."""
+    return any(LANGUAGE_MODEL in name.split(".") for name in names)
+
+
+def published_name(name: str) -> str:
+    """Return the published class's name for a layer or tensor of the text-only class."""
+    return _with_prefix(name, old=_TEXT_ONLY, new=_PUBLISHED)
+
+
+def text_only_name(name: str) -> str:
+    """Return the text-only class's name for a layer or tensor of the published class."""
+    return _with_prefix(name, old=_PUBLISHED, new=_TEXT_ONLY)
+
+
+def loaded_name(stored: str) -> str:
+    """Return the published class's name for a tensor in the weight files."""
+    return _with_prefix(stored, old=_IN_OLDER_FILES, new=_PUBLISHED)
+
+
+def renamed(adapter: Adapter, rename: Callable[[str], str]) -> Adapter:
+    """Return the same adapter under other names."""
+    modules = {rename(name): factors for name, factors in adapter.modules.items()}
+    return Adapter(modules, {rename(name): tensor for name, tensor in adapter.tensors.items()})
+
+
+def _with_prefix(name: str, *, old: str, new: str) -> str:
+    return new + name.removeprefix(old) if name.startswith(old) else name
