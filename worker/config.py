@@ -450,6 +450,9 @@ class WorkerConfig(Section):
     `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.
     `auto`: `meanwhile` on a single GPU, `afterwards` on a CPU or with `[launch]`, and not automatically with a custom
     training script."""
+    compared_prompts: int = Field(default=5, ge=0, le=1000)
+    """Number of test prompts in `state_dir/comparison.html`, which shows a language model's answers without and with
+    the final adapter. 0: no page."""
     threads: int = Field(default=0, ge=0)
     """Number of CPU threads for training. 0: one per CPU core."""
     batch_size: int | None = Field(default=None, ge=1)

@@ -151,6 +151,14 @@ class Sketch:
 
 
 @dataclass(frozen=True)
+class Compare:
+    """Request: write a page with the base model's and the adapter's answers. The answer is Collected."""
+
+    given: Evaluate  # location of the adapter
+    page_path: str
+
+
+@dataclass(frozen=True)
 class DryRun:
     """Request: profile training steps on synthetic examples. Loads only the base model, unless already loaded."""
 
@@ -281,7 +289,7 @@ class Failed:
     fatal: bool = False
 
 
-Request: TypeAlias = Load | Train | Evaluate | Collect | Sketch | DryRun | Preview | Stop | End
+Request: TypeAlias = Load | Train | Evaluate | Collect | Sketch | Compare | DryRun | Preview | Stop | End
 Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
 
 
@@ -320,7 +328,7 @@ def _content_of(line: bytes) -> dict[str, Any]:
     return content
 
 
-def _request(kind: object, content: dict[str, Any]) -> Request:
+def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - one case for each request
     match kind:
         case "Load":
             return Load(order=_order(content.pop("order")), **content)
@@ -340,6 +348,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:
             return Collect(given=_evaluate(content.pop("given")), **content)
         case "Sketch":
             return Sketch(given=_evaluate(content.pop("given")), plan=TrainingPlan(**content.pop("plan")), **content)
+        case "Compare":
+            return Compare(given=_evaluate(content.pop("given")), **content)
         case "End":
             result = content.pop("result")
             return End(result=None if result is None else _evaluate(result), **content)

@@ -1,1 +1,1 @@
-"""Predictions with an exported model: `raflora predict` and `raflora.load`."""
+"""Predictions with an exported model: `raflora predict`, `raflora chat` and `raflora.load`."""

@@ -1,6 +1,7 @@
 """`raflora.load`, and the reading of an export's base model and preprocessing that `raflora predict` shares with it."""
 
 import json
+import tomllib
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -102,6 +103,22 @@ def load(
     from raflora.worker.trainer.prediction.predictor import Predictor  # noqa: PLC0415 - needs torch
 
     return Predictor(inference)
+
+
+def data_settings(pairs: Sequence[str]) -> dict[str, Any]:
+    """Parse the values of --set. Raises ConfigError."""
+    found: dict[str, Any] = {}
+    for pair in pairs:
+        name, equals, text = pair.partition("=")
+        key = name.strip().removeprefix("data.")
+        if not equals or "." in key:
+            raise ConfigError(f"--set {pair}: expected data.KEY=VALUE")
+        try:
+            value = tomllib.loads(f"value = {text}")["value"]
+        except tomllib.TOMLDecodeError:
+            value = text
+        found[key] = text if key.endswith("_column") and not isinstance(value, str) else value
+    return found
 
 
 def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:

@@ -1,8 +1,7 @@
 """`raflora predict`: write an exported model's predictions for a file, and their metrics if the file has labels."""
 
 import json
-import tomllib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
@@ -11,7 +10,15 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveInt
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
-from raflora.cli.prediction.loading import DEFAULT_BATCH_SIZE, inference_of, read_export, with_columns_of
+from raflora.cli.prediction.comparing import report_comparison
+from raflora.cli.prediction.loading import (
+    DEFAULT_BATCH_SIZE,
+    Export,
+    data_settings,
+    inference_of,
+    read_export,
+    with_columns_of,
+)
 from raflora.cli.prediction.writing import OutputColumns, check_output, writer_to
 from raflora.cli.reports.metrics_text import baseline_verdict
 from raflora.cli.reports.screens import metrics_screen
@@ -22,7 +29,7 @@ from raflora.cli.support.roles import site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.report import report_of, wilson
-from raflora.common.tasks import Input
+from raflora.common.tasks import Input, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.servicers.reports_view import report_message
 from raflora.worker.readers.reading import file_of
@@ -61,7 +68,10 @@ def predict(
     file: Annotated[Path, Parameter(help="The records: any file that a worker reads, or a folder of images or audio.")],
     /,
     *,
-    out: Annotated[Path, Parameter(help="The file to write: .csv, .tsv or .jsonl.")],
+    out: Annotated[
+        Path | None, Parameter(help="The file to write: .csv, .tsv or .jsonl. With --compare, also .html or none.")
+    ] = None,
+    compare: Annotated[bool, Parameter(help="Show a language model's answers without and with the adapter.")] = False,
     options: PredictionOptions = PredictionOptions(),
     base: BaseModelOptions = BaseModelOptions(),
     format: Annotated[Format, Parameter(help="The format of the summary and the metrics.")] = "table",
@@ -71,10 +81,13 @@ def predict(
     Writes each record with its class probabilities, value, entities or generated text. Records are prepared as in
     training. If they have labels, the metrics are printed too. The base model and all records are checked first.
     """
-    check_output(out, file_of(file))
+    if out is not None:
+        check_output(out, file_of(file), may_be_page=compare)
+    elif not compare:
+        raise ConfigError("raflora predict: --out with a value is required; `raflora predict --help`")
     if not file_of(file).exists():
         raise ConfigError(f"{file}: there is no such file or folder")
-    given = _data_settings(options.set_)
+    given = data_settings(options.set_)
     site_data = dict[str, Any]()
     if options.config is not None:
         site = site_settings_of(options.config, ())
@@ -83,11 +96,18 @@ def predict(
             base = replace(base, model=site.model.path or None, revision=base.revision or site.model.revision)
     set_up_logs("text", "warning")
     export = with_columns_of(file, read_export(adapter, site_data | given))
+    if compare:
+        _check_comparable(export)
     inference = inference_of(export, base, batch_size=options.batch_size, max_new_tokens=options.max_new_tokens)
     silence_libraries()
     survey = _checked(inference, file, given, reads_labels=not options.no_metrics)
     for note in export.notes:
         stderr_console().print(f"warning: {plain(note)}", soft_wrap=True)
+    if compare or out is None:
+        compared = inference.compare(inference.rows_in(file), reads_references=not options.no_metrics)
+        answers = list(_with_progress(compared, "comparing", survey.num_records))
+        report_comparison(answers, survey, out, is_json=format == "json")
+        return
     tally = inference.new_tally(options.match) if survey.num_labeled else None
     columns = _columns(inference, survey)
     with writer_to(out, columns.names) as write:
@@ -97,20 +117,11 @@ def predict(
     _report(inference, survey, tally, out, is_json=format == "json")
 
 
-def _data_settings(pairs: Sequence[str]) -> dict[str, Any]:
-    """Parse the values of --set. Raises ConfigError."""
-    found: dict[str, Any] = {}
-    for pair in pairs:
-        name, equals, text = pair.partition("=")
-        key = name.strip().removeprefix("data.")
-        if not equals or "." in key:
-            raise ConfigError(f"--set {pair}: expected data.KEY=VALUE")
-        try:
-            value = tomllib.loads(f"value = {text}")["value"]
-        except tomllib.TOMLDecodeError:
-            value = text
-        found[key] = text if key.endswith("_column") and not isinstance(value, str) else value
-    return found
+def _check_comparable(export: Export) -> None:
+    if not task_spec(export.origin.task).is_language_model:
+        raise ConfigError(f"--compare: the task is {export.origin.task!r}, but only causal-lm and dpo are compared")
+    if is_merged(export.folder):
+        raise ConfigError(f"--compare: {export.folder} has no adapter to switch off; export without --merged")
 
 
 def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads_labels: bool) -> "Survey":

@@ -19,6 +19,7 @@ from raflora.common.tasks import Target, task_spec
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.predictions import Prediction
 
+PAGE_SUFFIX = ".html"
 _SEPARATORS = {".csv": ",", ".tsv": "\t", ".jsonl": ""}
 _FORMULA = re.compile(r"[\t\r\n]|\s*[=+\-@\uff1d\uff0b\uff0d\uff20]")  # a spreadsheet evaluates a cell that starts so
 _SIGNED_NUMBER = re.compile(r"-[0-9]+([.,][0-9]+)?")
@@ -46,15 +47,8 @@ class OutputColumns:
 
     @property
     def names(self) -> Sequence[str]:
-        """All columns. An input column with the name of another one gets the prefix `input_`."""
-        own = {_ROW, *self.predicted}
-        copied = list[str]()
-        for original in self.copied:
-            name = original
-            while name in own or (name != original and name in self.copied):
-                name = f"input_{name}"
-            copied.append(name)
-        return (_ROW, *copied, *self.predicted)
+        """All columns."""
+        return column_names(self.copied, self.predicted)
 
     def cells(self, number: int, row: Row, prediction: Prediction | None) -> list[Any]:
         """Return the values of one record. Those of the model are None if it was skipped."""
@@ -76,10 +70,23 @@ class OutputColumns:
         return [prediction.label, max(shares), *shares] if target is Target.CLASS else [prediction.labels, *shares]
 
 
-def check_output(out: Path, source: Path) -> None:
+def column_names(inputs: Sequence[str], predicted: Sequence[str]) -> Sequence[str]:
+    """Return all columns. An input column with the name of another one gets the prefix `input_`."""
+    own = {_ROW, *predicted}
+    copied = list[str]()
+    for original in inputs:
+        name = original
+        while name in own or (name != original and name in inputs):
+            name = f"input_{name}"
+        copied.append(name)
+    return (_ROW, *copied, *predicted)
+
+
+def check_output(out: Path, source: Path, *, may_be_page: bool = False) -> None:
     """Raise ConfigError unless the predictions can be written to `out`."""
-    if out.suffix.lower() not in _SEPARATORS or out.is_dir():
-        raise ConfigError(f"--out {out}: expected a file that ends in {', '.join(_SEPARATORS)}")
+    suffixes = [*_SEPARATORS, PAGE_SUFFIX] if may_be_page else list(_SEPARATORS)
+    if out.suffix.lower() not in suffixes or out.is_dir():
+        raise ConfigError(f"--out {out}: expected a file that ends in {', '.join(suffixes)}")
     if not out.parent.is_dir() or not os.access(out.parent, os.W_OK):
         raise ConfigError(f"--out {out}: {out.parent} is not a folder that can be written to")
     if out.exists() and source.exists() and out.samefile(source):

@@ -4,12 +4,14 @@ All functions are pure and independent of the terminal.
 """
 
 import math
+import re
 from collections.abc import Sequence
 
 from raflora.common.text.timestamps import DAY_SECONDS
 
 NOTHING = "-"  # placeholder for a missing value, such as an accuracy that was not measured
 
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _MINUTE = 60.0
 _HOUR = 3600.0
 _DAY = DAY_SECONDS
@@ -18,6 +20,11 @@ _DAY = DAY_SECONDS
 def plain(text: str) -> str:
     """Replace line breaks and control characters, so that a remote string cannot control the operator's terminal."""
     return "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)
+
+
+def plain_lines(text: str) -> str:
+    """Replace only what can control a terminal, so that prose keeps its lines, its kinds of spaces and its joiners."""
+    return _CONTROLS.sub("\N{REPLACEMENT CHARACTER}", text.replace("\r", ""))
 
 
 def human_seconds(seconds: float) -> str:

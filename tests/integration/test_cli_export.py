@@ -91,8 +91,9 @@ def test_json_output_describes_the_export(canned: Canned, tmp_path: Path, capsys
 
 
 def test_json_output_includes_the_vllm_command(
-    canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     canned.header.task = "causal-lm"
     del canned.header.modules_to_save[:]
     bare = replace(adapter_of(4), tensors={})

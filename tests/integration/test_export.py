@@ -368,8 +368,9 @@ def test_an_adapter_that_peft_loads_only_partly_is_not_merged(tmp_path: Path) ->
 
 
 def test_an_export_for_vllm_prints_the_serve_command(
-    made: Made, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    made: Made, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     said = export(
         tmp_path / "served", "--from", made.folders["llama", "adapter"], "--for", "vllm", "--model", "org/llama"
     )

@@ -173,6 +173,24 @@ async def bench(folder: Path, *mishaps: str) -> AsyncIterator[PersonalizationCon
         await trainer.stop()
 
 
+async def test_no_baseline_is_trained_until_there_are_enough_test_records(tmp_path: Path) -> None:
+    received = tmp_path / ("a" * 64)
+    handed = Evaluate(str(received), RANK, 1.0, "float32")
+    async with bench(tmp_path) as site:
+        received.write_bytes(encode(initial_adapter(site.spec, RANK, 0)))
+        gain = await personalize_adapter(replace(site, loaded=replace(site.loaded, num_test_examples=3)), handed)
+        assert gain.sentence.startswith("Cannot compare")
+        assert not list(site.work.rglob("alone*"))
+        assert "the global adapter, fine-tuned locally." in (site.config.state_dir / "home/README.md").read_text()
+
+        data = site.config.data.model_copy(update={"test": "more.csv"})
+        config = site.config.model_copy(update={"data": data})
+        await personalize_adapter(
+            replace(site, config=config, loaded=replace(site.loaded, num_test_examples=40)), handed
+        )
+        assert list(site.work.rglob("alone*"))
+
+
 def second_hangs(site: PersonalizationContext) -> bool:
     """Return whether the first local-only round is done and the second has reached its scripted fault."""
     folder = site.work / f"alone-{RANK}"

@@ -11,6 +11,8 @@ from raflora.worker.agent.guard import validation
 from raflora.worker.agent.messages import FinalAdapter
 from raflora.worker.trainer_protocol import End, Evaluate, RemainderFile
 
+FETCH_SECONDS = 300.0  # timeout for fetching the final adapter; the coordinator may exit when the federation ends
+
 log = structlog.get_logger()
 
 

@@ -52,6 +52,7 @@ from raflora.common.system.file_stamp import NO_FILE
 from raflora.common.version import is_older, software_version
 from raflora.worker import egress
 from raflora.worker.agent import notices
+from raflora.worker.agent.answer_page import write_answer_page
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.agent.drift_store import delete_drift_files
 from raflora.worker.agent.final_adapter import deliver_final_adapter
@@ -363,6 +364,7 @@ class Agent:
             if polled.is_finished:
                 log.info("the federation is over", why=polled.status_sentence)
                 await asyncio.to_thread(delete_drift_files, self._context.config.state_dir)
+                await write_answer_page(self._context, terms, polled.result, self._opt_outs)
                 await self._personalization.conclude(polled.result)
                 if has_script:
                     await deliver_final_adapter(self._context, terms, polled.result)

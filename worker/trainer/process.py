@@ -51,6 +51,7 @@ from raflora.worker.trainer_protocol import (
     Answer,
     Collect,
     Collected,
+    Compare,
     DryRun,
     DryRunDone,
     End,
@@ -179,12 +180,13 @@ class _Trainer:
                 return self._train(request)
             case Evaluate():
                 return self._evaluate(request)
-            case Collect() if request.query == LEAKAGE:
-                return self._leakage(request)
             case Collect():
-                return self._clipped_sum(request) if request.query else self._collect(request)
+                by_query = {"": self._collect, LEAKAGE: self._leakage}
+                return by_query.get(request.query, self._clipped_sum)(request)
             case Sketch():
                 return self._sketch(request)
+            case Compare():
+                return self._compare(request)
             case DryRun():
                 return self._dry_run(request)
             case Preview():
@@ -508,6 +510,26 @@ class _Trainer:
         )
         if self._is_first:
             write_durably(Path(request.statistics_path), MEASUREMENTS.dump_json(found), mode=0o600)
+        return Collected()
+
+    def _compare(self, request: Compare) -> Collected:
+        from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
+        from raflora.worker.trainer.prediction.site_comparison import site_page  # noqa: PLC0415
+
+        session = self._load_slice(request.given)
+        model = session.model
+        # DPO's reference would take the base model's place. The next request adds it again.
+        for hook in session.reference.popitem()[1] if session.reference else ():
+            hook.remove()
+        progress = Progress(self._say, "comparing answers", self._stopping, model.device)
+        page, _ = session.evaluating.fit(
+            self._synchronized(lambda batch: site_page(model, session.data.test_rows, session.config, batch, progress)),
+            batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
+            doing="comparing answers",
+            device=str(model.device),
+        )
+        if self._is_first:
+            write_durably(Path(request.page_path), page, mode=0o600)
         return Collected()
 
     def _load_slice(self, request: Train | Evaluate) -> _Session:

@@ -56,6 +56,7 @@ class ExportContents:
     sentence: str  # summary of the site's gain
     personalization: Personalization = Personalization.FINE_TUNING
     preprocessing: Preprocessing | None = None
+    has_baseline: bool = True  # a local-only adapter was trained
 
     @property
     def is_class_prior(self) -> bool:
@@ -124,6 +125,8 @@ def _method(made: ExportContents, past: TrainingHistory) -> str:
         return "the global adapter with its output bias shifted toward this site's class shares"
     if made.kept is Kept.HOME and past.freezes_head:
         return "the global adapter, fine-tuned locally with its head frozen"
+    if made.kept is Kept.HOME and not made.has_baseline:
+        return "the global adapter, fine-tuned locally"
     return _METHOD[made.kept]
 
 

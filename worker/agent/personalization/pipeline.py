@@ -237,6 +237,7 @@ def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Map
     made = ExportContents(
         adapter, scaling, gain.kept, where, digest, gain.sentence, gain.personalization, context.loaded.preprocessing
     )
+    made = replace(made, has_baseline=Kept.ALONE in paths)
     write_personalized(context.config.state_dir / HOME, made, context.past)
 
 

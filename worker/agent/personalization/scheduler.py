@@ -14,7 +14,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.system.file_stamp import NO_FILE, FileStamp
 from raflora.common.telemetry.metric_names import CUSTOM_SCORE
 from raflora.worker.agent.context import JoinTerms, WorkerContext
-from raflora.worker.agent.final_adapter import fetch_result
+from raflora.worker.agent.final_adapter import FETCH_SECONDS, fetch_result
 from raflora.worker.agent.gpu_sharing.scheduler import POLL_SECONDS
 from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_gain
@@ -24,13 +24,13 @@ from raflora.worker.agent.personalization.data_digest import DataDigests, digest
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
 from raflora.worker.agent.personalization.pipeline import Gain, personalize_adapter
+from raflora.worker.agent.personalization.selection import FEW_RECORDS
 from raflora.worker.agent.privacy.disclosure import reported_metrics
 from raflora.worker.agent.supervision.custom_script import JoinedScript
 from raflora.worker.trainer_protocol import Loaded
 
 _ROUNDOFF = 1e-9  # by which a mean of scores may miss 0 or 1
 _QUIET_SECONDS = 2.0  # time without a task after which the GPU counts as idle
-_FETCH_SECONDS = 300.0  # timeout for fetching the final adapter; the coordinator may exit when the federation ends
 
 log = structlog.get_logger()
 
@@ -83,6 +83,7 @@ class PersonalizationScheduler:
         is_fit = loaded.device != "cpu" and not self._worker.config.launch.is_group
         # A custom training loop may be slow to notice that a round has started.
         self._uses_idle_time = not self._is_custom_script and (mode == "meanwhile" or (mode == "auto" and is_fit))
+        self._uses_idle_time &= loaded.num_test_examples > FEW_RECORDS  # or no baseline is needed
 
     async def meanwhile(self, poll: Coroutine[Any, Any, PollResult]) -> PollResult:
         """Await the poll. Until a poll returns a task, the idle GPU trains the local-only baseline."""
@@ -116,7 +117,7 @@ class PersonalizationScheduler:
             context = await self._context(self._loaded)
             if context is None:
                 return
-            async with asyncio.timeout(_FETCH_SECONDS):
+            async with asyncio.timeout(FETCH_SECONDS):
                 handed = await fetch_result(self._worker, self._terms, result)
             await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
             gain = await personalize_adapter(context, handed)

@@ -2,7 +2,7 @@
 
 Fine-tuning the global adapter takes few steps, so it runs first and gives a preliminary result. The local-only baseline
 follows and takes as long as the site's training in the federation. Fine-tuning then runs again, starting from a
-combination of the two adapters.
+combination of the two adapters. If the test records allow no comparison, only the first fine-tuning runs.
 
 A closed-form head cannot be combined with the baseline's, so there fine-tuning runs once, with the head frozen. It
 starts from the class prior, so that LoRA need not distort the features to learn the site's class shares.
@@ -19,7 +19,7 @@ from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
 from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.initialization import from_both
-from raflora.worker.agent.personalization.messages import first_sentence, gain_sentence, sentence_so_far
+from raflora.worker.agent.personalization.messages import first_sentence, sentence_so_far
 from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.recipe import FINE_TUNING_ROUNDS, local_only
 from raflora.worker.agent.personalization.resumable_run import AdapterShape, ResumableRun
@@ -57,8 +57,6 @@ class CandidateTraining:
         """
         await self.judge.see(Kept.TOGETHER, together)
         if not self.judge.outcomes.tell_something:
-            if self.needs_baseline:  # otherwise the final result follows soon
-                self.reporter.answer(gain_sentence(self.judge.outcomes))
             return None
         await self._see_class_prior()
         rounds_alone = self.bench.alone_on_its_way(self.handed.lora_rank, self.handed.scaling).legs_done
@@ -73,8 +71,8 @@ class CandidateTraining:
 
     @property
     def needs_baseline(self) -> bool:
-        """Whether the local-only adapter has a use: for a comparison, or as a starting point of fine-tuning."""
-        return self.judge.outcomes.tell_something or not self.bench.past.freezes_head
+        """Whether the local-only adapter is worth its time, which it is only if it can be compared."""
+        return self.judge.outcomes.tell_something
 
     async def alone(self) -> Path:
         """Train and evaluate the local-only baseline."""
@@ -100,15 +98,20 @@ class CandidateTraining:
         return path
 
     async def home(self, alone: Path, received: Adapter) -> Path:
-        """Fine-tune and evaluate the global adapter, combined with the local-only one unless its head is frozen."""
+        """Fine-tune and evaluate the global adapter, combined with the local-only one if there is a use for it."""
+        name = HOME
         if self.bench.past.freezes_head:
             self.reporter.begin("training on at home", self._last_steps, self._fine_tuning_run(HOME).legs_done)
             start = await asyncio.to_thread(self.class_prior.read_bytes) if self.class_prior else encode(received)
+        elif not self.needs_baseline:
+            name = "first"  # not HOME, which starts from the combination once there are enough test records
+            self.reporter.begin("training on at home", self._last_steps, self._fine_tuning_run(name).legs_done)
+            start = encode(received)
         else:
             self.reporter.begin("training on at home, with what was learnt alone", self._last_steps)
             baseline = await asyncio.to_thread(self.bench.adapter_in, alone, self.handed.lora_rank)
             start = encode(from_both(baseline, received))
-        path = await self._fine_tune(HOME, start)
+        path = await self._fine_tune(name, start)
         await self.judge.see(Kept.HOME, path)
         return path
 

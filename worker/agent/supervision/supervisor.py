@@ -29,6 +29,7 @@ from raflora.worker.trainer_protocol import (
     Answer,
     Collect,
     Collected,
+    Compare,
     DryRun,
     DryRunDone,
     End,
@@ -122,8 +123,8 @@ class TrainerProcess:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 
-    async def collect(self, request: Collect | Sketch, on_progress: OnProgress) -> Collected:
-        """Compute statistics of the records, which the trainer writes to a file."""
+    async def collect(self, request: Collect | Sketch | Compare, on_progress: OnProgress) -> Collected:
+        """Compute statistics of the records or answers to them, which the trainer writes to a file."""
         return await self._work(request, Collected, on_progress)
 
     async def dry_run(self, request: DryRun, on_progress: OnProgress) -> DryRunDone:

@@ -49,6 +49,7 @@ class DecodingOptions:
     tokenizer: Any
     max_new_tokens: int
     ends: Collection[int]  # the stop tokens used in training; the checkpoint may add more
+    on_tokens: Callable[[Tokens], None] | None = None  # gets the first answer of a batch so far, after every token
 
 
 @dataclass(frozen=True)
@@ -121,12 +122,14 @@ def generate(
     room = longest_input(model.base) - max_new_tokens
     _warn_cut_prompts([len(prompt) for prompt in prompts], room)
     outputs = [""] * len(prompts)
-    were_cut = list[bool]()
+    were_cut = [False] * len(prompts)
     batches = _batches([len(prompt) for prompt in prompts], batch)
     with evaluation_mode(model.live), _default_generation_config(model.base):
         for done, numbers in enumerate(batches):
             ids, mask = _padded([prompts[n][-room:] for n in numbers], pad_id, model.device, on_left=True)
             criteria = StoppingCriteriaList([_TokenCallback(partial(report, done, len(batches), 0.0))])
+            if writer.on_tokens is not None:
+                criteria.append(_streaming(writer.on_tokens, ends))
             out = model.base.generate(
                 input_ids=ids,
                 attention_mask=mask,
@@ -136,7 +139,7 @@ def generate(
             )
             for number, tokens in zip(numbers, out[:, ids.shape[1] :].tolist(), strict=True):
                 outputs[number] = tokenizer.decode(_until(tokens, ends), skip_special_tokens=True)
-                were_cut.append(len(_until(tokens, ends)) == max_new_tokens)
+                were_cut[number] = len(_until(tokens, ends)) == max_new_tokens
             report(done + 1, len(batches), 0.0)
     lengths = [len(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]) for text in references]
     (cuts or CutTexts()).add(were_cut, lengths, max_new_tokens)
@@ -222,9 +225,14 @@ class _TokenCallback(StoppingCriteria):
 
     def __call__(self, input_ids: torch.Tensor, scores: Any, **_: Any) -> torch.Tensor:  # noqa: ARG002
         """Run the callback and let every sequence in the batch continue."""
-        self._callback()
         self.written = input_ids[:, -self.written.shape[1] - 1 :]
+        self._callback()
         return torch.zeros(len(input_ids), dtype=torch.bool, device=input_ids.device)
+
+
+def _streaming(on_tokens: Callable[[Tokens], None], ends: Sequence[int]) -> _TokenCallback:
+    callback: _TokenCallback = _TokenCallback(lambda: on_tokens(_until(callback.written[0].tolist(), ends)))
+    return callback
 
 
 @contextmanager

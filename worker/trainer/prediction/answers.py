@@ -6,7 +6,13 @@ from dataclasses import replace
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null, parse_literal
-from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
+from raflora.worker.trainer.measuring.generation import (
+    CutTexts,
+    DecodingOptions,
+    LanguageModel,
+    PromptedAnswer,
+    generate,
+)
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.tally import AnswerTally
 from raflora.worker.trainer.tasks.language.answers import normalize_answer
@@ -20,6 +26,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
     check_language_settings,
     read_record,
 )
+from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.predictions import Prediction
@@ -57,6 +64,23 @@ class AnswerRecords:
         """Return the tokens before the answer. Raises DataError."""
         return self.tokens.of_prompt(self._record(row)[0], row.where)
 
+    def prompt_text(self, row: Row) -> str:
+        """Return the prompt as people read it, without the chat template's markers. Raises DataError."""
+        record, _ = self._record(row)
+        if isinstance(record, Instruction):
+            return record.prompt
+        turns = record.messages[: record.last_answer]
+        if len(turns) == 1:
+            return turns[0].content
+        return "\n".join(f"{turn.role}: {turn.content or dict(turn.more)}" for turn in turns)
+
+    def target(self, row: Row) -> PromptedAnswer:
+        """Return the trained tokens of the last answer, and those before them. Raises DataError."""
+        ids, labels = self.tokens.of_record(self._record(row)[0], row.where)
+        end = 1 + max(place for place, label in enumerate(labels) if label != IGNORE_INDEX)
+        start = 1 + max(place for place in range(end) if labels[place] == IGNORE_INDEX)
+        return PromptedAnswer(ids[:start], ids[start:end])
+
     def _format(self, row: Row) -> str:
         if self.config.format != "auto":
             return self.config.format
@@ -81,18 +105,23 @@ class AnswerRecords:
         return (Instruction(record.text, _OPEN), False) if isinstance(record, PlainText) else (record, not is_open)
 
 
+def decoding_options(model: LanguageModel, tokens: Tokens, max_new_tokens: int | None) -> DecodingOptions:
+    """Return where answers end. Raises ConfigError if they would leave no room for a prompt."""
+    longest = longest_input(model.base)
+    most = max_new_tokens or min(DEFAULT_NEW_TOKENS, longest // 2)
+    if most >= longest:
+        raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
+    return DecodingOptions(tokens.tokenizer, most, tokens.ends)
+
+
 class AnswerWriter:
     """A loaded language model."""
 
     def __init__(self, model: InferenceModel, records: AnswerRecords, max_new_tokens: int | None) -> None:
         """Raises ConfigError if the answers would leave no room for a prompt."""
-        longest = longest_input(model.base)
-        most = max_new_tokens or min(DEFAULT_NEW_TOKENS, longest // 2)
-        if most >= longest:
-            raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
         self._model = model
         self._records = records
-        self._options = DecodingOptions(records.tokens.tokenizer, most, records.tokens.ends)
+        self._options = decoding_options(model, records.tokens, max_new_tokens)
         self.cuts = CutTexts(is_deferred=True)
 
     def predict(self, rows: Sequence[Row], batch_size: int, tally: AnswerTally | None = None) -> list[Prediction]:

@@ -87,8 +87,11 @@ def labels_of(exported: ExportedModel, folder: Path) -> tuple[str, ...]:
     return tuple(str(found[number]) for number in sorted(found))
 
 
-def load_for_inference(exported: ExportedModel, folder: Path) -> InferenceModel:
-    """Load the model from its verified folder. Raises ModelError or AdapterMismatch."""
+def load_for_inference(exported: ExportedModel, folder: Path, *, is_switchable: bool = False) -> InferenceModel:
+    """Load the model from its verified folder. Raises ModelError or AdapterMismatch.
+
+    With `is_switchable`, the adapter is never merged, so that it can be switched off.
+    """
     device = device_of(exported.base)
     config = with_gpu_dtype(exported.base, folder, device, is_private=False)
     dtype = "float32" if device.type == "cpu" and config.dtype == "auto" else config.dtype
@@ -98,19 +101,21 @@ def load_for_inference(exported: ExportedModel, folder: Path) -> InferenceModel:
     base, new = from_checkpoint(folder, config, exported.task, exported.labels, layers=layers, dtype=dtype)
     if missing := not_under(new, exported.modules_to_save if exported.adapter else ()):
         raise ModelError(f"{config.path}: has no matching weights for {missing[:_SHOWN]}, and the export provides none")
-    live = base if exported.adapter is None else _with_adapter(base, exported.adapter)
+    live = base if exported.adapter is None else _with_adapter(base, exported.adapter, is_switchable=is_switchable)
     if not is_quantized(base):
         live.to(device)
     return InferenceModel(live.eval(), base, device, folder)
 
 
-def _with_adapter(base: Any, adapter: Path) -> Any:
+def _with_adapter(base: Any, adapter: Path, *, is_switchable: bool) -> Any:
     # `evaluation_mode` finds the device and the dtype through a trainable parameter, so there must be one.
     try:
         live = PeftModel.from_pretrained(base, str(adapter), torch_device="cpu", is_trainable=True)
     except (RuntimeError, ValueError, KeyError, SafetensorError) as error:
         raise AdapterMismatch(f"{adapter}: PEFT cannot apply it to the base model: {error}") from None
     check_taken(live, adapter)
+    if is_switchable:
+        return live
     if is_quantized(base) or base.dtype != torch.float32:  # merging would round the adapter's changes away
         return live
     return live.merge_and_unload().requires_grad_()

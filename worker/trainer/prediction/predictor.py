@@ -1,11 +1,11 @@
 """The predictor, which takes records through an exported model in windows of a fixed size."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import islice
 from os import PathLike, fspath
 from pathlib import Path
-from typing import Any, Protocol, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 import numpy as np
 from PIL import Image
@@ -17,10 +17,17 @@ from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.measuring.generation import CutTexts
+from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.prediction.classes import Classifier, ClassRecords
-from raflora.worker.trainer.prediction.model import ExportedModel, labels_of, load_for_inference, verified_folder
+from raflora.worker.trainer.prediction.compared import ComparedRecord
+from raflora.worker.trainer.prediction.model import (
+    ExportedModel,
+    InferenceModel,
+    labels_of,
+    load_for_inference,
+    verified_folder,
+)
 from raflora.worker.trainer.prediction.records import (
     TaskRecords,
     check_record,
@@ -37,6 +44,11 @@ from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
 
+if TYPE_CHECKING:
+    from raflora.worker.trainer.prediction.answers import AnswerRecords
+    from raflora.worker.trainer.prediction.chat import Chat
+
+Output = TypeVar("Output")
 Tally = ClassTally | EntityTally | AnswerTally | TermTally
 # Batches per window. A window is sorted by length, which saves padding. Images have one size and take much memory.
 _WINDOWS = {Input.IMAGE: 1, Input.AUDIO: 1, Input.PROMPT: 4}
@@ -124,21 +136,51 @@ class Inference:
     def run(self, rows: Iterable[Row], tally: Tally | None = None) -> Iterator[tuple[Row, Prediction | None]]:
         """Yield each checked record with its prediction, or with None if it is skipped. Raises DataError."""
         model = self.model
+        yield from self._in_windows(rows, lambda kept: model.predict(kept, self._batch_size, tally))
+        if isinstance(model, Classifier):
+            model.warn_truncated()
+        elif isinstance(cuts := getattr(model, "cuts", None), CutTexts):
+            cuts.warn()
+
+    def compare(self, rows: Iterable[Row], *, reads_references: bool) -> Iterator[tuple[Row, ComparedRecord | None]]:
+        """Like `run`, but with a language model's answers both without and with its adapter."""
+        from raflora.worker.trainer.prediction.comparison import compare_answers, question_in  # noqa: PLC0415
+
+        model, records, options = self._switchable()
+
+        def compared(kept: Sequence[Row]) -> list[ComparedRecord]:
+            questions = [question_in(row, records, reads_reference=reads_references) for row in kept]
+            return compare_answers(model, questions, options, batch=self._batch_size, report=lambda *_: None)
+
+        return self._in_windows(rows, compared)
+
+    def chat(self, system: str) -> "Chat":
+        """Load a language model for a conversation with this system message."""
+        from raflora.worker.trainer.prediction.chat import Chat  # noqa: PLC0415
+
+        return Chat(*self._switchable(), system)
+
+    def _switchable(self) -> tuple[InferenceModel, "AnswerRecords", DecodingOptions]:
+        from raflora.worker.trainer.prediction.answers import decoding_options  # noqa: PLC0415
+
+        records: Any = self.records
+        model = load_for_inference(self._exported, self._folder, is_switchable=True)
+        return model, records, decoding_options(model, records.tokens, self._max_new_tokens)
+
+    def _in_windows(
+        self, rows: Iterable[Row], predict: Callable[[Sequence[Row]], Sequence[Output]]
+    ) -> Iterator[tuple[Row, Output | None]]:
         remaining = iter(rows)
         while window := list(islice(remaining, self._batch_size * _WINDOWS.get(self.spec.input, _TEXT_WINDOW))):
             skips = [is_skipped(row, self.records) for row in window]
             kept = [row for row, skip in zip(window, skips, strict=True) if not skip]
             try:
-                found = iter(model.predict(kept, self._batch_size, tally) if kept else ())
+                found = iter(predict(kept) if kept else ())
             except (RuntimeError, MemoryError) as error:
                 if not is_out_of_memory(error):
                     raise
                 raise ModelError(f"out of memory with batches of {self._batch_size}; lower the batch size") from None
             yield from ((row, None if skip else next(found)) for row, skip in zip(window, skips, strict=True))
-        if isinstance(model, Classifier):
-            model.warn_truncated()
-        elif isinstance(cuts := getattr(model, "cuts", None), CutTexts):
-            cuts.warn()
 
 
 class Predictor:

@@ -38,6 +38,14 @@ _WORD = re.compile(
 )
 
 
+def rouge_l(reference: str, text: str) -> float:
+    """Return the F1 score of the longest common subsequence of the two texts' words."""
+    from rouge_score.rouge_scorer import RougeScorer  # noqa: PLC0415 # slow to import
+
+    scorer = RougeScorer(["rougeL"], tokenizer=SimpleNamespace(tokenize=lambda each: _WORD.findall(each.lower())))
+    return float(scorer.score(reference, text)["rougeL"].fmeasure)
+
+
 def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, torch.Tensor]:
     """Return each target token's loss and whether it is the most likely token, both [examples, tokens]."""
     labels = inputs["labels"]
@@ -103,12 +111,9 @@ class Seq2Seq(TokenMetrics):
 
     def compare(self, references: Sequence[str], outputs: Sequence[str]) -> Numbers:
         """Return the terms of the metrics, [records, terms]: whether the texts are equal, and their ROUGE-L."""
-        from rouge_score.rouge_scorer import RougeScorer  # noqa: PLC0415 # slow to import
-
-        scorer = RougeScorer(["rougeL"], tokenizer=SimpleNamespace(tokenize=lambda text: _WORD.findall(text.lower())))
         pairs = list(zip(references, outputs, strict=True))
         equal = [normalize_answer(EXACT, wanted) == normalize_answer(EXACT, text) for wanted, text in pairs]
-        return np.column_stack([equal, [scorer.score(*pair)["rougeL"].fmeasure for pair in pairs]]).astype(np.float64)
+        return np.column_stack([equal, [rouge_l(*pair) for pair in pairs]]).astype(np.float64)
 
     def text_scores(self, terms: Numbers) -> RecordScores:
         """Return each record's score, with the metrics of all records as `others`."""

@@ -1,0 +1,165 @@
+"""`raflora chat`: talk to an exported language model in the terminal. Nothing is stored."""
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+from cyclopts.types import PositiveInt
+
+from raflora.cli.prediction.loading import data_settings, inference_of, read_export
+from raflora.cli.results.evaluate import BaseModelOptions, is_merged
+from raflora.cli.support.formatting import counted, plain, plain_lines
+from raflora.cli.support.output import Format
+from raflora.common.errors import ConfigError, RafloraError
+from raflora.common.tasks import task_spec
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.worker.trainer.quiet import silence_libraries
+
+if TYPE_CHECKING:
+    from raflora.worker.trainer.prediction.chat import Chat, Exchange
+
+_HELP = """\
+/base, /adapter  answer without or with the adapter
+/retry           answer the last message again, for example after a switch
+/clear           start a new conversation
+/exit            leave, as Ctrl-D does; Ctrl-C stops an answer
+End a line with \\ to continue it. Write // for a message that starts with /."""
+
+
+def chat(
+    folder: Annotated[Path, Parameter(help="A folder from `raflora export`, or a site's personalized adapter.")],
+    /,
+    *,
+    system: Annotated[str, Parameter(help="The system message. Use that of the training records, if any.")] = "",
+    max_new_tokens: Annotated[
+        PositiveInt | None, Parameter(help="The longest answer. Default: 256, or half of the model's length if less.")
+    ] = None,
+    set_: Annotated[
+        tuple[str, ...], Parameter(name="--set", help="Override the prompt format, as in data.chat=true. Repeatable.")
+    ] = (),
+    base: BaseModelOptions = BaseModelOptions(),
+    format: Annotated[Format, Parameter(help="With json, each answer is one line of JSON.")] = "table",
+) -> None:
+    """Talk to an exported language model.
+
+    Streams greedy answers to prompts in the format of training. /base and /adapter switch the adapter off and on, and
+    /help lists the other commands. Messages can also be piped in, one per line.
+    """
+    export = read_export(folder, data_settings(set_))
+    if not task_spec(export.origin.task).is_language_model:
+        raise ConfigError(f"{folder}: its task is {export.origin.task!r}, not causal-lm or dpo; use `raflora predict`")
+    if system and not export.config.chat:
+        raise ConfigError(f"--system: {folder} was not trained with a chat template, so it takes no system message")
+    set_up_logs("text", "warning")
+    inference = inference_of(export, base, batch_size=1, max_new_tokens=max_new_tokens)
+    silence_libraries()
+    for note in export.notes:
+        _note(f"warning: {plain(note)}")
+    if not export.config.chat:
+        _note("This model's prompt format has no turns, so it sees each message without the earlier ones.")
+    conversation = _Conversation(inference.chat(system), has_adapter=not is_merged(folder), is_json=format == "json")
+    for message in _messages():
+        if message.strip() in ("/exit", "/quit", "/bye"):
+            return
+        try:
+            conversation.handle(message)
+        except (RafloraError, KeyboardInterrupt) as error:
+            if not sys.stdin.isatty():
+                raise
+            _note(plain(str(error)) or "Stopped. This answer is not part of the conversation.")
+
+
+class _Conversation:
+    """The history, and which of the two models answers."""
+
+    def __init__(self, model: "Chat", *, has_adapter: bool, is_json: bool) -> None:
+        self._model = model
+        self._has_adapter = has_adapter
+        self._is_json = is_json
+        self._history: list[Exchange] = []
+        self._last: tuple[list[Exchange], str] | None = None  # the last question, and the history before it
+        self._speaker = "adapter"
+
+    def handle(self, message: str) -> None:
+        """Run a command or answer a message. Raises ConfigError, DataError or ModelError."""
+        match message.strip():
+            case "":
+                pass
+            case "/help":
+                _note(_HELP)
+            case "/base" if not self._has_adapter:
+                raise ConfigError("/base: a merged model has no adapter to switch off; export without --merged")
+            case "/base" | "/adapter" as command:
+                self._speaker = command.removeprefix("/")
+            case "/clear":
+                self._history = []
+                self._last = None
+            case "/retry":
+                if self._last is None:
+                    raise ConfigError("/retry: there is no message to answer yet")
+                self._answer(*self._last)
+            case command if message.startswith("/") and not message.startswith("//"):
+                raise ConfigError(f"{command:.40}: no such command; see /help, or start a message with // for /")
+            case _:
+                self._answer(self._history, message.removeprefix("/"))
+
+    def _answer(self, history: "list[Exchange]", question: str) -> None:
+        self._last = (history, question)
+        self._write(f"{self._speaker}> ")
+        try:
+            reply = self._model.reply(history, question, uses_adapter=self._speaker == "adapter", write=self._write)
+        finally:
+            self._write("\n")
+        self._history = [*history[reply.num_left_out :], (question, reply.text)]
+        if self._is_json:
+            print(json.dumps({"model": self._speaker, "prompt": question, **asdict(reply)}), flush=True)
+        if reply.num_left_out:
+            _note(f"The model's context is full, so it has lost the first {counted(reply.num_left_out, 'exchange')}.")
+        if reply.is_cut:
+            _note(f"The answer was cut at {counted(self._model.options.max_new_tokens, 'token')} (--max-new-tokens).")
+
+    def _write(self, text: str) -> None:
+        if not self._is_json:
+            print(plain_lines(text), end="", flush=True)
+
+
+def _messages() -> Iterator[str]:
+    """Yield the messages until the input ends."""
+    is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+    if reconfigure := getattr(sys.stdin, "reconfigure", None):
+        reconfigure(errors="surrogateescape")
+    if is_terminal:
+        with suppress(ImportError):
+            import_module("readline")  # gives `input` line editing and a history
+        _note(_HELP)
+    lines = list[str]()
+    with suppress(EOFError):
+        while True:
+            prompt = "...> " if lines else "you> "
+            line = _checked(input(prompt if is_terminal else ""))
+            lines.append(line.removesuffix("\\"))
+            if not line.endswith("\\"):
+                yield "\n".join(lines)
+                lines = []
+    yield "\n".join(lines)
+
+
+def _checked(line: str) -> str:
+    """Return a line without the marks of a Windows file. Raises ConfigError if piped text has another encoding."""
+    valid = line.encode(errors="replace").decode().replace("\0", "?")
+    if valid != line:
+        problem = f"the input is not valid {sys.stdin.encoding}"
+        if not sys.stdin.isatty():
+            raise ConfigError(f"{problem}; convert it, for example with iconv")
+        _note(f"warning: {problem}, so some bytes are read as ?")
+    return valid.removeprefix("\ufeff").removesuffix("\r")
+
+
+def _note(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)

@@ -1,0 +1,198 @@
+"""`raflora chat`, `raflora predict --compare` and a site's page give the answers of stock transformers and PEFT."""
+
+import csv
+import io
+import json
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from coordinators import config_of, observing, serving
+from peft import PeftModel
+from published_models import save_export, save_published
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from raflora.cli.main import main
+from raflora.cli.results.origin import PromptFormat
+from raflora.cli.support.formatting import plain_lines
+from raflora.v1 import status_pb2
+from raflora.worker.agent.run import work
+from raflora.worker.config import WorkerConfig
+from raflora.worker.trainer.prediction.chat import TextStream
+
+pytestmark = pytest.mark.torch
+HOSTILE = "=1+1 <script>x</script> [/bold] \x1b[2J"
+
+
+@pytest.fixture(autouse=True)
+def _export(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    save_export(save_published(Path("base"), "llama"), Path("adapter"))
+
+
+@pytest.fixture
+def chat(monkeypatch, capsys):
+    def run(typed: bytes, *options: str, code: int = 0, folder: str = "adapter"):
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(typed), "utf-8", newline="\n"))
+        capsys.readouterr()
+        assert main(["chat", folder, "--max-new-tokens", "6", *options]) == code
+        return capsys.readouterr()
+
+    return run
+
+
+def turns(*texts):
+    return [{"role": ("user", "assistant")[number % 2], "content": text} for number, text in enumerate(texts)]
+
+
+def stock(name, prompt, reference="four"):
+    """Return the greedy answer of "base" or "adapter" to messages or a text, and its loss on the reference."""
+    tokenizer = AutoTokenizer.from_pretrained("base")
+    model = AutoModelForCausalLM.from_pretrained("base")
+    if name == "adapter":
+        model = PeftModel.from_pretrained(model, "adapter")
+    if isinstance(prompt, list):
+        prompt = tokenizer.apply_chat_template(prompt, add_generation_prompt=True, tokenize=False)
+    ids, target = tokenizer([prompt, reference + tokenizer.eos_token])["input_ids"]
+    answer = model.generate(torch.tensor([ids]), max_new_tokens=6, do_sample=False)[0, len(ids) :]
+    loss = model(torch.tensor([ids + target]), labels=torch.tensor([[-100] * len(ids) + target])).loss
+    return tokenizer.decode(answer, skip_special_tokens=True), loss.item()
+
+
+def write_records(records):
+    Path("in.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
+
+
+def test_a_conversation_keeps_its_history_across_switches(chat):
+    typed = b"\xef\xbb\xbfWho?\r\n/base\n/retry\n\n/adapter\nHow\\\nmany?\n/clear\n//etc\n/exit\nunread\n"
+    answers = [json.loads(line)["text"] for line in chat(typed, "--format", "json").out.splitlines()]
+    assert answers[0] != answers[1]
+    assert answers == [
+        stock("adapter", turns("Who?"))[0],
+        stock("base", turns("Who?"))[0],
+        stock("adapter", turns("Who?", answers[1], "How\nmany?"))[0],
+        stock("adapter", turns("/etc"))[0],
+    ]
+
+
+def test_a_prompt_template_applies_to_each_message_alone(chat):
+    save_export(Path("base"), Path("adapter"), asked=PromptFormat(chat=False, prompt_template="Q: {prompt} A:"))
+    printed = chat(b"Who?\nWho?")
+    assert printed.out == f"adapter> {plain_lines(stock('adapter', 'Q: Who? A:')[0])}\n" * 2
+    assert "cut at 6 tokens" in printed.err
+    assert "takes no system message" in chat(b"", "--system", "Hi", code=2).err
+
+
+def test_a_full_context_loses_whole_exchanges_but_not_the_system_message(chat):
+    question = "#" * 150
+    printed = chat(f"{question}\n{question}\n".encode(), "--system", "Count.", "--format", "json")
+    wanted, _ = stock("adapter", [{"role": "system", "content": "Count."}, *turns(question)])
+    assert [json.loads(line)["text"] for line in printed.out.splitlines()] == [wanted, wanted]
+    assert "lost the first 1 exchange" in printed.err
+
+
+@pytest.mark.parametrize(
+    ("typed", "words"),
+    [(b"/bse", "no such command"), (b"/retry", "no message"), (b"caf\xe9", "not valid utf-8"), (b"#" * 300, "room")],
+)
+def test_bad_piped_input_ends_the_chat(typed, words, chat):
+    assert words in chat(typed, code=2).err
+
+
+def test_a_merged_model_talks_but_has_no_base_model_to_compare_with(chat, capsys):
+    assert main(["export", "merged", "--from", "adapter", "--merged", "--model", "base"]) == 0
+    printed = chat(b"Who?\n/base", folder="merged", code=2)
+    assert printed.out == chat(b"Who?").out
+    write_records([{"prompt": "Who?"}])
+    assert main(["predict", "merged", "in.jsonl", "--compare"]) == 2
+    assert all("without --merged" in text for text in (printed.err, capsys.readouterr().err))
+
+
+def test_a_character_of_several_tokens_is_streamed_whole():
+    tokenizer = AutoTokenizer.from_pretrained("base")
+    tokens = tokenizer("好👍é")["input_ids"]
+    pieces = []
+    stream = TextStream(tokenizer, pieces.append)
+    for count in range(len(tokens)):
+        stream.update(tokens[: count + 1])
+    assert pieces == ["好", "👍", "é"]
+
+
+def test_the_comparison_scores_the_last_answer_of_records_that_have_one(capsys):
+    asked = turns("Who?", "Ada", "How many?")
+    echoed, _ = stock("adapter", turns("How many?"))
+    conversations = [turns("Who?"), turns("Who?", "Ada", "How many?", "four"), turns("How many?", echoed)]
+    write_records({"messages": each} for each in conversations)
+    assert main(["predict", "adapter", "in.jsonl", "--compare", "--max-new-tokens", "6", "--format", "json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    unanswered, answered, echo = report["answers"]
+    for name in ("base", "adapter"):
+        text, loss = stock(name, asked)
+        assert (answered[name]["text"], answered[name]["loss"]) == (text, pytest.approx(loss, abs=1e-4))
+        assert unanswered[name]["loss"] is None
+    assert echo["base"]["rouge_l"] < echo["adapter"]["rouge_l"] == 1
+    assert report["comparison"]["num_references"] == 2
+
+
+def test_a_record_stays_text_in_the_terminal_the_page_and_the_spreadsheet(capsys):
+    write_records([{"prompt": HOSTILE, "response": HOSTILE, "loss": "mine"}] * 11)
+    for out in ("out.html", "out.csv"):
+        assert main(["predict", "adapter", "in.jsonl", "--compare", "--max-new-tokens", "2", "--out", out]) == 0
+    printed = capsys.readouterr().out
+    assert "[/bold]" in printed
+    assert "\x1b" not in printed
+    assert "the first 10 of 11" in printed
+    assert Path("out.html").read_text().count("&lt;script&gt;") == 22
+    with Path("out.csv").open(encoding="utf-8-sig", newline="") as file:
+        row = next(csv.DictReader(file))
+    assert (row["prompt"], row["input_loss"]) == (f"'{HOSTILE}", "mine")
+    assert float(row["base_loss"]) == pytest.approx(stock("base", turns(HOSTILE), HOSTILE)[1], abs=1e-4)
+
+
+@pytest.mark.search
+@pytest.mark.parametrize(
+    "kind", ["chat", *(pytest.param(each, marks=pytest.mark.nightly) for each in ("text", "core", "dpo"))]
+)
+async def test_a_site_gets_a_page_when_the_federation_ends(kind, tmp_path):
+    record = {"messages": turns("Who?", "four")}
+    wanted = stock("base", turns("Who?"))[1]
+    settings = {
+        "model__task": "causal-lm",
+        "model__labels": [],
+        "adapter__target_modules": ["all-linear"],
+        "adapter__modules_to_save": [],
+        "adapter__global_rank": 4,
+        "adapter__download": "whole",
+        "rounds__min_clients": 1,
+        "rounds__num_rounds": 1,
+        "rounds__evaluate_every": 1,
+        "training__local_steps": 3,
+        "training__learning_rate": 1e-2,
+    }
+    if kind == "text":
+        record = {"text": "Ada has four"}
+        wanted = stock("base", "Ada has", " four")[1]
+    elif kind == "core":
+        settings |= {"aggregation__method": "core", "adapter__download": "slice"}
+    elif kind == "dpo":
+        record = {"chosen": turns("Who?", "four"), "rejected": turns("Who?", "no")}
+        settings["model__task"] = "dpo"
+    write_records([record] * 12)
+    data = str(tmp_path / "in.jsonl")
+    async with serving(config_of(tmp_path / "c", **settings)) as address:
+        site = WorkerConfig.model_validate(
+            {"name": "ada", "rank": 2, "state_dir": tmp_path / "ada", "coordinator": {"address": address}}
+            | {"model": {"path": str(tmp_path / "base")}, "data": {"train": data, "test": data}, "home": "off"}
+        )
+        site.state_dir.mkdir()
+        await work(site)
+        async with observing(address) as observer:
+            rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
+    page = site.state_dir / "comparison.html"
+    before, after = map(float, re.search(r"base model (\d+\.\d+), adapter (\d+\.\d+)", page.read_text()).groups())
+    assert page.read_text().count("<section>") == 5
+    assert page.stat().st_mode & 0o077 == 0
+    assert after < before == pytest.approx(wanted, abs=1e-3)
+    if kind in ("chat", "core"):
+        assert after == pytest.approx(rounds[-1].federated_metrics["eval_loss"], abs=2e-3)

@@ -1,0 +1,111 @@
+"""Checkpoints with a vision tower or with experts, from `raflora init` to an export that other software can load."""
+
+import json
+import tomllib
+
+import pytest
+import torch
+from peft import LoraConfig, PeftModel, get_peft_model
+from published_models import save_export, save_published
+from random_exports import exported
+from safetensors.torch import load_file
+from tiny_models import SIDES, save_vit
+from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
+
+import raflora
+from raflora.cli.main import main
+from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer_protocol import ModelOrder
+
+pytestmark = pytest.mark.torch
+IDS = torch.arange(6, 16)[None]
+
+
+@pytest.fixture(autouse=True)
+def _in_a_folder_without_the_hub(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+
+
+def export(capsys, folder, *options):
+    capsys.readouterr()
+    assert main(["export", folder, "--from", "adapter", "--format", "json", *options]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("family", ["qwen3_5", "gemma3"])
+def test_a_new_federation_trains_the_language_model_under_its_published_names(family, tmp_path):
+    base = save_published(tmp_path / "base", family)
+    assert main(["init", "fed", "--model", "base"]) == 0
+    targets = tomllib.loads((tmp_path / "fed/federation.toml").read_text())["adapter"]["target_modules"]
+    model = load_model(ModelConfig(path="base", device="cpu"), ModelOrder("causal-lm", (), tuple(targets), (), 2, 0))
+    model.task.prepare(base, model.base, (), DataConfig())
+    assert len(model.layers) >= 13
+    assert all(name.startswith("model.language_model.layers.") for name in model.layers)
+
+
+def test_the_adapter_of_an_earlier_federation_is_renamed_and_computes_the_same(tmp_path, capsys):
+    save_export(save_published(tmp_path / "base", "qwen3_5"), tmp_path / "adapter")
+    wanted = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("base"), "adapter")(IDS).logits
+    report = export(capsys, "served", "--for", "vllm")
+    assert report["layer_check"] == {"num_layers": 15, "missing": [], "is_renamed": True, "not_checked": ""}
+    layers = json.loads((tmp_path / "served/adapter_config.json").read_text())["target_modules"]
+    assert {f"{name}.weight" for name in layers} <= load_file("base/model.safetensors").keys()
+    printed = {}
+    exec("\n".join(report["load"]), printed)  # noqa: S102
+    assert torch.allclose(printed["model"](IDS).logits, wanted, atol=1e-4)
+
+    export(capsys, "merged", "--merged", "--model", "base")
+    assert load_file("merged/model.safetensors").keys() == load_file("base/model.safetensors").keys()
+    assert torch.allclose(AutoModelForImageTextToText.from_pretrained("merged")(IDS).logits, wanted, atol=1e-3)
+    answers = {raflora.load(name, max_new_tokens=4).predict("Who?").text for name in ("adapter", "served", "merged")}
+    assert len(answers) == 1
+    assert main(["init", "fed", "--from-adapter", "served"]) == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--for", "vllm")])
+def test_layers_that_the_checkpoint_lacks_are_reported(options, tmp_path, capsys):
+    save_export(save_published(tmp_path / "base", "llama"), tmp_path / "adapter")
+    save_published(tmp_path / "shorter", "llama", num_hidden_layers=1)
+    report = export(capsys, "one", "--model", "shorter", *options)
+    assert len(report["layer_check"]["missing"]) == 7
+    assert "no layer named model.layers.1." in report["warnings"][-1]
+    assert "--model" in export(capsys, "two", "--model", "elsewhere", *options)["layer_check"]["not_checked"]
+
+
+def test_layers_that_transformers_renames_while_loading_are_found(tmp_path, capsys):
+    save_vit(tmp_path / "base")
+    exported(tmp_path, "image-classification", SIDES, None)
+    check = export(capsys, "out")["layer_check"]
+    assert (check["missing"], check["not_checked"]) == ([], "")
+
+
+def test_init_gives_the_share_of_the_experts(tmp_path, capsys):
+    save_published(tmp_path / "base", "mixtral", num_local_experts=4)
+    sizes = {name: tensor.numel() for name, tensor in load_file("base/model.safetensors").items()}
+    share = sum(size for name, size in sizes.items() if ".experts." in name) / sum(sizes.values())
+    assert main(["init", "fed", "--model", "base"]) == 0
+    assert f"They hold {100 * share:.1f} % of its weights" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        (("--from-adapter", "adapter"), "LoRA on the output layer lm_head"),
+        (("--model", "adapter"), "pass --from-adapter"),
+        (("--model", "tied", "--head", "lm_head"), "(tied)"),
+        (("--model", "pickled"), "pytorch_model.bin"),
+        (("--model", "model-q4.gguf"), "GGUF weights cannot be trained"),
+    ],
+)
+def test_init_refuses_what_no_site_can_train(options, words, tmp_path, capsys):
+    base = AutoModelForCausalLM.from_pretrained(save_published(tmp_path / "base", "llama"))
+    adapter = get_peft_model(base, LoraConfig(target_modules=["q_proj", "lm_head"], task_type="CAUSAL_LM"))
+    adapter.save_pretrained("adapter", save_embedding_layers=False)
+    save_published(tmp_path / "tied", "llama", tie_word_embeddings=True)
+    base.config.save_pretrained("pickled")
+    (tmp_path / "pickled/pytorch_model.bin").touch()
+    assert main(["init", "fed", *options]) == 2
+    assert words in capsys.readouterr().err
+    assert not (tmp_path / "fed").exists()
