@@ -53,7 +53,7 @@ def llama_server(command: Sequence[str]) -> Iterator[int]:
 
 
 def write_other_base(folder: Path, path: Path) -> None:
-    """Write a tiny Gemma or Qwen3.5. That llama.cpp then computes as transformers does shows that its order is right."""
+    """Write a tiny Gemma or Qwen3.5. Its order is right if llama.cpp then computes as transformers does."""
     layout = layout_of(json.loads((folder / "config.json").read_text()))
     architecture = next(key for key, name in gguf.MODEL_ARCH_NAMES.items() if name == layout.architecture)
     names = gguf.get_tensor_name_map(architecture, 2)

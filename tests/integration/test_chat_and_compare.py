@@ -5,6 +5,7 @@ import io
 import json
 import re
 from pathlib import Path
+from string import ascii_letters
 
 import pytest
 import torch
@@ -85,7 +86,7 @@ def test_a_prompt_template_applies_to_each_message_alone(chat):
 
 
 def test_a_full_context_loses_whole_exchanges_but_not_the_system_message(chat):
-    question = "#" * 150
+    question = "~" * 150
     printed = chat(f"{question}\n{question}\n".encode(), "--system", "Count.", "--format", "json")
     wanted, _ = stock("adapter", [{"role": "system", "content": "Count."}, *turns(question)])
     assert [json.loads(line)["text"] for line in printed.out.splitlines()] == [wanted, wanted]
@@ -94,7 +95,7 @@ def test_a_full_context_loses_whole_exchanges_but_not_the_system_message(chat):
 
 @pytest.mark.parametrize(
     ("typed", "words"),
-    [(b"/bse", "no such command"), (b"/retry", "no message"), (b"caf\xe9", "not valid utf-8"), (b"#" * 300, "room")],
+    [(b"/bse", "no such command"), (b"/retry", "no message"), (b"caf\xe9", "not valid utf-8"), (b"~" * 300, "room")],
 )
 def test_bad_piped_input_ends_the_chat(typed, words, chat):
     assert words in chat(typed, code=2).err
@@ -121,8 +122,9 @@ def test_a_character_of_several_tokens_is_streamed_whole():
 
 def test_the_comparison_scores_the_last_answer_of_records_that_have_one(capsys):
     asked = turns("Who?", "Ada", "How many?")
-    echoed, _ = stock("adapter", turns("How many?"))
-    conversations = [turns("Who?"), turns("Who?", "Ada", "How many?", "four"), turns("How many?", echoed)]
+    samples = ((question, stock("adapter", turns(question))[0]) for question in ascii_letters)
+    echoed = next(pair for pair in samples if re.search("[a-z]", pair[1]))  # a random model writes few words
+    conversations = [turns("Who?"), turns("Who?", "Ada", "How many?", "four"), turns(*echoed)]
     write_records({"messages": each} for each in conversations)
     assert main(["predict", "adapter", "in.jsonl", "--compare", "--max-new-tokens", "6", "--format", "json"]) == 0
     report = json.loads(capsys.readouterr().out)

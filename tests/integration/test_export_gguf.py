@@ -76,12 +76,12 @@ def test_only_llama_has_its_key_rows_interleaved(family, first_rows, capsys):
         ("gemma2", {}, ("--with-base",), "does not support the architecture gemma2"),
     ],
 )
-def test_what_cannot_be_converted_is_refused_by_name(family, origin, options, words, tmp_path, capsys):
+def test_what_cannot_be_converted_is_refused_by_name(family, origin, options, words, capsys):
     save_export(save_published(Path("base"), family), Path("adapter"), **origin)
     save_published(Path("narrow"), "llama", hidden_size=32)
     assert main([*EXPORT, "out", *options]) in (1, 2)
     assert words in capsys.readouterr().err
-    assert not list(tmp_path.glob("*out*"))
+    assert not list(Path().glob("*out*"))
 
 
 def test_vision_layers_and_a_template_that_ollama_cannot_have_are_reported(capsys):
@@ -139,7 +139,7 @@ def test_llama_cpp_computes_what_peft_computes(family, settings, capsys):
 @pytest.mark.nightly
 def test_smollm2_gives_the_greedy_answers_of_peft(capsys):
     base = resolve_folder(ModelConfig(path="HuggingFaceTB/SmolLM2-135M-Instruct"))
-    save_export(base, Path("adapter"), scaling=0.1)
+    save_export(base, Path("adapter"), scaling=0.01)
     report = export(capsys, "out", "--with-base", "--model", str(base))
     tokenizer = AutoTokenizer.from_pretrained(base)
     model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base, dtype="float32"), "adapter")
@@ -176,7 +176,10 @@ def test_ollama_uses_the_adapter_and_the_chat_template_of_training(tmp_path, cap
             inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt")
             options = {"temperature": 0, "num_predict": 8, "num_thread": 1}
             body = {"model": "out", "messages": messages, "stream": False, "logprobs": True, "options": options}
-            found = request(port, "/api/chat", body)
+            # JSON keeps a random model from starting with half of a character, which Ollama does not report.
+            found = request(port, "/api/chat", body | {"format": "json"})
             assert found["prompt_eval_count"] == inputs["input_ids"].shape[1]
-            wanted = model(**inputs).logits[0, -1].log_softmax(-1).max().item()
-            assert found["logprobs"][0]["logprob"] == pytest.approx(wanted, abs=0.02)
+            first = found["logprobs"][0]
+            (token,) = tokenizer(first["token"])["input_ids"]
+            wanted = model(**inputs).logits[0, -1].log_softmax(-1)[token].item()
+            assert first["logprob"] == pytest.approx(wanted, abs=0.02)

@@ -158,11 +158,11 @@ async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own
 
 
 @asynccontextmanager
-async def bench(folder: Path, *mishaps: str) -> AsyncIterator[PersonalizationContext]:
+async def bench(folder: Path, *mishaps: str, has_head: bool = False) -> AsyncIterator[PersonalizationContext]:
     """Yield the context of a site that has trained two rounds, with a loaded trainer."""
     config = worker_config("127.0.0.1:0", folder, "ada")  # no connection is made
-    order = ModelOrder("sequence-classification", (), (), (), RANK, 7)
-    trainer = TrainerProcess(60.0, TRAINER)
+    order = ModelOrder("sequence-classification", (), (), ("head",) if has_head else (), RANK, 7)
+    trainer = TrainerProcess(60.0, (sys.executable, headed_trainer.__file__) if has_head else TRAINER)
     try:
         load = Load(config.model_dump_json(), order, "tiny")
         loaded = await trainer.load(load)
@@ -176,7 +176,7 @@ async def bench(folder: Path, *mishaps: str) -> AsyncIterator[PersonalizationCon
 async def test_no_baseline_is_trained_until_there_are_enough_test_records(tmp_path: Path) -> None:
     received = tmp_path / ("a" * 64)
     handed = Evaluate(str(received), RANK, 1.0, "float32")
-    async with bench(tmp_path) as site:
+    async with bench(tmp_path, has_head=True) as site:
         received.write_bytes(encode(initial_adapter(site.spec, RANK, 0)))
         gain = await personalize_adapter(replace(site, loaded=replace(site.loaded, num_test_examples=3)), handed)
         assert gain.sentence.startswith("Cannot compare")

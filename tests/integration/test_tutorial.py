@@ -1,16 +1,17 @@
-"""The DistilBERT tutorial and the README's quickstart, run as written with the pretrained model."""
+"""The tutorials and the README's quickstart, run as written with the pretrained models."""
 
+import json
 import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from gguf_servers import free_port
 from huggingface_hub import constants, try_to_load_from_cache
 
 pytestmark = [pytest.mark.torch, pytest.mark.nightly, pytest.mark.timeout(1500)]
@@ -32,8 +33,7 @@ def blocks(text, language):
 def run_in_bash(script, folder):
     """Run the commands in a copy of the examples, on a free port, and return their output."""
     shutil.copytree(ROOT / "examples", folder / "examples")
-    with socket.create_server(("", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = free_port()
     script = script.replace("raflora init ", f"raflora init --port {port} ")
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
     log = folder / "output.log"
@@ -63,6 +63,22 @@ def test_the_tutorial_prints_what_it_shows(tmp_path):
         assert re.search(f"(?m)^{figures_may_differ}", output), f"{line!r} is missing from:\n{output}"
     assert float(re.search(r"(?m)^    5 +([\d.]+) %", output)[1]) > 70  # guessing gives 17 %
     assert (tmp_path / "runs/tutorial/bank-c/home/adapter_config.json").is_file()
+
+
+@pytest.mark.skipif(not shutil.which("llama-server"), reason="llama-server is not installed")
+def test_the_chat_tutorial_ends_with_a_served_model(tmp_path):
+    page = (ROOT / "docs/tutorials/chat-model.md").read_text(encoding="utf-8")
+
+    output = run_in_bash("".join(blocks(page, "sh")).replace("8080", str(free_port())) + "wait", tmp_path)
+
+    for line in "".join(blocks(page, "text")).splitlines():
+        assert line.removesuffix("...") in output
+    before, after = re.search(r"Loss .* base model (\S+), adapter (\S+)\.", output).groups()
+    assert float(after) < float(before) / 2
+    served = json.loads(output.splitlines()[-1])["choices"][0]["message"]["content"]
+    assert f"adapter> {served}\n" in output
+    assert f"base> {served}\n" not in output
+    assert "Close Account" in (tmp_path / "runs/chat/bank-c/comparison.html").read_text()
 
 
 def test_the_quickstart_trains_and_exports(tmp_path):

@@ -22,15 +22,22 @@ _NO_PAGE = "no page of compared answers"
 log = structlog.get_logger()
 
 
+def wants_answer_page(context: WorkerContext) -> bool:
+    """Return whether this site trains a built-in language model task and has not turned the page off."""
+    config = context.config
+    load = context.trainer.order
+    if load is None or config.evaluator or config.trainer.script:
+        return False
+    return config.compared_prompts > 0 and task_spec(load.order.task).is_language_model
+
+
 async def write_answer_page(
     context: WorkerContext, terms: JoinTerms, result: FinalAdapter | None, opt_outs: FileStamp
 ) -> None:
     """Have the trainer write the page. `opt_outs` is the stamp of the list with which it has loaded the data."""
     config = context.config
     load = context.trainer.order
-    if result is None or load is None or config.trainer.script or not config.compared_prompts:
-        return
-    if not task_spec(load.order.task).is_language_model:
+    if result is None or load is None or not wants_answer_page(context):
         return
     path = config.state_dir.absolute() / PAGE_FILE
     try:

@@ -52,7 +52,7 @@ from raflora.common.system.file_stamp import NO_FILE
 from raflora.common.version import is_older, software_version
 from raflora.worker import egress
 from raflora.worker.agent import notices
-from raflora.worker.agent.answer_page import write_answer_page
+from raflora.worker.agent.answer_page import wants_answer_page, write_answer_page
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.agent.drift_store import delete_drift_files
 from raflora.worker.agent.final_adapter import deliver_final_adapter
@@ -345,7 +345,8 @@ class Agent:
         retrier = self._context.retrier
         clock = self._context.clock
         has_script = bool(self._context.config.trainer.script)
-        poll = partial(self._context.client.poll_task, wants_result=has_script or self._personalization.is_wanted)
+        wants_result = has_script or self._personalization.is_wanted or wants_answer_page(self._context)
+        poll = partial(self._context.client.poll_task, wants_result=wants_result)
         failures = 0
         while True:
             polled_at = clock.now()
