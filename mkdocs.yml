@@ -52,6 +52,7 @@ nav:
   - Home: index.md
   - Tutorials:
       - Fine-tune DistilBERT: tutorials/text-classification.md
+      - Fine-tune and serve a chat model: tutorials/chat-model.md
       - Operate a local federation: tutorials/local-federation.md
       - Examples:  # site_hooks.py adds these pages
           - Text classification: repository/examples/text-classification/README.md
@@ -87,6 +88,7 @@ nav:
           - how-to/metrics.md
           - Personalization: how-to/personalization.md
           - Export and serving: how-to/export.md
+          - llama.cpp and Ollama: how-to/llama-cpp.md
           - Predictions: how-to/predict.md
       - Privacy and security:
           - how-to/secure-aggregation.md
