@@ -160,7 +160,7 @@ def _model_of(benchmark: Benchmark, folder: Path, device: str) -> Any:
     from transformers import AutoConfig, AutoTokenizer  # noqa: PLC0415
 
     from raflora.worker.trainer.model.base_model import emulates_bfloat16  # noqa: PLC0415
-    from raflora.worker.trainer.model.model_class import model_class  # noqa: PLC0415
+    from raflora.worker.trainer.model.targets import model_class  # noqa: PLC0415
     from raflora.worker.trainer.modes import is_quantized  # noqa: PLC0415
 
     fixed: dict[str, Any] = {"local_files_only": True, "trust_remote_code": False}

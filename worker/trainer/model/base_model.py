@@ -27,8 +27,7 @@ from raflora.worker.hardware import OLDER_GPU_ADVICE
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
-from raflora.worker.trainer.model.model_class import model_class
-from raflora.worker.trainer.model.targets import expert_share, is_linear, is_under, layers_of_the_base
+from raflora.worker.trainer.model.targets import expert_share, is_linear, is_under, layers_of_the_base, model_class
 from raflora.worker.trainer.modes import is_quantized
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.registry import task_named

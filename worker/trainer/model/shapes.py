@@ -18,11 +18,11 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of
 from raflora.worker.config import ModelConfig, not_found_hint
-from raflora.worker.trainer.model.model_class import model_class
 from raflora.worker.trainer.model.targets import (
     expert_share,
     is_transposed,
     layers_of_the_base,
+    model_class,
     resolve_heads,
     resolve_targets,
 )

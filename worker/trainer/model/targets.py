@@ -4,20 +4,36 @@ A name that matches no layer is rejected with a list of valid names. This module
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import translate
 from math import prod
 from typing import Any
 
 from torch import nn
+from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImageTextToText
 from transformers.pytorch_utils import Conv1D
 
+from raflora.common.tasks import task_spec
+from raflora.worker.layer_names import are_multimodal
+from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 
 ALL_LINEAR = "all-linear"
 _WILD = frozenset("*?")
 _SHOWN = 5  # names in an error message
+
+
+def model_class(task: str, model_config: Any, layers: Iterable[str]) -> Any:
+    """Return the Auto class whose model has these layers, which are names or patterns.
+
+    For Qwen3.5, AutoModelForCausalLM loads only the language model, under names that the checkpoint does not have.
+    Federations and adapters exist with both kinds of names, so the names select the class.
+    """
+    is_wanted = task_spec(task).is_language_model and are_multimodal(layers)
+    if is_wanted and type(model_config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING:
+        return AutoModelForImageTextToText
+    return task_named(task).auto_class
 
 
 def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
