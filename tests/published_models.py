@@ -43,6 +43,7 @@ _EXTRA: dict[str, dict[str, Any]] = {
     "gemma3": {"query_pre_attn_scalar": 32},
 }
 _VISION = {
+    "mistral3": {"num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 64},
     "qwen3_5": {"depth": 1, "num_heads": 2, "out_hidden_size": 64, "num_position_embeddings": 16},
     "gemma3": {"num_hidden_layers": 1, "num_attention_heads": 2, "image_size": 64, "vision_use_head": False},
 }

@@ -104,10 +104,10 @@ class _Conversation:
                 if self._last is None:
                     raise ConfigError("/retry: there is no message to answer yet")
                 self._answer(*self._last)
-            case command if message.startswith("/") and not message.startswith("//"):
+            case command if command.startswith("/") and not command.startswith("//"):
                 raise ConfigError(f"{command:.40}: no such command; see /help, or start a message with // for /")
-            case _:
-                self._answer(self._history, message.removeprefix("/"))
+            case question:
+                self._answer(self._history, question.removeprefix("/"))
 
     def _answer(self, history: "list[Exchange]", question: str) -> None:
         self._last = (history, question)
@@ -133,7 +133,7 @@ def _messages() -> Iterator[str]:
     """Yield the messages until the input ends."""
     is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
     if reconfigure := getattr(sys.stdin, "reconfigure", None):
-        reconfigure(errors="surrogateescape")
+        reconfigure(errors="surrogateescape", newline=None)
     if is_terminal:
         with suppress(ImportError):
             import_module("readline")  # gives `input` line editing and a history
@@ -151,14 +151,14 @@ def _messages() -> Iterator[str]:
 
 
 def _checked(line: str) -> str:
-    """Return a line without the marks of a Windows file. Raises ConfigError if piped text has another encoding."""
+    """Return a line without a byte-order mark. Raises ConfigError if piped text has another encoding."""
     valid = line.encode(errors="replace").decode().replace("\0", "?")
     if valid != line:
         problem = f"the input is not valid {sys.stdin.encoding}"
         if not sys.stdin.isatty():
             raise ConfigError(f"{problem}; convert it, for example with iconv")
         _note(f"warning: {problem}, so some bytes are read as ?")
-    return valid.removeprefix("\ufeff").removesuffix("\r")
+    return valid.removeprefix("\ufeff")
 
 
 def _note(text: str) -> None:

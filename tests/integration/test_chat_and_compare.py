@@ -66,7 +66,7 @@ def write_records(records):
 
 
 def test_a_conversation_keeps_its_history_across_switches(chat):
-    typed = b"\xef\xbb\xbfWho?\r\n/base\n/retry\n\n/adapter\nHow\\\nmany?\n/clear\n//etc\n/exit\nunread\n"
+    typed = b"\xef\xbb\xbfWho? \r\n/base\r/retry\n\n/adapter\nHow\\\nmany?\n/clear\n//etc\n/exit\nunread\n"
     answers = [json.loads(line)["text"] for line in chat(typed, "--format", "json").out.splitlines()]
     assert answers[0] != answers[1]
     assert answers == [

@@ -4,6 +4,7 @@ import json
 import os
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -14,7 +15,10 @@ from gguf_servers import free_port, llama_server, request, running, write_other_
 from peft import PeftModel
 from published_models import save_export, save_published
 from tiny_models import CHAT_TEMPLATE
+from tokenizers import Regex, Tokenizer, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers.convert_slow_tokenizer import TikTokenConverter
+from transformers.models.qwen2.tokenization_qwen2 import PRETOKENIZE_REGEX
 
 from raflora.cli.main import main
 from raflora.worker.config import ModelConfig
@@ -99,6 +103,34 @@ def test_a_new_export_removes_the_model_that_was_merged_with_the_earlier_adapter
     Path("out/merged.gguf").touch()
     export(capsys, "out", "--overwrite")
     assert {path.name for path in Path("out").glob("*.gguf")} == {"adapter.gguf", "base.gguf"}
+
+
+@pytest.mark.parametrize(
+    ("pattern", "rule"),
+    [(TikTokenConverter().pattern, "llama-bpe"), (PRETOKENIZE_REGEX, "qwen2"), (r"\w+", None)],
+    ids=["llama3", "qwen", "unknown"],
+)
+def test_a_base_model_is_written_only_if_llama_cpp_splits_words_as_its_tokenizer_does(pattern, rule):
+    save_export(save_published(Path("base"), "llama"), Path("adapter"))
+    tokenizer = Tokenizer.from_file("base/tokenizer.json")
+    to_bytes = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    tokenizer.pre_tokenizer = pre_tokenizers.Sequence([pre_tokenizers.Split(Regex(pattern), "isolated"), to_bytes])
+    tokenizer.save("base/tokenizer.json")
+    assert main([*EXPORT, "out", "--with-base"]) == (0 if rule else 1)
+    if rule:
+        assert GGUFReader("out/base.gguf").fields["tokenizer.ggml.pre"].contents() == rule
+
+
+def test_the_adapter_is_written_without_torch():
+    save_export(save_published(Path("base"), "llama"), Path("adapter"))
+    script = """
+import sys
+sys.modules.update(dict.fromkeys(["torch", "transformers", "peft", "huggingface_hub"]))
+from raflora.cli.main import main
+sys.exit(main())
+"""
+    subprocess.run([sys.executable, "-c", script, *EXPORT, "out"], check=True)
+    assert len(GGUFReader("out/adapter.gguf").tensors) == 28
 
 
 def distance(port, logits, **options):

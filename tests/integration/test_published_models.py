@@ -34,7 +34,7 @@ def export(capsys, folder, *options):
     return json.loads(capsys.readouterr().out)
 
 
-@pytest.mark.parametrize("family", ["qwen3_5", "gemma3"])
+@pytest.mark.parametrize("family", ["qwen3_5", "gemma3", "mistral3"])
 def test_a_new_federation_trains_the_language_model_under_its_published_names(family, tmp_path):
     base = save_published(tmp_path / "base", family)
     assert main(["init", "fed", "--model", "base"]) == 0
