@@ -98,7 +98,7 @@ async def test_without_the_setting_a_loop_runs_only_the_federated_rounds_and_the
         assert rounds == [1]
         file.write_text(f"{AFTERWARDS}\n{file.read_text()}")  # follow the advice while the coordinator is still up
         [(_, rounds)] = await beside(partial(take_part, file, 0, Tiny()))
-    assert rounds == [1, 1, 1]
+    assert rounds == [1], "fine-tuning only, because no baseline could be compared"
     told = json.loads((tmp_path / "ada/home/gain.json").read_text())["sentence"]
     assert "your script has no evaluation; pass `evaluate` and `num_test_examples` to raflora.join" in told
 
