@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 from cyclopts.types import PositiveInt
@@ -37,6 +37,9 @@ def chat(
     /,
     *,
     system: Annotated[str, Parameter(help="The system message. Use that of the training records, if any.")] = "",
+    chat_template_kwargs: Annotated[
+        str, Parameter(help="""Variables of the chat template as JSON, such as '{"enable_thinking": true}'.""")
+    ] = "",
     max_new_tokens: Annotated[
         PositiveInt | None, Parameter(help="The longest answer. Default: 256, or half of the model's length if less.")
     ] = None,
@@ -56,6 +59,9 @@ def chat(
         raise ConfigError(f"{folder}: its task is {export.origin.task!r}, not causal-lm or dpo; use `raflora predict`")
     if system and not export.config.chat:
         raise ConfigError(f"--system: {folder} was not trained with a chat template, so it takes no system message")
+    variables = _template_variables(chat_template_kwargs)
+    if variables and not export.config.chat:
+        raise ConfigError(f"--chat-template-kwargs: {folder} was not trained with a chat template")
     set_up_logs("text", "warning")
     inference = inference_of(export, base, batch_size=1, max_new_tokens=max_new_tokens)
     silence_libraries()
@@ -63,7 +69,8 @@ def chat(
         _note(f"warning: {plain(note)}")
     if not export.config.chat:
         _note("This model's prompt format has no turns, so it sees each message without the earlier ones.")
-    conversation = _Conversation(inference.chat(system), has_adapter=not is_merged(folder), is_json=format == "json")
+    model = inference.chat(system, variables)
+    conversation = _Conversation(model, has_adapter=not is_merged(folder), is_json=format == "json")
     for message in _messages():
         if message.strip() in ("/exit", "/quit", "/bye"):
             return
@@ -116,7 +123,7 @@ class _Conversation:
             reply = self._model.reply(history, question, uses_adapter=self._speaker == "adapter", write=self._write)
         finally:
             self._write("\n")
-        self._history = [*history[reply.num_left_out :], (question, reply.text)]
+        self._history = [*history[reply.num_left_out :], (question, reply.content)]
         if self._is_json:
             print(json.dumps({"model": self._speaker, "prompt": question, **asdict(reply)}), flush=True)
         if reply.num_left_out:
@@ -127,6 +134,13 @@ class _Conversation:
     def _write(self, text: str) -> None:
         if not self._is_json:
             print(plain_lines(text), end="", flush=True)
+
+
+def _template_variables(text: str) -> dict[str, Any]:
+    with suppress(ValueError):
+        if isinstance(found := json.loads(text or "{}"), dict):
+            return found
+    raise ConfigError(f'--chat-template-kwargs {text!r:.60}: expected a JSON object, as in {{"enable_thinking": true}}')
 
 
 def _messages() -> Iterator[str]:

@@ -9,9 +9,11 @@ from string import ascii_letters
 
 import pytest
 import torch
+from chat_families import FAMILIES
 from coordinators import config_of, observing, serving
 from peft import PeftModel
 from published_models import save_export, save_published
+from tiny_models import CHAT_TEMPLATE
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raflora.cli.main import main
@@ -20,7 +22,7 @@ from raflora.cli.support.formatting import plain_lines
 from raflora.v1 import status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.prediction.chat import TextStream
+from raflora.worker.trainer.prediction.chat import TextStream, message_content
 
 pytestmark = pytest.mark.torch
 HOSTILE = "=1+1 <script>x</script> [/bold] \x1b[2J"
@@ -83,6 +85,34 @@ def test_a_prompt_template_applies_to_each_message_alone(chat):
     assert printed.out == f"adapter> {plain_lines(stock('adapter', 'Q: Who? A:')[0])}\n" * 2
     assert "cut at 6 tokens" in printed.err
     assert "takes no system message" in chat(b"", "--system", "Hi", code=2).err
+
+
+def test_template_variables_and_rewrites_apply_as_in_training(chat):
+    refusal = "{{ raise_exception('No system role') if messages[0].role == 'system' }}"
+    template = refusal + CHAT_TEMPLATE + "{{ 'Think:' if enable_thinking and add_generation_prompt }}"
+    Path("base/chat_template.jinja").write_text(template)
+    messages = turns("Count.\n\nWho?")
+    prompt = AutoTokenizer.from_pretrained("base").apply_chat_template(
+        messages, add_generation_prompt=True, tokenize=False, enable_thinking=True
+    )
+    flags = ("--system", "Count.", "--format", "json", "--chat-template-kwargs")
+    answer = json.loads(chat(b"Who?", *flags, '{"enable_thinking": true}').out)["text"]
+    assert answer == stock("adapter", prompt)[0] != stock("adapter", messages)[0]
+    assert "no variable 'thinking'" in chat(b"", *flags, '{"thinking": true}', code=2).err
+    assert "a JSON object" in chat(b"", *flags, "enable_thinking=true", code=2).err
+
+
+@pytest.mark.parametrize(
+    ("family", "written"),
+    [
+        ("gpt-oss", "<|channel|>final<|message|>Ada"),
+        ("Gemma 4 E2B", "<|channel>thought\nWho else?\n<channel|>Ada"),
+        ("Cohere 2", "Ada<|END_RESPONSE|>"),
+    ],
+)
+def test_the_history_holds_an_answer_without_its_channels(family, written):
+    tokenizer = FAMILIES[family].tokenizer()
+    assert message_content(tokenizer, tokenizer(written)["input_ids"]) == "Ada"
 
 
 def test_a_full_context_loses_whole_exchanges_but_not_the_system_message(chat):

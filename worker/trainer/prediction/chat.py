@@ -1,8 +1,9 @@
 """A conversation with an exported language model, in the prompt format of its training."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.prediction.answers import AnswerRecords
 from raflora.worker.trainer.prediction.model import InferenceModel
+from raflora.worker.trainer.tasks.language.side_columns import OPTIONS
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER
 from raflora.worker.trainer.tasks.task import ModelError, longest_input
 
@@ -23,6 +25,7 @@ class Reply:
     """The model's answer to one message."""
 
     text: str
+    content: str  # the part that later prompts hold
     is_cut: bool  # at the limit of new tokens
     num_left_out: int  # the earliest exchanges, for which the model's context has no room
 
@@ -34,7 +37,8 @@ class Chat:
     model: InferenceModel
     records: AnswerRecords
     options: DecodingOptions
-    system: str = ""
+    system: str
+    variables: Mapping[str, Any]  # of the chat template
 
     def reply(
         self, history: Sequence[Exchange], question: str, *, uses_adapter: bool, write: Callable[[str], None]
@@ -52,7 +56,7 @@ class Chat:
                 raise
             raise ModelError(f"out of memory with a prompt of {len(prompt)} tokens; shorten the conversation") from None
         stream.extend_to(text)
-        return Reply(text, cuts.were_cut[0], num_left_out)
+        return Reply(text, message_content(options.tokenizer, stream.tokens), cuts.were_cut[0], num_left_out)
 
     def _fitting_prompt(self, history: Sequence[Exchange], question: str) -> tuple[Sequence[int], int]:
         """Leave out whole exchanges, so that the system message and the template's markers stay intact."""
@@ -75,7 +79,20 @@ class Chat:
             if answered.strip():  # no conversation in training has an empty turn
                 turns += [(USER, asked), (ASSISTANT, answered)]
         messages = [{"role": role, "content": content} for role, content in (*turns, (USER, question))]
-        return Row("your message", Path(), {config.messages_column: messages})
+        return Row("your message", Path(), {config.messages_column: messages, OPTIONS: self.variables})
+
+
+def message_content(tokenizer: Any, tokens: Sequence[int]) -> str:
+    """Return the last text between the template's special tokens.
+
+    What precedes it is reasoning or a header, such as gpt-oss's channel, which the template writes itself.
+    """
+    template = str(tokenizer.chat_template)
+    added = tokenizer.added_tokens_decoder
+    markers = {number for number, token in added.items() if token.special and token.content in template}
+    runs = (list(run) for _, run in groupby(tokens, markers.__contains__))
+    texts = [str(tokenizer.decode(run, skip_special_tokens=True)) for run in runs]
+    return next((text for text in reversed(texts) if text.strip()), "")
 
 
 class TextStream:
@@ -85,9 +102,11 @@ class TextStream:
         self._tokenizer = tokenizer
         self._write = write
         self._length = 0
+        self.tokens: Sequence[int] = ()
 
     def update(self, tokens: Sequence[int]) -> None:
         """Write what the newest of these tokens add. Spaces wait, because a decoder may remove them again."""
+        self.tokens = tokens
         text = self._tokenizer.decode(tokens, skip_special_tokens=True)
         self.extend_to(text.rstrip("\N{REPLACEMENT CHARACTER} "))
 

@@ -1,5 +1,6 @@
 """The predictor, which takes records through an exported model in windows of a fixed size."""
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import islice
@@ -154,11 +155,15 @@ class Inference:
 
         return self._in_windows(rows, compared)
 
-    def chat(self, system: str) -> "Chat":
-        """Load a language model for a conversation with this system message."""
+    def chat(self, system: str, variables: Mapping[str, Any]) -> "Chat":
+        """Load a language model for a conversation. Raises ConfigError if its chat template lacks a variable."""
         from raflora.worker.trainer.prediction.chat import Chat  # noqa: PLC0415
 
-        return Chat(*self._switchable(), system)
+        records: Any = self.records
+        known = re.findall(r"\w+", str(records.tokens.tokenizer.chat_template))
+        if unknown := sorted(variables.keys() - known):
+            raise ConfigError(f"--chat-template-kwargs: this model's chat template has no variable {unknown[0]!r}")
+        return Chat(*self._switchable(), system, variables)
 
     def _switchable(self) -> tuple[InferenceModel, "AnswerRecords", DecodingOptions]:
         from raflora.worker.trainer.prediction.answers import decoding_options  # noqa: PLC0415
