@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from chat_families import ASK, ASK_AGAIN, FAMILIES, RULE, TELL
 from gguf import GGUFReader
 from gguf_servers import free_port, llama_server, request, running, write_other_base
 from peft import PeftModel
@@ -24,6 +25,9 @@ from raflora.cli.main import main
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer.model.base_model import resolve_folder
+from raflora.worker.trainer.tasks.language.conversations import Conversation
+from raflora.worker.trainer.tasks.language.tokens import Tokens
+from raflora.worker.trainer.tasks.language.turns import read_turns
 
 pytestmark = pytest.mark.torch
 EXPORT = ["export", "--from", "adapter", "--for", "llama.cpp"]
@@ -97,6 +101,15 @@ def test_vision_layers_and_a_template_that_ollama_cannot_have_are_reported(capsy
     assert "language_model" not in warnings
 
 
+def test_the_modelfile_stops_at_either_end_token_and_moves_a_refused_system_message(capsys):
+    FAMILIES["Gemma, Gemma 2"].tokenizer().save_pretrained(save_published(Path("base"), "llama"))
+    save_export(Path("base"), Path("adapter"))
+    export(capsys, "out")
+    text = Path("out/Modelfile").read_text()
+    assert r'<start_of_turn>user\n" }}{{ .System }}{{ "\n\n" }}' in text
+    assert {'PARAMETER stop "<end_of_turn>"', 'PARAMETER stop "<eos>"'} <= set(text.splitlines())
+
+
 def test_a_new_export_removes_the_model_that_was_merged_with_the_earlier_adapter(capsys):
     save_export(save_published(Path("base"), "llama"), Path("adapter"))
     export(capsys, "out", "--with-base")
@@ -166,6 +179,19 @@ def test_llama_cpp_computes_what_peft_computes(family, settings, capsys):
         assert distance(port, before, **NO_ADAPTER) < 0.02
         assert distance(port, after) < 0.02
         assert distance(port, before) > 0.2
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("family", ["Llama 3.2", "Qwen3", "Qwen3.5"])
+def test_the_printed_command_renders_the_prompts_of_training(family, capsys):
+    tokenizer = FAMILIES[family].tokenizer()
+    save_export(save_published(Path("base"), "llama"), Path("adapter"), chat_template=tokenizer.chat_template)
+    messages = [RULE, ASK, TELL, ASK_AGAIN]
+    trained = Tokens(tokenizer, Path("base")).of_prompt(Conversation(read_turns([*messages, TELL], "")), "")
+    with llama_server(printed(export(capsys, "out", "--with-base"), "llama-server")) as port:
+        served = request(port, "/apply-template", {"messages": messages})["prompt"]
+    beginning = AutoTokenizer.from_pretrained("base").bos_token
+    assert served.removeprefix(beginning) == tokenizer.decode(trained).removeprefix(tokenizer.bos_token)
 
 
 @pytest.mark.nightly

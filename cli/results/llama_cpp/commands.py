@@ -1,6 +1,7 @@
 """The commands for llama.cpp and Ollama, and Ollama's Modelfile. This module only generates text."""
 
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 
 from raflora.cli.results.origin import Origin
@@ -26,14 +27,14 @@ def conversion_lines(folder: Path, base_model: str, *, can_write_base: bool) -> 
     ]
 
 
-def serving_lines(folder: Path, origin: Origin) -> list[str]:
+def serving_lines(folder: Path, origin: Origin, server_options: Sequence[str]) -> list[str]:
     """Return the commands that serve the folder, with an example request."""
     name = served_name(folder.name)
     files = ["--model", folder / BASE_FILE, "--lora", _list_item(folder / ADAPTER_FILE)]
     template = ["--chat-template-file", folder / CHAT_TEMPLATE_FILE] if origin.chat_template else []
     return [
         "# Serve it with llama.cpp:",
-        _command("llama-server", *files, "--jinja", *template),
+        _command("llama-server", *files, "--jinja", *template, *server_options),
         example_request(name, origin.asked, port=_PORT),
         "# Or merge the two files for Ollama:",
         _command("llama-export-lora", *files, "--output", folder / MERGED_FILE),

@@ -1,5 +1,6 @@
 """The files that `--for llama.cpp` adds to an exported PEFT folder."""
 
+import json
 from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -42,9 +43,9 @@ class GgufExport:
         kept = {name: each for name, each in adapter.modules.items() if not name.startswith(_VISION_LAYERS)}
         self._check_sizes(Adapter(kept, {}))
         write_adapter(staging / commands.ADAPTER_FILE, Adapter(kept, {}), scaling, self.layout)
-        template = self._ollama_template(origin)
+        template, options = self._prompt_format(origin)
         (staging / commands.MODELFILE).write_text(commands.modelfile(origin, template), encoding="utf-8")
-        lines = commands.serving_lines(folder, origin)
+        lines = commands.serving_lines(folder, origin, options)
         if self.with_base:
             self._write_base(staging / commands.BASE_FILE, origin)
         else:
@@ -62,17 +63,23 @@ class GgufExport:
             if width not in (len(factors.lora_B), factors.lora_A.shape[1]):
                 raise Failed(f"{self.checkpoint}: has the width {width}, which {name} does not fit; check --model")
 
-    def _ollama_template(self, origin: Origin) -> str:
+    def _prompt_format(self, origin: Origin) -> tuple[str, list[str]]:
+        """Return Ollama's template and llama-server's options for the prompts of training."""
         if origin.asked is None:
-            return ""
+            return "", []
         if not origin.asked.chat:
-            return ollama_template.from_prompt_template(origin.asked.prompt_template)
+            return ollama_template.from_prompt_template(origin.asked.prompt_template), []
         if not (find_spec("torch") and find_spec("transformers")):
-            return ""
+            return "", []
         silence_libraries()  # must run before the next import loads them
         from raflora.worker.trainer.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
 
-        return ollama_template.from_chat_template(prompt_renderer(Path(self.checkpoint), origin.chat_template))
+        renderer = prompt_renderer(Path(self.checkpoint), origin.chat_template)
+        # By default, llama-server turns reasoning on and prints today's date.
+        options = ["--reasoning", "off"] if renderer.is_thinking_off else []
+        if renderer.date:
+            options += ["--chat-template-kwargs", json.dumps({"date_string": renderer.date})]
+        return ollama_template.from_chat_template(renderer), options
 
     def _write_base(self, path: Path, origin: Origin) -> None:
         from raflora.worker.trainer.model.base_model import weight_files  # noqa: PLC0415 - needs torch

@@ -14,6 +14,7 @@ import structlog
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.language.chat_templates import (
     REFUSALS,
+    THINKING,
     Template,
     answer_ends,
     conversation_end,
@@ -29,7 +30,6 @@ from raflora.worker.trainer.tasks.language.untrained_tokens import untrained_tok
 from raflora.worker.trainer.tasks.task import ModelError
 
 Labeled: TypeAlias = tuple[list[int], list[int]]  # token IDs, and labels of equal length
-_THINKING = "enable_thinking"
 
 log = structlog.get_logger()
 
@@ -145,7 +145,8 @@ class Tokens:
             if part.is_essential:
                 raise DataError(
                     f"{where}: message {part.message} has {part.name}, which this model's chat template does not "
-                    f"render; write that into the content, or put a chat_template.jinja that does into {self._folder}"
+                    f"render; remove such records, write that into the content, or put a chat_template.jinja that "
+                    f"renders it into {self._folder}"
                 )
         notes = [*rendered.notes, *(f"the chat template drops {part.name}" for part in rendered.dropped)]
         first = next(turn for turn in conversation.messages if turn.role != SYSTEM)
@@ -169,14 +170,14 @@ class Tokens:
         conversation = self._without_markers(replace(conversation, messages=messages))
         usual = self._template(conversation, where)
         has_reasoning = any(messages[n].reasoning or messages[n].split_content()[0] for n in conversation.answers)
-        template = replace(usual, variables={_THINKING: True, **usual.variables}) if has_reasoning else usual
+        template = replace(usual, variables={THINKING: True, **usual.variables}) if has_reasoning else usual
         try:
             found = best_coverage(conversation, template)
             answers = render_answers(found.conversation, template)
             notes = list(found.rewrites)
             context = found.conversation.messages[:-1]
             if has_reasoning and usual(context, add_generation_prompt=True) != answers[-1].prompt:
-                notes.append(f"reasoning is trained with {_THINKING}, which must also be set at inference")
+                notes.append(f"reasoning is trained with {THINKING}, which must also be set at inference")
         except REFUSALS as error:
             raise DataError(f"{where}: the chat template refuses these messages: {error}") from None
         return _Rendered(answers, found.dropped, notes)
