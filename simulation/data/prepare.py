@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, overload
 
 import numpy as np
+import structlog
 import torch
 from numpy.typing import NDArray
 from pydantic import ValidationError
@@ -35,12 +36,12 @@ from raflora.worker.trainer.activation_cache import with_cache_indices
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, resolve_folder
 from raflora.worker.trainer.model.frozen_part import top_layers
-from raflora.worker.trainer.model.targets import resolve_targets
+from raflora.worker.trainer.model.targets import model_class, resolve_targets
 from raflora.worker.trainer.tasks.classification import FeatureClassification
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.features import PROJECTION, collate_features
 from raflora.worker.trainer.tasks.registry import task_named
-from raflora.worker.trainer.tasks.task import Collator, ModelError, TaskType
+from raflora.worker.trainer.tasks.task import Collator, ModelError, Preparation, TaskType
 from raflora.worker.trainer_protocol import ModelOrder
 
 TEXT_TASK = "sequence-classification"
@@ -49,6 +50,8 @@ _WORKER_DATA_SETTINGS = (
     *("prompt_column", "response_column", "prompt_template", "max_length"),
     *("audio_column", "chosen_column", "rejected_column"),
 )
+
+log = structlog.get_logger()
 
 
 class FeatureExamples(Sequence[Example]):
@@ -217,13 +220,14 @@ def _plain(
     folder = resolve_folder(source)
     config = _data_config(experiment.data)
     # Preprocessing needs only the model's architecture; the trainers load the weights.
-    shape = _model_shape(folder, task)
     targets = experiment.model.target_modules
+    shape = _model_shape(folder, task, targets)
     if experiment.model.trained_layers:
         order = ModelOrder(task.name, train.class_names, targets, experiment.model.modules_to_save, 1, 0)
         targets = top_layers(shape, resolve_targets(shape, order), experiment.model.trained_layers)
     preparation = task.prepare(folder, shape, train.class_names, config)
-    train_examples, test_examples = ([preparation.example(row) for row in corpus.rows] for corpus in corpora)
+    train_examples, train = _examples_of(train, preparation)
+    test_examples, test = _examples_of(test, preparation)
     return PreparedExperiment(
         model_config=source,
         task=task.name,
@@ -238,6 +242,22 @@ def _plain(
         contents=_checked_digests(files, train, (train_examples, test_examples), folder),
         collator_for=lambda model: model.task.prepare(model.folder, model.base, model.labels, config).collator,
     )
+
+
+def _examples_of(corpus: Corpus, preparation: Preparation) -> tuple[list[Example], Corpus]:
+    """Return the examples, and the corpus with one record for each. A conversation may become several."""
+    examples_of = getattr(preparation, "examples_of", lambda row: [preparation.example(row)])
+    by_record = [examples_of(row) for row in corpus.rows]
+    sources = [number for number, own in enumerate(by_record) for _ in own]
+    if len(sources) > len(corpus):
+        log.warning("each example of a conversation counts as a record", records=len(corpus), examples=len(sources))
+        corpus = replace(
+            corpus,
+            rows=[corpus.rows[number] for number in sources],
+            labels=corpus.labels[sources],
+            groups=corpus.groups and tuple(corpus.groups[number] for number in sources),
+        )
+    return list(chain.from_iterable(by_record)), corpus
 
 
 def _with_activation_cache(
@@ -290,11 +310,11 @@ def _data_config(data: DataSection) -> DataConfig:
         raise ConfigError(f"data.{first['loc'][0]}: {first['msg']}, found {first['input']!r}") from None
 
 
-def _model_shape(folder: Path, task: TaskType) -> Any:
+def _model_shape(folder: Path, task: TaskType, targets: Sequence[str]) -> Any:
     """Build the model on the meta device, without weights."""
     try:
         config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
         with torch.device("meta"):
-            return task.auto_class.from_config(config)
+            return model_class(task.name, config, targets).from_config(config)
     except (OSError, ValueError, KeyError) as error:
         raise ModelError(f"{folder}: its config.json cannot be used: {error}") from None

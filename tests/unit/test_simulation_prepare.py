@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from chat_families import FAMILIES, KINDS
 from experiments import LABELS, TEST, TRAIN, experiment_of, write_rows, write_texts
 from rich.console import Console
 from tiny_models import PLAN, save_bert, save_vit, side_images, tiny_llama
@@ -153,6 +154,23 @@ def test_records_without_classes_are_trained_on_too(folder: Path, task: str, mea
         data={"labels_file": None, "prompt_column": "text", "response_column": "slots", "max_length": 64},
     )
     assert measure in local_round(found)
+
+
+def test_every_answer_of_a_conversation_is_trained_on(folder: Path) -> None:
+    tokenizer = FAMILIES["Qwen3"].tokenizer()
+    tokenizer.save_pretrained(tiny_llama(folder / "llama", longest=256))
+    rows = [KINDS["Two answers, system prompt"] | {"site": "a"}, KINDS["One answer"] | {"site": "b"}]
+    for name in ("train", "test"):
+        write_rows(folder / f"{name}.jsonl", rows)
+    found = prepared(
+        folder,
+        model={"task": "causal-lm", "class_name_head": False, "trained_layers": 0, "path": "llama"},
+        data={"labels_file": None, "max_length": 256},
+        clients={"group_column": "site"},
+    )
+    ends = [tokenizer.decode(one["input_ids"]).rpartition("SAID_")[2] for one in found.train_examples]
+    assert ends == ["first<|im_end|>", "second<|im_end|>", "first<|im_end|>"]
+    assert (found.train_groups, found.train_labels.tolist(), len(found.test_labels)) == (("a", "a", "b"), [0, 0, 1], 3)
 
 
 def test_an_image_model_has_the_examples_of_a_worker(tmp_path: Path) -> None:
