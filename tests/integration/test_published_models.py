@@ -9,6 +9,7 @@ from peft import LoraConfig, PeftModel, get_peft_model
 from published_models import save_export, save_published
 from random_exports import exported
 from safetensors.torch import load_file
+from structlog.testing import capture_logs
 from tiny_models import SIDES, save_vit
 from transformers import AutoModelForCausalLM, AutoModelForImageTextToText
 
@@ -43,6 +44,15 @@ def test_a_new_federation_trains_the_language_model_under_its_published_names(fa
     model.task.prepare(base, model.base, (), DataConfig())
     assert len(model.layers) >= 13
     assert all(name.startswith("model.language_model.layers.") for name in model.layers)
+
+
+@pytest.mark.parametrize(("target", "is_published"), [("all-linear", False), ("language_model.*.q_proj", True)])
+def test_a_worker_warns_if_it_trains_under_names_that_the_checkpoint_lacks(target, is_published, tmp_path):
+    save_published(tmp_path / "base", "qwen3_5")
+    with capture_logs() as logs:
+        model = load_model(ModelConfig(path="base", device="cpu"), ModelOrder("causal-lm", (), (target,), (), 2, 0))
+    assert ({f"{name}.weight" for name in model.layers} <= load_file("base/model.safetensors").keys()) is is_published
+    assert any("other layer names" in line["event"] for line in logs) is not is_published
 
 
 def test_the_adapter_of_an_earlier_federation_is_renamed_and_computes_the_same(tmp_path, capsys):

@@ -19,11 +19,13 @@ import torch
 from huggingface_hub import snapshot_download
 from huggingface_hub.errors import HfHubHTTPError, HFValidationError, LocalEntryNotFoundError
 from huggingface_hub.utils import httpx  # type: ignore[attr-defined]
+from safetensors import safe_open
 from transformers import AutoConfig, BitsAndBytesConfig
 
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.hardware import OLDER_GPU_ADVICE
+from raflora.worker.layer_names import are_multimodal
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
@@ -257,6 +259,8 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
         )
     if share := expert_share(base):
         log.warning("LoRA leaves out the experts", share_of_weights=f"{share:.0%}", why="they are not linear layers")
+    if task_spec(order.task).is_language_model:
+        _warn_text_only_names(base, folder)
     _enable_checkpointing(base, config)
     inner = base.config.get_text_config()
     if getattr(inner, _ROUTERS, False):
@@ -360,6 +364,19 @@ def _unquantized_layers(folder: Path, config: ModelConfig, order: ModelOrder) ->
     saved = order.modules_to_save
     names = [name for name, module in meta_model.named_modules() if is_linear(module)]
     return [name for name in names if name not in inside or any(is_under(name, head) for head in saved)]
+
+
+def _warn_text_only_names(base: Any, folder: Path) -> None:
+    """Check the names for the coordinator's export_dir too, because the coordinator has no checkpoint."""
+    stored: list[str] = []
+    for path in weight_files(folder):
+        with safe_open(path, "pt") as file:
+            stored += file.keys()
+    if are_multimodal(stored) and not are_multimodal(name for name, _ in base.named_modules()):
+        log.warning(
+            "the checkpoint has other layer names, so a server may ignore export_dir and personalized adapters",
+            advice="rename the layers with `raflora export NEW-FOLDER --from FOLDER --model BASE` before serving",
+        )
 
 
 def _enable_checkpointing(base: Any, config: ModelConfig) -> None:
