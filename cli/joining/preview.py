@@ -42,7 +42,7 @@ _USED_UP = 0.97  # of a budget
 async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
     """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead.
 
-    Raises ConfigError if the data is unusable and the site has a budget or opt-outs.
+    Raises ConfigError if the data is unusable and the site has a budget, opt-outs or a language model.
     """
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
@@ -54,8 +54,10 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
             Preview(quiet.model_dump_json(), handshake.order_for(1))
         )
     except TaskFailed as error:
-        if error.word == DataError.reason and (config.policy.privacy or config.data.opt_out):
-            raise ConfigError(str(error)) from None  # nobody should consent to a control that cannot work
+        # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
+        needs_counts = config.policy.privacy or config.data.opt_out or task_spec(handshake.model.task).is_language_model
+        if error.word == DataError.reason and needs_counts:
+            raise ConfigError(str(error)) from None
         return [f"not counted: {plain(str(error))}"]
     task = handshake.model.task
     lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]

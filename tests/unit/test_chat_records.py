@@ -3,6 +3,7 @@
 import json
 from collections.abc import Sequence
 from dataclasses import replace
+from math import hypot
 from pathlib import Path
 from typing import Any
 
@@ -10,13 +11,17 @@ import pytest
 import torch
 from chat_families import ASK, ASK_AGAIN, CALLS, FAMILIES, KINDS, RESULTS, RULE, TELL, TELL_AGAIN, TOOLS, call, turn
 from safetensors.torch import load_file, save_file
-from tiny_models import LLAMA_ORDER, tiny_llama
+from tiny_models import LLAMA_ORDER, PLAN, tiny_llama
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from transformers import PreTrainedTokenizerFast
 
 from raflora.common.errors import ConfigError
+from raflora.common.privacy.queries import Query, SumRequest
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.dp.sums import Summed, clipped_sum
+from raflora.worker.trainer.dp.training import training_for
 from raflora.worker.trainer.measuring.data_preview import preview_site
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by, outcomes_by
 from raflora.worker.trainer.measuring.leakage import measure_leakage
@@ -28,7 +33,7 @@ from raflora.worker.trainer.tasks.language.conversations import Instruction, for
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.site_data.record_keys import keyed_rows
-from raflora.worker.trainer_protocol import LOSS, EvaluationPlan
+from raflora.worker.trainer_protocol import LOSS, EvaluationPlan, Privacy
 
 pytestmark = pytest.mark.torch
 
@@ -278,6 +283,26 @@ def test_the_split_opt_outs_privacy_units_evaluation_and_leakage_test_follow_the
     work = site.model, TestData(data, site.preparation, site.config, 1), EvaluationOptions(4, lambda *_: None)
     assert evaluate_by(EvaluationPlan(LOSS), *work)[0] == num_tested
     assert len(outcomes_by(replace(EvaluationPlan(LOSS), max_examples=3), *work).outcomes) == 3
+
+
+def test_a_conversation_is_clipped_as_one_by_dp_sgd_and_in_a_noised_sum(tmp_path: Path) -> None:
+    site = Site(tmp_path, "Qwen3", test=str(tmp_path / "a.jsonl"))
+    site.write([{"messages": [ASK, TELL] * 4}])
+    data = load_data(site.config, site.preparation, seed=1, offline=True)
+    collator = site.preparation.collator
+    assert len(data.train) == 4
+    norms = []
+
+    def note_norm(optimizer: Any, *_: Any) -> None:
+        gradients = [each.grad.flatten() for group in optimizer.param_groups for each in group["params"]]
+        norms.append(float(torch.cat(gradients).norm()))
+
+    train = training_for(Privacy(noise=1e-6, clip=1e-3, sampling_rate=1.0, steps=1), data)
+    with register_optimizer_step_pre_hook(note_norm):
+        train(site.model, data.train, PLAN, collator=collator, memory_batch=2, report=lambda *_: None)
+    assert norms == [pytest.approx(1e-3, rel=2e-3)], "a mean of four clipped gradients would be shorter"
+    summed = Summed(data.test, data.test_units.of(4, per_person=False), collator)
+    assert hypot(*clipped_sum(site.model, summed, SumRequest(Query.TEST, 1.0), 3, lambda *_: None)) == pytest.approx(1)
 
 
 def test_a_record_that_loses_a_later_example_counts_as_truncated(tmp_path: Path) -> None:

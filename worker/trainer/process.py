@@ -29,11 +29,13 @@ from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.reports.sums import LEAKAGE
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig, client_id_of
 from raflora.worker.leakage_scores import MEASUREMENTS
@@ -327,7 +329,7 @@ class _Trainer:
             return train(
                 session.model,
                 session.data.train,
-                request.plan,
+                self._plan_for(request, session),
                 collator=session.preparation.collator,
                 memory_batch=micro_batch,
                 report=progress,
@@ -363,6 +365,13 @@ class _Trainer:
         metrics = {**outcome.metrics, "micro_batch": float(micro_batch)}
         is_private = request.privacy is not None
         return Trained(session.data.num_examples, outcome.seconds, metrics, is_private, progress.total_steps)
+
+    def _plan_for(self, request: Train, session: _Session) -> TrainingPlan:
+        """Return the plan with its batch size in examples. DP-SGD samples whole records itself."""
+        plan = request.plan
+        if request.privacy is not None or not task_spec(session.model.task.name).is_language_model:
+            return plan
+        return replace(plan, batch_size=session.data.examples_per_batch(plan.batch_size, processes=self._size))
 
     def _evaluate(self, request: Evaluate) -> Evaluated:
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from math import ceil, lcm
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
@@ -123,6 +124,16 @@ class LocalData:
     def num_examples(self) -> int:
         """The number of training records, which is this site's aggregation weight."""
         return self.num_packed or len(self.train)
+
+    def examples_per_batch(self, num_records: int, *, processes: int) -> int:
+        """Return the size of a batch that holds at least the examples of so many average records.
+
+        The site's policy and the clipping limits derive an epoch's steps from the records, so it must not take more.
+        """
+        if len(self.train) <= self.num_examples:
+            return num_records
+        unit = lcm(processes, max(1, num_records // 4))  # a prime size would allow only micro-batches of one
+        return unit * ceil(num_records * len(self.train) / (self.num_examples * unit))
 
     def scored_items(self, task: str) -> list[list[int]]:
         """Return the indices of the test examples that an evaluation counts as one, such as a conversation's."""
