@@ -10,35 +10,22 @@ from pathlib import Path
 
 import numpy as np
 
-from raflora.cli.studies.resolution import RESULTS, ExperimentOptions, pooled_benchmark, resolve_experiment
-from raflora.cli.studies.simulate import CACHE
-from raflora.common.lora.codec import Layout, decode
+from benchmarks.common.finished_run import load_run
+from raflora.cli.studies.resolution import RESULTS, pooled_benchmark
 from raflora.common.reports.leakage import Findings, findings_from, leakage_vector
-from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.coordinator.stores.journal import SqlJournal
-from raflora.coordinator.stores.replay import replay
 from raflora.simulation.data.population import make_population
-from raflora.simulation.executors.resources import ExperimentPaths, ResourceCache
 from raflora.worker.trainer.measuring.leakage import measure_leakage
-from raflora.worker.trainer.model.adapter import load_model, write_adapter
 from raflora.worker.trainer.tasks.data import LocalData
 
 
 def findings_on(name: str, data: Path) -> Findings | None:
     """Test the default's finished run of one experiment."""
-    chosen = resolve_experiment(name, ExperimentOptions((), (), data, ()))
-    experiment = chosen.config
-    place = ExperimentPaths(chosen.folder, (RESULTS / name).absolute(), CACHE.absolute())
-    [run] = (each for each in place.folder.glob("runs/*/default_*_0") if each.parent.name != "tuning")
-    state = replay(name, SqlJournal(f"sqlite:///{run / 'journal.sqlite'}"))[0]
-    blobs = FileBlobs(run / "blobs")
-    prepared = ResourceCache(place, lambda *_: None).prepared(experiment)
-    rank = state.known_rules.global_rank
-    model = load_model(prepared.model_config, prepared.order(lora_rank=rank, seed=0))
-    adapter = decode(blobs.verify(state.adapter_digest).read_bytes(), Layout(model.spec, rank), name)
+    run = load_run(RESULTS / name, "default", data)
+    experiment = run.experiment
+    prepared = run.prepared
+    model = run.model
     collator = prepared.collator_for(model)
     total = []
-    write_adapter(model, adapter, scaling=1.0)
     labels = prepared.train_labels.tolist()
     held_out = experiment.data.validation
     for site in make_population(labels, prepared.train_groups, experiment.clients, validation=held_out, test=0, seed=0):

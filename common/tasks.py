@@ -54,7 +54,8 @@ class TaskSpec:
     minimized: tuple[str, ...] = ()  # metrics besides the loss of which less is better
     sends: str = ""  # what its evaluation sends besides losses and accuracies, in the words of the consent text
     # Exceptions to the training recipe (common/recipe/)
-    corrects_drift: bool = False  # `raflora init` turns it on; below a closed-form head, it gains nothing
+    corrects_drift: bool = False  # no built-in task does by default; programs for 0.5.0 read this
+    merges_by_moments: bool = False  # `raflora init` turns on input moments and bases from the data
 
     @property
     def has_head(self) -> bool:
@@ -64,6 +65,8 @@ class TaskSpec:
     @property
     def muon_batch_size(self) -> int:
         """The batch size that `raflora init` writes. A written text has many targets, so fewer records suffice."""
+        if self.merges_by_moments:  # whitened steps are longer, and need less noise
+            return 8
         return 4 if self.target in (Target.TEXT, Target.PREFERENCE) else 8
 
     @property
@@ -130,7 +133,7 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              Input.FEATURES, Target.CLASS, "", "", init_metric="balanced_accuracy"),
     TaskSpec("causal-lm", "text generation", "language.causal:CausalLanguageModel",
              Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers",
-             corrects_drift=True),
+             merges_by_moments=True),
     TaskSpec("token-classification", "named-entity recognition", "entities.recognition:TokenClassification",
              Input.TEXT, Target.TAGS, "AutoModelForTokenClassification", "token-classification", "f1", "macro_f1"),
     TaskSpec("multi-label-classification", "multi-label text classification", "multi_label:TextMultiLabel",

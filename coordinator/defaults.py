@@ -53,7 +53,7 @@ _MOMENTUM = """\
 momentum = "auto"                 # server momentum, chosen from the numbers of sites and classes
 """
 _TRAINING = """\
-learning_rate = {rate}              # decays linearly to {final:.0f} % of this value over the rounds
+learning_rate = {rate}              # decays linearly to 10 % of this value over the rounds
 local_epochs = 1
 """
 _ADAMW = """\
@@ -63,9 +63,11 @@ _MUON = """\
 batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
-_DRIFT = """\
-drift_correction = true           # for non-IID sites; each keeps two adapters on disk; see `raflora docs scaffold`
-final_fraction = {final:<16} # the last round's share of the learning rate
+_MOMENTS = """\
+core_merge = "moments"            # average each input direction over the sites that have data in it
+"""
+_DATA_BASES = """\
+bases = "data"                    # start from directions that the sites estimate; see `raflora docs method`
 """
 _PRIVATE = {
     "adapter": """\
@@ -82,6 +84,7 @@ final_fraction = 0.3              # the last round's share of the learning rate
 batch_size = 32                   # records at a time; each round reads all of a site's records once
 """,
 }
+_FEW_ROUNDS = "num_rounds = 4                    # each is one epoch; a language model overfits after a few"
 _PRIVATE_ROUNDS = """\
 num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
 evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
@@ -111,7 +114,6 @@ def default_sections(
     masks = _MASKED if masked else ""
     learning_rate = "1e-3"
     optimizer = _ADAMW
-    final = 0.1
     if method == "core":
         ranks = _CORE_RANK
         max_rank = 256
@@ -120,12 +122,13 @@ def default_sections(
     else:
         ranks = _RANKS
         max_rank = 128
-        aggregation = _SHRINKAGE + _MOMENTUM
+        aggregation = _SHRINKAGE
+        if task_spec(task).merges_by_moments:
+            ranks += _MOMENTS if is_warm else _MOMENTS + _DATA_BASES
+        else:
+            aggregation += _MOMENTUM
         aggregation = f'method = "raflora-factors"\n{masks}{aggregation}' if masked else aggregation
         optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)
-        if task_spec(task).corrects_drift:
-            final = 0.4
-            optimizer += _DRIFT.format(final=final)
     head = _HEAD if method != "core" and (has_head or not task) else ""
     rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
     remainder = _COARSE if is_large else _FINE
@@ -135,7 +138,7 @@ def default_sections(
     return {
         "adapter": ranks.format(rank=rank, remainder=remainder) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,
-        "training": _TRAINING.format(rate=learning_rate, final=100 * final) + optimizer,
+        "training": _TRAINING.format(rate=learning_rate) + optimizer,
     }
 
 
@@ -151,6 +154,11 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
     while rank > 1 and rank * per_rank > _MAX_LORA_NUMBERS:
         rank //= 2
     return min(rank, narrowest_layer or rank)
+
+
+def default_rounds(task: str, method: str = "raflora") -> str:
+    """Return the line of [rounds] that sets their number."""
+    return _FEW_ROUNDS if task_spec(task).merges_by_moments and method != "core" else "num_rounds = 40"
 
 
 def private_rounds(num_classes: int) -> str:

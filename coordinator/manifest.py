@@ -29,7 +29,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.rules import core_weight_divisor, muon_step
-from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, recipe_named
+from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
@@ -255,6 +255,11 @@ class Manifest:
         """Whether the sites correct the drift of their core matrices."""
         return bool(self.muon_ratio) and self.training.drift_correction
 
+    @property
+    def uses_moments(self) -> bool:
+        """Whether Muon whitens the inputs of the core matrices, which are then weighted by records alone."""
+        return bool(self.muon_ratio and self.recipe.uses_moments) and self.adapter.merges_by_moments
+
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
@@ -386,9 +391,11 @@ class Manifest:
         )
 
     def core_steps(self, num_examples: int, training: Training | None = None) -> float:
-        """Return what divides a site's weight in the mean of the core matrices: 1 if Muon is not used."""
+        """Return what divides a site's weight in the mean of the core matrices: its distance under Muon, or 1."""
+        if self.uses_moments or not self.muon_ratio:
+            return 1.0
         steps = self.steps(num_examples, training)
-        return core_weight_divisor(self.recipe, steps, corrects_drift=self.corrects_drift) if self.muon_ratio else 1.0
+        return core_weight_divisor(self.recipe, steps, corrects_drift=self.corrects_drift)
 
     def plan(
         self,
@@ -431,7 +438,8 @@ class Manifest:
             muon_step=step if self.muon_ratio else 0.0,
             skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
-            recipe_name=self.recipe_name,
+            recipe_name=name_for_sites(self.recipe_name),
+            uses_moments=self.uses_moments,
         )
 
     @property

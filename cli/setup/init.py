@@ -34,6 +34,7 @@ from raflora.common.system.durable import rename_durably, sweep_parts, write_dur
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import (
+    default_rounds,
     default_sections,
     evaluation_section,
     private_rounds,
@@ -201,7 +202,7 @@ def _settings(
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
     masked = bool(updates.masked or updates.epsilon)
-    rounds = "num_rounds = 40"
+    rounds = default_rounds(task, updates.method)
     narrowest = sections.narrowest
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]

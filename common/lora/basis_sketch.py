@@ -16,13 +16,15 @@ from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import MIN_STRENGTH, directions
 
 SKETCH_LIMIT = 1.0  # the largest magnitude in each direction of a sketch
-_RANK_FACTOR = 8  # a sketch costs a site as much as the slices of this many rounds
+_RANK_FACTOR = 8  # a sketch costs a site as much as the slices of this many rounds,
+_SMALL_RANK = 4  # and half as much up to this rank, whose upload the cores and their moments already enlarge the most
 _NEGLIGIBLE = 1e-6  # a singular value below this share of the largest has no reliable direction
 
 
 def sketch_rank(rank: int, global_rank: int) -> int:
     """Return the number of directions in the sketch of a site with this LoRA rank."""
-    return min(_RANK_FACTOR * rank, global_rank)
+    factor = _RANK_FACTOR if rank > _SMALL_RANK else _RANK_FACTOR // 2
+    return min(factor * rank, global_rank)
 
 
 def sketch_layout(spec: AdapterSpec, rank: int, global_rank: int, dtype: WireDtype) -> Layout:

@@ -23,7 +23,8 @@ class TrainingPlan:
     muon_step: float = 0.0  # Muon's step size for the core matrices trained with a slice; 0: AdamW trains them
     skew_factor: float = 0.0  # the factor by which label skew has lowered the two step sizes above; 0: none
     corrects_drift: bool = False  # Muon's steps follow the global adapter's last change (drift.py)
-    recipe_name: str = ""  # as in the manifest
+    recipe_name: str = ""  # see `name_for_sites`
+    uses_moments: bool = False  # Muon whitens the cores' inputs by their moments, and no step weights apply
 
     @property
     def recipe(self) -> Recipe:

@@ -39,6 +39,14 @@ def length_factor(steps: int, recipe: Recipe = FIRST, *, corrects_drift: bool = 
     return min(most, sqrt(most * recipe.full_steps / steps))
 
 
+def max_slope(recipe: Recipe, num_cores: int, *, is_whitened: bool) -> float:
+    """Return the slope above which Muon's steps shrink.
+
+    Whitened steps of different layers are nearly unrelated, so their joint effect grows with the root of their number.
+    """
+    return recipe.whitened_slope * sqrt(num_cores) if is_whitened else recipe.max_slope
+
+
 def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:
     """Return the share of the learning rate at which the slice is trained beside Muon."""
     return recipe.corrected_slice_rate if corrects_drift else recipe.slice_rate

@@ -27,7 +27,6 @@ class Recipe:
     max_slope: float = 4.0  # the slope differs tenfold between models, so bounding it lets one setting serve all
     slope_decay: float = 0.95  # slope and loss are decaying maxima, so that one easy batch does not get a large step
     slice_rate: float = 1.0  # the share of the learning rate for everything that Muon does not train
-    data_bases_step: float = 0.6  # the factor on Muon's step between bases from the data, where a step does more
 
     # Drift correction (common/lora/drift.py)
     drift_share: float = 0.8  # less than all, because the steps shrink from round to round
@@ -77,6 +76,11 @@ class Recipe:
     max_private_step: float = 100.0  # its largest root mean square singular value, over the learning rate
     half_step_signal: float = 5.0  # the step halves when the sum of all steps is this many times its noise
 
+    # Input moments (common/lora/moments.py) and bases from the data
+    uses_moments: float = 0.0  # 1: with a merge by moments, Muon whitens by them, and cores are not weighted by steps
+    whitened_slope: float = 1.3  # takes the place of `max_slope`, over the root of the number of cores
+    data_bases_step: float = 0.6  # the factor on Muon's step between bases from the data, where a step does more
+
 
 FIRST = Recipe()
 VERSIONS: Mapping[str, Recipe] = {
@@ -86,8 +90,15 @@ VERSIONS: Mapping[str, Recipe] = {
     "2": replace(FIRST, two_classes_confidence=0.2),
     # Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
     "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
+    # Whitening shortens a step in the directions with the most variance, so all others can take longer ones.
+    "4": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, uses_moments=1.0, data_bases_step=1.6),
 }
-LATEST = "3"
+LATEST = "4"
+
+
+def name_for_sites(name: str) -> str:
+    """Return the name in a training plan. Only a coordinator reads what version 4 changes, and 0.5.0 refuses "4"."""
+    return "3" if name == "4" else name
 
 
 @lru_cache(maxsize=64)

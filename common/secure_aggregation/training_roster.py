@@ -20,6 +20,8 @@ def training_roster(
     if not has_cores:
         return roster
     divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
+    if plan.uses_moments and all(member.knows_moments for member in members):  # 0.5.0 always weights by steps
+        divisors = [1.0] * len(members)
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
     return replace(roster, core_limit=limit, core_divisors=tuple(each if plan.muon_step else 1.0 for each in divisors))
 

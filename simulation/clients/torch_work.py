@@ -109,7 +109,7 @@ class TorchWork:
             self._has_trained = True
             _freeze_gc()  # the Trainer exists now and is long-lived too
         update = read_update(self._model, extra_core_rank=task.extra_core_rank)
-        moments = collected_moments(self._model.remainder, SINGLE_PROCESS.add_up)
+        moments = collected_moments(self._model.remainder, SINGLE_PROCESS.add_up) if task.sends_moments else {}
         update = replace(update, tensors={**update.tensors, **moments})
         return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()))
 

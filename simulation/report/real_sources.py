@@ -21,6 +21,7 @@ from raflora.simulation.schedule import BEST, FINISHED, SAME
 POOLED = "pooled"
 DEFAULT = "default"
 HEAD = "head alone"
+_FEW_MATCHES = 0.2
 _PLOTTED = (DEFAULT, "secure", "flexlora", POOLED)
 
 
@@ -36,8 +37,9 @@ class _Evaluated:
 def benchmark_rows(experiment: ExperimentConfig, results: Results) -> list[dict[str, Any]]:
     """Return one row for the reference, for the default's head alone, and for each arm. NaN: not measured."""
     found = _candidates(experiment, results)
-    has_head = task_spec(experiment.model.task).has_head
-    figures = {name: {seed: _figures(each, has_head) for seed, each in seeds.items()} for name, seeds in found.items()}
+    # A language model's score is its exact match, which says something only where many answers can be matched.
+    has_score = task_spec(experiment.model.task).has_head or any(row.accuracy > _FEW_MATCHES for row in results.accuracy)
+    figures = {name: {seed: _figures(each, has_score) for seed, each in seeds.items()} for name, seeds in found.items()}
     pooled = [figures[arm.name] for arm in experiment.arms if arm.pooled and arm.name in figures]
     figures = {POOLED: _reference(pooled), **figures} if pooled else figures
     rows = []

@@ -31,7 +31,9 @@ _VOLATILE_FIELDS = (
     *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
 )
 # Plan fields that older releases lack. They are left out of the work digest when unset.
-_NEWER_PLAN_FIELDS = frozenset({"freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name"})
+_NEWER_PLAN_FIELDS = frozenset(
+    {"freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments"}
+)
 _MAX_FILES = 20_000  # data with more files gets no stamp
 
 

@@ -351,9 +351,10 @@ class _Trainer:
             raise
         adapter = read_update(session.model, extra_core_rank=request.extra_core_rank)
         group = self._group or SINGLE_PROCESS
-        if request.sends_moments:
+        moments = {}
+        if request.sends_moments:  # Muon's whitening collects them also at a site that withholds them
             group.agree()
-        moments = collected_moments(session.model.remainder, group.add_up)
+            moments = collected_moments(session.model.remainder, group.add_up)
         update = replace(adapter, tensors={**adapter.tensors, **moments})
         content = codec.encode(update, codec.WireDtype(request.wire_dtype))
         reach("result.writing")

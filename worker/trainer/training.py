@@ -33,10 +33,11 @@ from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
-from raflora.worker.trainer.model.core_with_slice import fused_cores
+from raflora.worker.trainer.model.core_with_slice import collect_moments, fused_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_cores
+from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -156,11 +157,12 @@ def train(
     adjusts = plan.freezes_head and not decays
     adjusted = adjusted_logits(model, examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
     is_squared_error = task_spec(model.task.name).is_squared_error
+    whitening = InputWhitening(collect_moments(model.remainder), group) if plan.uses_moments else None
     with (
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         adjusted as full_loss,
-        muon_for_cores(trainer, model.live, plan, full_loss, is_squared_error=is_squared_error),
+        muon_for_cores(trainer, model.live, plan, full_loss, is_squared_error=is_squared_error, whitening=whitening),
     ):
         result = _run(trainer, tensor_cores(model.device)(trainer.train))
     seconds = time.monotonic() - started

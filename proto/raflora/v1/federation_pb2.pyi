@@ -510,7 +510,7 @@ class BlobReference(_message.Message):
     def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class TrainingPlan(_message.Message):
-    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
+    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments")
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
@@ -526,6 +526,7 @@ class TrainingPlan(_message.Message):
     SKEW_FACTOR_FIELD_NUMBER: _ClassVar[int]
     CORRECTS_DRIFT_FIELD_NUMBER: _ClassVar[int]
     RECIPE_NAME_FIELD_NUMBER: _ClassVar[int]
+    USES_MOMENTS_FIELD_NUMBER: _ClassVar[int]
     learning_rate: float
     local_steps: int
     local_epochs: float
@@ -541,7 +542,8 @@ class TrainingPlan(_message.Message):
     skew_factor: float
     corrects_drift: bool
     recipe_name: str
-    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ...) -> None: ...
+    uses_moments: bool
+    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("client_id", "enrol_key", "lease_token", "progress", "session")

@@ -81,7 +81,8 @@ class Participant:
     def plan(self) -> str:
         """The digest of the training or evaluation plan, which must be the same for all members."""
         task = self.task
-        left_out = ("seed", "metric", *(() if self.has_cores else _COMPARED_WITH_CORES))
+        # 0.5.0 lacks `uses_moments`. The roster's digest covers the weights that follow from it.
+        left_out = ("seed", "metric", "uses_moments", *(() if self.has_cores else _COMPARED_WITH_CORES))
         plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
         received = {name: value for name, value in asdict(plan).items() if name not in left_out}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}

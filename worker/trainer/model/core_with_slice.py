@@ -67,15 +67,15 @@ class CoreBeside:
         self._out = to_tensor(units.lora_B)
         self._frozen = to_tensor(np.diag(strengths))
         self.products: torch.Tensor | None = None  # the sum for the input moments, if they are collected
-        self._core = place_core(layer, units.rank, to[0])
-        nn.init.zeros_(self._core)
-        self._core.requires_grad_(True)
+        self.parameter = place_core(layer, units.rank, to[0])
+        nn.init.zeros_(self.parameter)
+        self.parameter.requires_grad_(True)
         self._hook: RemovableHandle = layer.get_base_layer().register_forward_hook(self)
 
     @property
     def effective_core(self) -> torch.Tensor:
         """The core matrix K."""
-        return Recipe.core_step * self._core
+        return Recipe.core_step * self.parameter
 
     def remove(self) -> None:
         """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
@@ -89,7 +89,7 @@ class CoreBeside:
         if type(layer).__name__ not in _CALL_VARIANTS or not isinstance(layer.lora_dropout[name], nn.Identity):
             yield
             return
-        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self._core, self.products)
+        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self.parameter, self.products)
         self._is_fused = True
         layer.cast_input_dtype_enabled = False  # or PEFT would copy the input to float32
         try:
@@ -180,11 +180,14 @@ def trained_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
     return {name_of_core(each.name): each.effective_core for each in added if isinstance(each, CoreBeside)}
 
 
-def collect_moments(added: Iterable[Removable]) -> None:
-    """Make the core matrices add up their inputs in every backward pass from now on."""
+def collect_moments(added: Iterable[Removable]) -> dict[torch.Tensor, torch.Tensor]:
+    """Make the core matrices add up their inputs in every backward pass from now on. Return the sums by parameter."""
+    sums = {}
     for each in added:
         if isinstance(each, CoreBeside):
-            each.products = torch.zeros_like(each.effective_core.detach(), dtype=torch.float32)
+            each.products = torch.zeros_like(each.parameter.detach(), dtype=torch.float32)
+            sums[each.parameter] = each.products
+    return sums
 
 
 def collected_moments(added: Iterable[Removable], add_up: Callable[[torch.Tensor], None]) -> dict[str, Array]:

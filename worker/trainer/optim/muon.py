@@ -15,7 +15,9 @@ from typing import Any
 import torch
 
 from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.rules import max_slope
 from raflora.common.recipe.versions import Recipe
+from raflora.worker.trainer.optim.whitening import InputWhitening
 
 _ITERATIONS = 5
 _COEFFICIENTS = 3.4445, -4.7750, 2.0315
@@ -41,13 +43,22 @@ class Damping:
 class Muon(torch.optim.Optimizer):
     """Muon with Nesterov momentum and a bounded slope, for square matrices of one size. `lr` is the largest step."""
 
-    def __init__(self, cores: Mapping[str, torch.Tensor], lr: float, recipe: Recipe, damping: Damping) -> None:
+    def __init__(
+        self,
+        cores: Mapping[str, torch.Tensor],
+        lr: float,
+        recipe: Recipe,
+        damping: Damping,
+        whitening: InputWhitening | None = None,
+    ) -> None:
         """Optimize these parameters, by name. Each holds its core matrix divided by `Recipe.core_step`."""
         super().__init__(cores.values(), {"lr": lr})
         first = next(iter(cores.values()))
         self.kept = 1.0  # the share of the last step that `damping` left
         self._recipe = recipe
         self._damping = damping
+        self._whitening = whitening
+        self._max_slope = max_slope(recipe, len(cores), is_whitened=whitening is not None)
         self._factors = first.new_tensor([layer_factor(name) for name in cores])[:, None, None]
         self._velocity = first.new_zeros(len(cores), *first.shape)
         self._slope = first.new_zeros(())
@@ -63,12 +74,12 @@ class Muon(torch.optim.Optimizer):
         is_finite = gradients.isfinite().all()  # in float16, a step that overflowed is skipped
         gradients = torch.where(is_finite, gradients, 0.0)
         self._velocity.mul_(recipe.muon_momentum).add_(gradients)
-        directions = orthogonalized(gradients.add(self._velocity, alpha=recipe.muon_momentum))
+        directions = self._directions(gradients.add(self._velocity, alpha=recipe.muon_momentum))
         self._slope = slope = torch.maximum(recipe.slope_decay * self._slope, (gradients * directions).sum())
         if damping.needs_loss:
             self._loss = max(recipe.slope_decay * self._loss, closure())
         self.kept = min(1.0, self._loss / damping.full_loss) if damping.full_loss else 1.0
-        share = torch.minimum(self.kept * recipe.max_slope / slope.clamp(min=1e-20), slope / recipe.min_slope).clamp(
+        share = torch.minimum(self.kept * self._max_slope / slope.clamp(min=1e-20), slope / recipe.min_slope).clamp(
             max=1
         )
         if damping.is_squared_error:
@@ -76,6 +87,12 @@ class Muon(torch.optim.Optimizer):
         directions *= self._factors * is_finite * group["lr"] * self.kept * share / recipe.core_step
         cores = [core.detach() for core in group["params"]]
         torch._foreach_sub_(cores, [step.to(core.device) for core, step in zip(cores, directions, strict=True)])
+
+    def _directions(self, momentum: torch.Tensor) -> torch.Tensor:
+        if self._whitening is None:
+            return orthogonalized(momentum)
+        whitening = self._whitening.for_next_step(self.param_groups[0]["params"])
+        return orthogonalized(momentum @ whitening.mT) @ whitening
 
 
 def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:

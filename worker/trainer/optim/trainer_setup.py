@@ -12,22 +12,29 @@ from raflora.common.recipe.rules import length_factor, slice_rate
 from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
 from raflora.worker.trainer.optim.drift_correction import DriftCorrection
 from raflora.worker.trainer.optim.muon import Damping, Muon
+from raflora.worker.trainer.optim.whitening import InputWhitening
 
 
 @contextmanager
 def muon_for_cores(
-    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, full_loss: float = 0.0, *, is_squared_error: bool = False
+    trainer: Any,
+    model: torch.nn.Module,
+    plan: TrainingPlan,
+    full_loss: float = 0.0,
+    *,
+    is_squared_error: bool = False,
+    whitening: InputWhitening | None = None,
 ) -> Iterator[None]:
     """Within the context, make the Trainer step the model's core matrices with Muon, if the plan says so.
 
-    The last two arguments are those of `Damping`, which needs a trainer with `RecordsLosses`.
+    `full_loss` and `is_squared_error` are those of `Damping`, which needs a trainer with `RecordsLosses`.
     """
     cores = named_cores(model) if plan.muon_step else {}
     if not cores:
         yield
         return
     damping = Damping(full_loss, is_squared_error)
-    muon = Muon(cores, plan.muon_step, plan.recipe, damping)
+    muon = Muon(cores, plan.muon_step, plan.recipe, damping, whitening)
     correction = DriftCorrection(cores.values(), core_drifts(model))
     with ExitStack() as stack:
         for callback in (_MuonStep(muon, trainer, plan), correction):
