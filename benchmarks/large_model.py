@@ -72,7 +72,7 @@ class Variant:
 VARIANTS = {
     "plain LoRA": Variant(("adapter.download=slice", "adapter.core=false", "training.core_optimizer=adamw")),
     "default": Variant(),
-    "moments": Variant(("adapter.core_merge=moments", "adapter.bases=data", "training.drift_correction=false")),
+    "drift correction": Variant(("adapter.core_merge=mean", "adapter.bases=random", "training.drift_correction=true")),
     "fine remainder": Variant(("adapter.remainder=fine", "adapter.global_rank=128"), trains=False),
     "coarse remainder": Variant(("adapter.remainder=coarse", "adapter.global_rank=128"), trains=False),
     "DP-SGD": Variant(uses_dp_sgd=True),

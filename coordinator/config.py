@@ -157,11 +157,12 @@ class AdapterConfig(Section):
     adapter. Requires `download = "whole"`. `raflora init` enables it."""
     core_merge: Literal["mean", "moments"] = "mean"
     """How the sites' core matrices are combined. `mean`: their weighted mean. `moments`: each input direction is
-    averaged over the sites that have data in it, for which sites also send input moments. Requires `core`."""
+    averaged over the sites that have data in it, for which sites also send input moments. It applies only with
+    `core`. `raflora init` writes `moments` for `causal-lm`."""
     bases: Literal["random", "data"] = "random"
     """The directions of the initial adapter, between which core matrices are trained. `data`: estimated from a sketch
-    that each site sends before round 1. Requires `core`, and cannot be combined with a closed-form head. A warm start
-    keeps its own directions."""
+    that each site sends before round 1. It applies only with `core`, and cannot be combined with a closed-form head. A
+    warm start keeps its own directions. `raflora init` writes `data` for `causal-lm`."""
     head: Literal["trained", "closed-form"] = "trained"
     """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
     `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
@@ -185,12 +186,12 @@ class AdapterConfig(Section):
     @property
     def merges_by_moments(self) -> bool:
         """Whether the sites are asked for the input moments of their core matrices."""
-        return self.core_merge == "moments"
+        return self.core and self.core_merge == "moments"
 
     @property
     def has_data_bases(self) -> bool:
         """Whether the sites are asked for a basis sketch before round 1."""
-        return self.bases == "data"
+        return self.core and self.bases == "data"
 
     @property
     def has_fine_remainder(self) -> bool:
@@ -210,9 +211,6 @@ class AdapterConfig(Section):
 
     @model_validator(mode="after")
     def _validate_core_settings(self) -> "AdapterConfig":
-        for key, is_set in (("core_merge", self.merges_by_moments), ("bases", self.has_data_bases)):
-            if is_set and not self.core:
-                raise ValueError(f"{key} {getattr(self, key)!r} is for core matrices; set core = true, or remove it")
         if self.has_data_bases and self.head == "closed-form":
             raise ValueError("bases 'data' cannot be combined with head 'closed-form'; remove one of them")
         return self
@@ -344,7 +342,7 @@ class MethodConfig(Section):
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
     It applies from round 3. `auto` chooses it from the numbers of sites and classes. 0: no momentum. `raflora init`
-    writes `auto`, except with `--method core`."""
+    writes `auto`, except for `causal-lm` and with `--method core`."""
 
     @property
     def options(self) -> MethodOptions:
@@ -417,7 +415,7 @@ class TrainingConfig(Section):
     `muon`."""
     drift_correction: bool = False
     """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It applies only with `muon`.
-    Each site keeps two copies of the adapter on disk. `raflora init` turns it on for `causal-lm`."""
+    Each site keeps two copies of the adapter on disk."""
 
 
 class RecoveryConfig(Section):

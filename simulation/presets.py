@@ -5,7 +5,13 @@ from typing import Any, Literal, TypeAlias
 
 from raflora.coordinator.defaults import default_settings, private_sections
 
-Preset: TypeAlias = Literal["init", "init-secure", "init-private", "init-0.3.0"]
+Preset: TypeAlias = Literal["init", "init-secure", "init-private", "init-0.5.0", "init-0.3.0"]
+
+_LANGUAGE_MODELS_0_5: dict[str, dict[str, Any]] = {
+    "adapter": {"core_merge": "mean", "bases": "random"},
+    "aggregation": {"momentum": "auto"},
+    "training": {"batch_size": 4, "drift_correction": True, "final_fraction": 0.4},
+}
 
 
 def preset_settings(
@@ -15,6 +21,9 @@ def preset_settings(
     if preset == "init-private":
         sections = private_sections(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank)
         return {name: tomllib.loads(text) for name, text in sections.items()}
+    if preset == "init-0.5.0" and task == "causal-lm":
+        current = default_settings(narrowest_layer, task, per_rank=per_rank)
+        return {name: current[name] | earlier for name, earlier in _LANGUAGE_MODELS_0_5.items()}
     if preset != "init-0.3.0":
         return default_settings(narrowest_layer, task, masked=preset == "init-secure", per_rank=per_rank)
     rank = min(128, narrowest_layer or 128)

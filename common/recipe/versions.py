@@ -79,7 +79,8 @@ class Recipe:
     # Input moments (common/lora/moments.py) and bases from the data
     uses_moments: float = 0.0  # 1: with a merge by moments, Muon whitens by them, and cores are not weighted by steps
     whitened_slope: float = 1.3  # takes the place of `max_slope`, over the root of the number of cores
-    data_bases_step: float = 0.6  # the factor on Muon's step between bases from the data, where a step does more
+    whitened_step: float = 1.6  # the factor on Muon's step, which whitening shortens where it would do harm
+    data_bases_step: float = 0.6  # the factor without whitening between bases from the data, where a step does more
 
 
 FIRST = Recipe()
@@ -90,8 +91,8 @@ VERSIONS: Mapping[str, Recipe] = {
     "2": replace(FIRST, two_classes_confidence=0.2),
     # Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
     "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
-    # Whitening shortens a step in the directions with the most variance, so all others can take longer ones.
-    "4": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, uses_moments=1.0, data_bases_step=1.6),
+    # Between bases from the data, steps without whitening learn little but the directions with the most variance.
+    "4": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, uses_moments=1.0),
 }
 LATEST = "4"
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from math import sqrt
 
 from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
 from raflora.common.lora.moments import LARGEST
@@ -20,9 +21,11 @@ def training_roster(
     if not has_cores:
         return roster
     divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
-    if plan.uses_moments and all(member.knows_moments for member in members):  # 0.5.0 always weights by steps
-        divisors = [1.0] * len(members)
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
+    if plan.uses_moments and all(member.knows_moments for member in members):  # 0.5.0 always weights by steps
+        roster = replace(roster, core_limit=limit, core_divisors=(1.0,) * len(members))
+        # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
+        return replace(roster, core_limit=limit / sqrt(LARGEST)) if roster.sums_moments else roster
     return replace(roster, core_limit=limit, core_divisors=tuple(each if plan.muon_step else 1.0 for each in divisors))
 
 

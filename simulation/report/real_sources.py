@@ -38,7 +38,9 @@ def benchmark_rows(experiment: ExperimentConfig, results: Results) -> list[dict[
     """Return one row for the reference, for the default's head alone, and for each arm. NaN: not measured."""
     found = _candidates(experiment, results)
     # A language model's score is its exact match, which says something only where many answers can be matched.
-    has_score = task_spec(experiment.model.task).has_head or any(row.accuracy > _FEW_MATCHES for row in results.accuracy)
+    has_score = task_spec(experiment.model.task).has_head or any(
+        row.accuracy > _FEW_MATCHES for row in results.accuracy
+    )
     figures = {name: {seed: _figures(each, has_score) for seed, each in seeds.items()} for name, seeds in found.items()}
     pooled = [figures[arm.name] for arm in experiment.arms if arm.pooled and arm.name in figures]
     figures = {POOLED: _reference(pooled), **figures} if pooled else figures

@@ -10,6 +10,7 @@ from coordinators import config_of, observing, serving
 from group_bench import OTHER_RANK, PLANS, bench_of, site
 from tiny_models import LLAMA_ORDER, SIDES, VIT_ORDER
 
+from raflora.coordinator.defaults import default_settings
 from raflora.v1 import status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
@@ -83,3 +84,30 @@ async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_ba
     assert len(rounds) == 2
     assert all(summary.energy > 0 for summary in rounds), "the adapter was trained"
     assert [[one.num_examples for one in summary.contributions] for summary in rounds] == [[21], [21]]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("shard_base", [False, True])
+async def test_a_group_whitens_its_steps_like_one_process(shard_base, tmp_path: Path) -> None:
+    async def energy_with(launch: LaunchConfig) -> float:
+        folder = tmp_path / str(launch.processes)
+        folder.mkdir()
+        written = default_settings(8, "causal-lm")
+        config = config_of(
+            folder / "coordinator",
+            model={"base_model": "llama", "task": "causal-lm"},
+            # A sketch normalizes the gradients by micro-batch, so bases from the data would differ.
+            adapter={**written["adapter"], "target_modules": ["v_proj"], "bases": "random", "wire_dtype": "float32"},
+            training=written["training"],
+            rounds__num_rounds=1,
+            rounds__min_clients=1,
+        )
+        async with serving(config) as address, observing(address) as observer:
+            where = CoordinatorAddress(address=address)
+            ada = site(folder / "ada", LLAMA_ORDER, coordinator=where, launch=launch, home="off")
+            ada.state_dir.mkdir()
+            await work(ada)
+            return (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds[0].energy
+
+    alone = await energy_with(LaunchConfig())
+    assert await energy_with(LaunchConfig(processes=2, shard_base=shard_base)) == pytest.approx(alone, rel=1e-3)

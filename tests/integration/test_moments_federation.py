@@ -21,7 +21,7 @@ from raflora.worker.config import WorkerConfig
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
 CASE = CASES["causal-lm"]
-OPTIONS = ("adapter.core_merge=moments", "adapter.bases=data", "rounds.num_rounds=2")
+OPTIONS = ("rounds.num_rounds=2",)
 DECLINES = ("policy.may_send_input_moments=false",)
 BUDGET = ("policy.privacy.epsilon=8", 'policy.privacy.num_examples="exact"')
 MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])

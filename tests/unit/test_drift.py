@@ -16,7 +16,6 @@ from raflora.common.lora.core_matrix import balanced
 from raflora.common.lora.drift import drift_of, local_result, received_factors
 from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
 from raflora.common.recipe.versions import FIRST
-from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.merging import change_rule
@@ -154,8 +153,3 @@ def test_the_coordinator_s_weights_and_clipping_allow_for_the_longer_steps(tmp_p
     assert steps == pytest.approx([0.3 * 0.5**0.5 if is_on else 0.3, 0.3, 0.3])
     rule = change_rule(manifest, State(open=OpenRound(Kind.TRAIN, 1, 1, 0.0, 1.0, ())))
     assert rule.muon.of_cores((1, 16, 64)) == pytest.approx([1.5 * 30 * each for each in distances])
-
-
-@pytest.mark.parametrize(("task", "is_on"), [("causal-lm", True), ("sequence-classification", False), ("", False)])
-def test_init_turns_it_on_for_language_models(task, is_on):
-    assert default_settings(task=task)["training"].get("drift_correction", False) == is_on

@@ -90,7 +90,7 @@ def test_a_secure_sum_with_impossible_moments_cannot_inflate_the_core():
     assert np.linalg.norm(core_from_means(core_of(0), triangle_of(-1e-9 * np.eye(RANK))), 2) < 1.001 / FLOOR
 
 
-def secure_core(folder, has_moments, knows_moments=True, lost=()):
+def secure_core(folder, has_moments, knows_moments=True, lost=(), plan=PLAN):
     """Return the core that the secure sum of these sites gives, and the roster."""
     sites = sites_of([2] * len(has_moments))
     roster, kept = roster_of(sites)
@@ -103,7 +103,7 @@ def secure_core(folder, has_moments, knows_moments=True, lost=()):
         update = Adapter(begun.modules, {"q.core": core_of(n), **moments})
         layout = Layout(with_moments(WITH_CORES, RANK) if moments else WITH_CORES, 2)
         trained[member.client_id] = KeptTraining(begun, update, Layout(SPEC, 2), 1.0, None, update_layout=layout)
-    roster = training_roster(ATTEMPT, members, PLAN, 3, has_cores=True)
+    roster = training_roster(ATTEMPT, members, plan, 3, has_cores=True)
     total = mean_change(summed(folder, roster, kept, trained, lost)[0], WITH_CORES, RANK)
     assert total.cut == 0
     return total.changes["q.core"].reshape(RANK, RANK), roster
@@ -137,3 +137,19 @@ def test_moments_that_too_few_hide_or_an_older_worker_cannot_add_stay_at_the_sit
     np.testing.assert_allclose(found, plain_core(roster, [False] * 9), atol=1e-3)
     unaware = [replace(member, knows_moments=False, has_moments=False) for member in roster.members]
     assert roster.digest == replace(roster, members=tuple(unaware)).digest
+
+
+def test_whitened_cores_are_summed_more_precisely(tmp_path):
+    found, roster = secure_core(tmp_path, [True] * 9, plan=replace(PLAN, uses_moments=True))
+    assert error_on(inputs_of(2), found, plain_core(roster, [True] * 9)) < 0.0125
+
+
+def test_step_weights_apply_only_if_a_member_runs_an_earlier_release():
+    plan = replace(PLAN, local_steps=0, local_epochs=1.0, uses_moments=True)
+    pairs = zip(roster_of(sites_of([2] * 4))[0].members, (16, 16, 24, 24), strict=True)
+    members = [replace(member, num_examples=count, knows_moments=True) for member, count in pairs]
+    weights = training_roster(ATTEMPT, members, plan, 3, has_cores=True).core_weights
+    assert list(weights.values()) == pytest.approx([0.2, 0.2, 0.3, 0.3])
+    members[0] = replace(members[0], knows_moments=False)
+    ours = training_roster(ATTEMPT, members, plan, 3, has_cores=True)
+    assert ours == training_roster(ATTEMPT, members, replace(plan, uses_moments=False), 3, has_cores=True)

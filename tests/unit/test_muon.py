@@ -22,6 +22,7 @@ from raflora.worker.trainer.custom.plan_overrides import applying_plan
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.optim import muon
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
+from raflora.worker.trainer.optim.whitening import whitening_matrices
 from raflora.worker.trainer.training import train
 
 pytestmark = pytest.mark.torch
@@ -74,6 +75,23 @@ def test_a_step_has_the_planned_spectral_norm_whatever_the_micro_batch(model):
     cores = cores_of(trained(model, FROZEN))
     np.testing.assert_allclose(np.linalg.norm(cores, 2, axis=(1, 2)), PLAN.muon_step, rtol=0.3)
     np.testing.assert_allclose(cores_of(trained(model, FROZEN, memory_batch=2)), cores, atol=2e-4)
+
+
+def test_whitening_shortens_only_the_directions_with_variance():
+    turn = torch.linalg.qr(torch.randn(3, 3, generator=torch.Generator().manual_seed(0)))[0]
+    products = 50 * turn[:, :1] @ turn[:, :1].T  # at a mean eigenvalue of 1, the only one is 3
+    found, *unusable = whitening_matrices(torch.stack([products, 0 * products, torch.nan * products]))
+    torch.testing.assert_close((found @ turn).norm(dim=0), torch.tensor([0.5, 1.0, 1.0]))
+    torch.testing.assert_close(unusable, [torch.eye(3)] * 2)
+
+
+def test_a_whitened_step_is_orthogonal_for_the_whitened_inputs_whatever_the_micro_batch(model):
+    plan = replace(FROZEN, uses_moments=True)
+    cores = cores_of(trained(model, plan))
+    whitening = whitening_matrices(torch.stack([each.products for each in model.remainder])).numpy()
+    np.testing.assert_allclose(np.linalg.norm(cores @ np.linalg.inv(whitening), 2, axis=(1, 2)), 0.05, rtol=0.25)
+    assert np.linalg.norm(cores) < 0.9 * np.linalg.norm(cores_of(trained(model, FROZEN)))
+    np.testing.assert_allclose(cores_of(trained(model, plan, memory_batch=2)), cores, atol=2e-4)
 
 
 def test_a_steeper_loss_gets_a_smaller_step_although_gradients_are_clipped(model):

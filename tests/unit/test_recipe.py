@@ -17,6 +17,7 @@ from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
+from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.manifest import Manifest
 
 RANK = 8
@@ -30,9 +31,35 @@ def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
     manifest = Manifest.of(config, SPEC, "")
     assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "3"
     assert b"recipe" not in Manifest.of(config_of(tmp_path), SPEC, "").content
-    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3; upgrade"):
+    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3, 4; upgrade"):
         Manifest.from_content(replace(manifest, recipe_name="99").content)
     assert replace(manifest, recipe_name="1 muon_ratio=10").plan(1, "ada").muon_step == pytest.approx(10 * 0.1)
+
+
+def language_manifest(tmp_path, **changes):
+    written = default_settings(8, "causal-lm")
+    settings = {f"{section}__{key}": value for section, values in written.items() for key, value in values.items()}
+    return Manifest.of(config_of(tmp_path, **settings | changes), SPEC, "")
+
+
+def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_and_step_weights(tmp_path):
+    manifest = language_manifest(tmp_path)
+    plan = manifest.plan(1, "ada")
+    assert (manifest.recipe_name, plan.recipe_name) == ("4", "3"), "workers of 0.5.0 know only the latter"
+    assert (plan.uses_moments, manifest.rules.has_data_bases) == (True, True)
+    assert (plan.corrects_drift, manifest.rules.has_momentum, manifest.core_steps(800)) == (False, False, 1)
+
+
+def test_a_stored_federation_with_moments_keeps_its_steps_and_weights(tmp_path):
+    stored = Manifest.from_content(replace(language_manifest(tmp_path), recipe_name="3").content)
+    plan = stored.plan(1, "ada")
+    assert (plan.uses_moments, plan.muon_step) == (False, pytest.approx(0.3))
+    assert stored.core_steps(800) > 1
+
+
+def test_turning_off_the_cores_also_turns_off_their_moments_and_bases(tmp_path):
+    manifest = language_manifest(tmp_path, adapter__core=False)
+    assert (manifest.spec_with_moments, manifest.rules.exchanges_statistics) == (SPEC, False)
 
 
 @pytest.mark.parametrize("name", ["1 no_such_field=1", "1 muon_ratio=large", "99"])

@@ -157,7 +157,8 @@ def train(
     adjusts = plan.freezes_head and not decays
     adjusted = adjusted_logits(model, examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
     is_squared_error = task_spec(model.task.name).is_squared_error
-    whitening = InputWhitening(collect_moments(model.remainder), group) if plan.uses_moments else None
+    whitens = plan.uses_moments and plan.muon_step
+    whitening = InputWhitening(collect_moments(model.remainder), group) if whitens else None
     with (
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
