@@ -19,6 +19,7 @@ MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
 # Fitted to docs/results/epsilon.csv.
 _MOST_KEPT = 0.85
 _HALF_KEPT = 0.47
+_ONE_BLOCK = 6 * 32 * 32 + 2  # the size of the gradients with which the private step's constants were chosen
 FORECAST_CLASSES = 64  # fewer count as this many, because two classes can be as hard to tell apart as many
 
 
@@ -108,15 +109,25 @@ def head_signal(records: float, classes: int, width: int, variance: float) -> fl
     return records / classes / sqrt(width * max(variance, 1e-12))
 
 
-def head_shares(recipe: Recipe, signal: float) -> tuple[float, float, float]:
+def head_share(recipe: Recipe, signal: float) -> float:
+    """Return the share of the budget that a private head with this `head_signal` needs."""
+    return min(recipe.max_head_share, max(recipe.min_head_share, (recipe.head_signal / signal) ** 2))
+
+
+def head_shares(recipe: Recipe, signal: float, *, rounds_gain: bool = True) -> tuple[float, float, float]:
     """Return the share of the remaining budget that each of the private head's sums takes, for a `head_signal`."""
-    whole = min(recipe.max_head_share, max(recipe.min_head_share, (recipe.head_signal / signal) ** 2))
+    whole = head_share(recipe, signal) if rounds_gain else recipe.max_head_share
     mean = whole * recipe.mean_share
     moments = whole * recipe.moments_share
     return mean, moments / (1 - mean), (whole - mean - moments) / (1 - mean - moments)
 
 
-def step_signal(records: float, size: int, variance: float) -> float:
+def noisy_size(recipe: Recipe, size: int) -> float:
+    """Return how many of a gradient's values count toward its noise. With many layers, most hardly affect the loss."""
+    return float(size * min(1.0, _ONE_BLOCK / size) ** (1 - recipe.size_power))
+
+
+def step_signal(records: float, size: float, variance: float) -> float:
     """Return the largest sum of gradients of `size` values over its noise. `variance`: of all steps as one sum."""
     return records / sqrt(size * max(variance, 1e-12))
 

@@ -75,6 +75,8 @@ class Recipe:
     slope_power: float = 0.35  # it falls with this power of the slope; at 1, steep models hardly learn
     max_private_step: float = 100.0  # its largest root mean square singular value, over the learning rate
     half_step_signal: float = 5.0  # the step halves when the sum of all steps is this many times its noise
+    size_power: float = 1.0  # beyond one block, the harm of a step's noise grows with this power of its size
+    min_step_signal: float = 0.0  # below it, the rounds add nothing to a head, which then gets its largest share
 
     # Input moments (common/lora/moments.py) and bases from the data
     uses_moments: float = 0.0  # 1: with a merge by moments, Muon whitens by them, and cores are not weighted by steps
@@ -92,7 +94,10 @@ VERSIONS: Mapping[str, Recipe] = {
     # Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
     "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
     # Between bases from the data, steps without whitening learn little but the directions with the most variance.
-    "4": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, uses_moments=1.0),
+    # A private step on all blocks is too short to add anything to a head if all of its noise counts.
+    "4": replace(
+        FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, uses_moments=1.0, size_power=0.5, min_step_signal=3.0
+    ),
 }
 LATEST = "4"
 

@@ -15,8 +15,17 @@ from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.head_statistics import OutputLayer
 from raflora.common.privacy.head_sums import Whitening
 from raflora.common.privacy.noise import Budget, whole_variance
-from raflora.common.privacy.queries import HEAD_QUERIES, MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest
-from raflora.common.recipe.rules import FORECAST_CLASSES, head_shares, head_signal, kept_gain, private_step, step_signal
+from raflora.common.privacy.queries import HEAD_QUERIES, MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest, gradient_size
+from raflora.common.recipe.rules import (
+    FORECAST_CLASSES,
+    head_share,
+    head_shares,
+    head_signal,
+    kept_gain,
+    noisy_size,
+    private_step,
+    step_signal,
+)
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import Member
 from raflora.common.tasks import Target, task_spec
@@ -50,8 +59,22 @@ def sum_request(manifest: Manifest, state: State, opened: OpenRound, whitening: 
         return SumRequest(Query.TEST, 1 / (later + 1))
     sites = [state.clients[each.client_id] for each in opened.assignments]
     query = Query(state.head_query)
+    return SumRequest(query, shares_of_head(manifest, sites)[HEAD_QUERIES.index(query)], whitening)
+
+
+def shares_of_head(manifest: Manifest, sites: Sequence[Client]) -> tuple[float, float, float]:
+    """Return the `head_shares` for these sites."""
     signal = signal_of_head(_layer_of(manifest), manifest.model.task, *announced(sites))
-    return SumRequest(query, head_shares(manifest.recipe, signal)[HEAD_QUERIES.index(query)], whitening)
+    return head_shares(manifest.recipe, signal, rounds_gain=do_rounds_gain(manifest, sites))
+
+
+def do_rounds_gain(manifest: Manifest, sites: Sequence[Client]) -> bool:
+    """Predict whether the rounds would improve on the head, with the budget that it leaves them."""
+    recipe = manifest.recipe
+    records, variance = announced(sites)
+    left = 1 - head_share(recipe, signal_of_head(_layer_of(manifest), manifest.model.task, records, variance))
+    size = noisy_size(recipe, gradient_size(manifest.spec, manifest.adapter.global_rank))
+    return sqrt(left) * step_signal(records, size, variance) >= recipe.min_step_signal
 
 
 def announced(sites: Sequence[Client]) -> tuple[int, float]:
@@ -100,12 +123,14 @@ def step_of(manifest: Manifest, opened: OpenRound, total: Unmasked) -> MaskedSum
     noise = sqrt(total.variance)
     # One standard deviation of the noise is added, so that an error in the slope rather shortens the step.
     slope = exp(MAX_LOG_SLOPE * min(1.0, max(-1.0, (logs + noise) / max(count, noise, SLOPE_WEIGHT))))
-    signal = step_signal(
-        sum(each.num_examples for each in total.members), len(values), total.variance / opened.num_rounds
-    )
+    size = noisy_size(recipe, len(values))
+    signal = step_signal(sum(each.num_examples for each in total.members), size, total.variance / opened.num_rounds)
     rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds, training=opened.training)
     length = private_step(recipe, rate, signal, slope, directions=len(modules) * rank)
-    steps = -values * (length / sqrt(max(float(np.sum(values**2)), 1e-30)))
+    square = float(np.sum(values**2))
+    # Only the noise that counts takes up the step's length.
+    square = max(square - (len(values) - size) * total.variance, square * (size / len(values)))
+    steps = -values * (length / sqrt(max(square, 1e-30)))
     changes = {tensor.name: np.zeros(tensor.shape) for tensor in manifest.spec.tensors}
     for module, step in zip(modules, np.split(steps, len(modules)), strict=True):
         changes[name_of_core(module.name)] = step / manifest.scaling(rank)

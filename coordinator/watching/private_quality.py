@@ -3,14 +3,15 @@
 from raflora.common.modes import Protection
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.privacy.scores import CHANCE, LOW, describe_score
-from raflora.common.recipe.rules import step_signal
+from raflora.common.recipe.rules import noisy_size, step_signal
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.global_adapter.noised_sums import announced, expected_gain
+from raflora.coordinator.global_adapter.noised_sums import announced, do_rounds_gain, expected_gain
 from raflora.coordinator.manifest import Manifest
 
 TOO_FEW = "the data are too few for the privacy budget"
 REMEDIES = "more records, a larger epsilon or shared noise would help (`raflora docs differential-privacy`)"
+_HEAD_ONLY = "the rounds are expected to add little to the computed head, which gets {:.0f} % of the budget"
 
 
 def noised_score(record: RoundRecord | None) -> str:
@@ -29,7 +30,7 @@ def chance_shortfall(record: RoundRecord) -> str:
 
 
 def size_warning(manifest: Manifest | None, state: State) -> str:
-    """Return a warning if, before round 1, the sites that have joined can expect less than half of the usual gain."""
+    """Return a warning if, before round 1, the sites that have joined have too few records for their budgets."""
     sites = state.enrolled_to_train
     if (
         manifest is None
@@ -39,10 +40,16 @@ def size_warning(manifest: Manifest | None, state: State) -> str:
     ):
         return ""
     records, variance = announced(sites)
+    findings = []
     if (layer := manifest.closed_form_layer) is not None:
         is_enough = expected_gain(layer, manifest.model.task, records, variance) >= 0.5
     else:
-        size = gradient_size(manifest.spec, manifest.adapter.global_rank)
+        size = noisy_size(manifest.recipe, gradient_size(manifest.spec, manifest.adapter.global_rank))
         is_enough = step_signal(records, size, variance) >= manifest.recipe.half_step_signal
-    advice = f"with {records:,} records at {len(sites)} sites, expect less than half of the gain without privacy"
-    return "" if is_enough else f"{TOO_FEW}: {advice}; {REMEDIES}"
+    if not is_enough:
+        findings.append("expect less than half of the gain without privacy")
+    if layer is not None and not do_rounds_gain(manifest, sites):
+        findings.append(_HEAD_ONLY.format(100 * manifest.recipe.max_head_share))
+    if not findings:
+        return ""
+    return f"{TOO_FEW}: with {records:,} records at {len(sites)} sites, {'; '.join(findings)}; {REMEDIES}"

@@ -10,11 +10,10 @@ import numpy as np
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.privacy.noise import noise_part, total_variance, with_noise
 from raflora.common.privacy.queries import HEAD_QUERIES, Query
-from raflora.common.recipe.rules import head_shares
 from raflora.common.secure_aggregation.roster import Member
 from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.global_adapter.noised_sums import Unmasked, announced, signal_of_head
+from raflora.coordinator.global_adapter.noised_sums import Unmasked, shares_of_head
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.experiment import PrivacySection
 from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
@@ -32,11 +31,8 @@ def claim_of(section: PrivacySection | None, num_examples: int) -> PrivacyClaim 
 def share_of_whole(manifest: Manifest, state: State, query: Query) -> float:
     """Return the share of the whole budget that a worker spends on a sum if no attempt fails."""
     left = 1.0
-    layer = manifest.closed_form_layer
-    if layer is not None:
-        shares = head_shares(
-            manifest.recipe, signal_of_head(layer, manifest.model.task, *announced(state.enrolled_to_train))
-        )
+    if manifest.closed_form_layer is not None:
+        shares = shares_of_head(manifest, state.enrolled_to_train)
         for each, share in zip(HEAD_QUERIES, shares, strict=True):
             if each is query:
                 return left * share

@@ -140,8 +140,11 @@ def test_moments_that_too_few_hide_or_an_older_worker_cannot_add_stay_at_the_sit
 
 
 def test_whitened_cores_are_summed_more_precisely(tmp_path):
-    found, roster = secure_core(tmp_path, [True] * 9, plan=replace(PLAN, uses_moments=True))
-    assert error_on(inputs_of(2), found, plain_core(roster, [True] * 9)) < 0.0125
+    def error_with(plan):
+        found, roster = secure_core(tmp_path, [True] * 5, plan=plan)
+        return error_on(inputs_of(2), found, plain_core(roster, [True] * 5))
+
+    assert error_with(replace(PLAN, uses_moments=True)) < error_with(PLAN) / 2
 
 
 def test_step_weights_apply_only_if_a_member_runs_an_earlier_release():
