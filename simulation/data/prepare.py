@@ -253,7 +253,7 @@ def _examples_of(corpus: Corpus, preparation: Preparation) -> tuple[list[Example
         log.warning("each example of a conversation counts as a record", records=len(corpus), examples=len(sources))
         corpus = replace(
             corpus,
-            rows=[corpus.rows[number] for number in sources],
+            rows=tuple(corpus.rows[number] for number in sources),
             labels=corpus.labels[sources],
             groups=corpus.groups and tuple(corpus.groups[number] for number in sources),
         )
