@@ -11,7 +11,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import griffe
 from cyclopts import App, Argument
@@ -21,6 +21,7 @@ import raflora
 from raflora.cli import main as command_line
 from raflora.cli.setup.config import OVERRIDES, tables
 from raflora.cli.support.connection import Connection
+from raflora.common.settings import Section
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
 from raflora.coordinator.config import CoordinatorConfig, MethodConfig, TrainingConfig
@@ -128,6 +129,48 @@ def _option_row(argument: Argument) -> tuple[str, str, str]:
 
 # --- settings
 
+_MAIN_COORDINATOR_SETTINGS = {
+    "rounds.num_rounds": "The score is still rising at the end, or stops rising early.",
+    "rounds.min_clients": "A round should not open until more sites are connected.",
+    "rounds.quorum": "A round should need the updates of more or fewer sites.",
+    "rounds.round_deadline_seconds": "A slow site misses its rounds.",
+    "training.learning_rate": "Training is unstable, or improves too slowly.",
+    "adapter.target_modules": "You want to adapt fewer layers for speed, or more for accuracy.",
+    "adapter.global_rank": "The adapter or its download is too large.",
+    "evaluation.metric": "Another metric should select the best adapter.",
+    "evaluation.patience": "Training should stop when the score no longer improves.",
+    "limits.max_examples": "No site should be able to claim an implausibly large weight.",
+}
+_MAIN_WORKER_SETTINGS = {
+    "data.train": "The training data has moved.",
+    "data.test": "You have a test split of your own.",
+    "data.group_column": "Several records belong to one person.",
+    "data.max_length": "Texts are truncated.",
+    "model.path": "You have a local copy of the base model.",
+    "model.quantization": "The base model does not fit in GPU memory.",
+    "batch_size": "A whole batch does not fit in GPU memory.",
+    "rank": "You want another LoRA rank than the measured one.",
+    "policy.require_masked": "The site must take part only under secure aggregation.",
+    "policy.privacy.epsilon": "The site needs differential privacy.",
+}
+
+
+def _main_settings(file: str, model: type[Section], reasons: Mapping[str, str]) -> str:
+    for key in reasons:
+        if not _has_setting(model, key):
+            raise ValueError(f"{file} has no setting {key}; update the main settings in docs/generate.py")
+    # The key is in the second column because tests/interface.py records a first column as a released name.
+    return _table(("Situation", f"Setting in `{file}`"), ((reason, f"`{key}`") for key, reason in reasons.items()))
+
+
+def _has_setting(model: Any, key: str) -> bool:
+    """Return whether a dotted key names a field of the model, also within an optional section."""
+    name, _, rest = key.partition(".")
+    field = getattr(model, "model_fields", {}).get(name)
+    if field is None:
+        return False
+    return not rest or any(_has_setting(inner, rest) for inner in get_args(field.annotation) or [field.annotation])
+
 
 def _configuration() -> Iterator[str]:
     tracking, metrics, training, method = (
@@ -135,6 +178,15 @@ def _configuration() -> Iterator[str]:
     )
     yield "# Configuration reference"
     yield _NOTICE.format("coordinator/config.py, worker/config.py and simulation/experiment.py")
+    yield "## The settings that matter most"
+    yield (
+        "`raflora init` and `raflora worker --join` write working settings files. Choose the model, the task and the\n"
+        "protection with [the options of `raflora init`](cli.md#raflora-init). Most federations change only the\n"
+        "settings below, some of them [while they run](../how-to/operations.md)."
+    )
+    yield _main_settings("federation.toml", CoordinatorConfig, _MAIN_COORDINATOR_SETTINGS)
+    yield _main_settings("worker.toml", WorkerConfig, _MAIN_WORKER_SETTINGS)
+    yield "## Files and overrides"
     yield (
         "Each process reads one TOML settings file at startup. "
         "`raflora config coordinator` and `raflora config worker`\n"

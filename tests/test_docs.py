@@ -4,6 +4,7 @@ The settings files in examples/ must be complete. A block in a page is a fragmen
 """
 
 import re
+import runpy
 import subprocess
 import sys
 import tomllib
@@ -169,6 +170,13 @@ def test_generated_pages_are_current() -> None:
 
 
 # --- the rules themselves: each can fail
+
+
+@pytest.mark.parametrize("key", ["ranks", "data.trains", "policy.privacy.budget", "rank.max"])
+def test_a_main_setting_that_does_not_exist_stops_the_generator(key: str) -> None:
+    main_settings = runpy.run_path(str(ROOT / "docs/generate.py"))["_main_settings"]
+    with pytest.raises(ValueError, match=f"has no setting {key};"):
+        main_settings("worker.toml", WorkerConfig, {key: "A reason."})
 
 
 def test_links_in_code_blocks_and_external_urls_are_ignored() -> None:
