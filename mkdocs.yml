@@ -75,7 +75,7 @@ nav:
       - Train:
           - Data and models: how-to/data-and-models.md
           - Language models: how-to/language-models.md
-          - Multi-label, regression, seq2seq, speech and DPO: how-to/tasks.md
+          - NER, multi-label, regression, seq2seq, speech and DPO: how-to/tasks.md
           - Warm start: how-to/warm-start.md
           - how-to/ranks.md
           - Supported devices: how-to/devices.md
@@ -93,6 +93,7 @@ nav:
       - Privacy and security:
           - how-to/secure-aggregation.md
           - Differential privacy: how-to/differential-privacy.md
+          - DP-SGD: how-to/dp-sgd.md
           - how-to/site-policy.md
           - Access control: how-to/access-control.md
           - Evidence and leakage tests: how-to/data-protection.md
@@ -111,11 +112,16 @@ nav:
   - Reference:
       - Command line: reference/cli.md
       - Settings: reference/configuration.md
+      - reference/data-formats.md
+      - reference/reports.md
+      - Data egress: reference/data-egress.md
+      - reference/privacy-accounting.md
       - Python API: reference/python-api.md
       - gRPC API: reference/grpc.md
       - reference/protocol.md
       - Limits and quotas: reference/limits.md
       - reference/chat-templates.md
+      - reference/accelerate.md
       - reference/it-department.md
       - reference/glossary.md
   - Explanation:

@@ -59,7 +59,7 @@ _SEES_UPDATES = (
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
-    "policy.privacy for DP-SGD (`raflora docs differential-privacy`)"
+    "policy.privacy for DP-SGD (`raflora docs dp-sgd`)"
 )
 
 _SETTINGS = """\
