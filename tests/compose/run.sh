@@ -54,7 +54,12 @@ curl --silent --fail --location --cookie-jar /dev/null --compressed "$page" | gr
 curl --silent --fail "http://127.0.0.1:$RAFLORA_WEB_PORT/" && fail "the page needs no login"
 metrics=$("${compose[@]}" logs web | grep --only-matching "http://127.0.0.1:$RAFLORA_METRICS_PORT/metrics" | tail -1) ||
   fail "nothing says where the metrics are"
-curl --silent --fail "$metrics" | grep -q '^raflora_planned_rounds 8' || fail "no metrics of the coordinator at $metrics"
+# While the workers start, a busy machine may not answer a scrape in time.
+begun=$SECONDS
+until grep -q '^raflora_planned_rounds 8' <<<"$(curl --silent --fail --max-time 30 "$metrics")"; do
+  ((SECONDS - begun < TIMEOUT_SECONDS)) || fail "no metrics of the coordinator at $metrics after $TIMEOUT_SECONDS s"
+  sleep 1
+done
 
 begun=$SECONDS
 until [[ $(phase_of 2>/dev/null) == PHASE_FINISHED ]]; do
