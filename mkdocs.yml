@@ -119,6 +119,7 @@ nav:
       - Python API: reference/python-api.md
       - gRPC API: reference/grpc.md
       - reference/protocol.md
+      - Estimates of a plan: reference/plan.md
       - Limits and quotas: reference/limits.md
       - reference/chat-templates.md
       - reference/accelerate.md

@@ -10,6 +10,7 @@ import re
 import tomllib
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -69,9 +70,13 @@ def load_settings(
     *,
     overrides: Iterable[str] = (),
     environ: Mapping[str, str] | None = None,
+    given: dict[str, Any] | None = None,
 ) -> Settings:
-    """Load the settings of one role. Raises ConfigError naming the source, the key and what was expected."""
-    content = read_toml(path) if path else {}
+    """Load the settings of one role. Raises ConfigError naming the source, the key and what was expected.
+
+    Without a path, `given` takes the place of the file's content.
+    """
+    content = read_toml(path) if path else deepcopy(given or {})
     sources: dict[str, str] = {}
     environment = os.environ if environ is None else environ
     for name, text in sorted(environment.items()):
@@ -86,7 +91,7 @@ def load_settings(
     try:
         return validate(model, content, str(path) if path else "settings", sources)
     except ConfigError:
-        if path is None and not sources:
+        if path is None and not (sources or given):
             raise ConfigError("no settings: pass --config FILE; `raflora config` lists the keys") from None
         raise
 

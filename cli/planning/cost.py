@@ -77,6 +77,7 @@ class PlanInputs:
     setting: StepSetting
     sites: tuple[PlannedSite, ...]
     links: Links = Links()
+    records_per_person: float = 1.0
 
     @property
     def trained_spec(self) -> AdapterSpec:

@@ -11,8 +11,7 @@ from raflora.cli.support.output import open_table
 
 
 def private_screen(forecast: PrivateForecast) -> RenderableType:
-    """Render one row per batch size, followed by a summary."""
-    planned = forecast.batches[0]
+    """Render one row per batch size, and a warning about small sites."""
     best = forecast.best
     table = open_table()
     for heading in ("batch size", "accuracy gain kept", "training per round"):
@@ -24,6 +23,14 @@ def private_screen(forecast: PrivateForecast) -> RenderableType:
             human_seconds(batch.training_seconds) if batch.training_seconds else NOTHING,
             style="bold" if batch is best else "",
         )
+    small = Text(f"{named(forecast.small)}: fewer than {FEWEST_RECORDS:,} records, where noise hurts most.", "yellow")
+    return Group(Text(), table, *([small] if forecast.small else []))
+
+
+def private_sentence(forecast: PrivateForecast) -> str:
+    """Summarize the forecast for the planned batch size and the best one."""
+    planned = forecast.batches[0]
+    best = forecast.best
     sentence = (
         f"With epsilon {forecast.budget.epsilon:g} at every site, expect about {_percent(planned.gain_kept)} "
         "(± 10 points) of the accuracy gain achieved without differential privacy"
@@ -34,12 +41,7 @@ def private_screen(forecast: PrivateForecast) -> RenderableType:
             f"; expect {_percent(best.gain_kept)} with training.batch_size = {best.size}{epochs}, which takes "
             f"{best.size // planned.size} times as long"
         )
-    parts = [Text(f"{sentence}. All estimates assume a tuned learning rate.", "cyan")]
-    if forecast.small:
-        parts.append(
-            Text(f"{named(forecast.small)}: fewer than {FEWEST_RECORDS:,} records, where noise hurts most.", "yellow")
-        )
-    return Group(Text(), table, *parts)
+    return f"{sentence}. All estimates assume a tuned learning rate."
 
 
 def private_json(forecast: PrivateForecast) -> dict[str, Any]:

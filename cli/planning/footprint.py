@@ -48,6 +48,7 @@ class BaseFacts:
     tokens: int = 0  # per example, if the model fixes this number (image patches)
     dtype: str = ""  # of the checkpoint
     model_type: str = ""
+    is_estimated: bool = False  # these and the adapted layers were derived without building the model
 
     @classmethod
     def from_json(cls, fields: Mapping[str, Any], where: str) -> Self:

@@ -3,30 +3,34 @@
 import json
 import sys
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import PositiveFloat, PositiveInt
-from rich.text import Text
+from cyclopts.validators import Number
 
 from raflora.cli.manual import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
 from raflora.cli.planning.census import Census, ResolvedSites, sites_of
+from raflora.cli.planning.checkpoint_shapes import estimate_shapes
 from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
 from raflora.cli.planning.dp_forecast import forecast_private
-from raflora.cli.planning.dp_screen import private_json, private_screen
+from raflora.cli.planning.dp_screen import private_json, private_screen, private_sentence
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
-from raflora.cli.support.errors import Failed
+from raflora.cli.setup.init import UpdateOptions, proposed_settings
+from raflora.cli.setup.init_model import ModelOptions
+from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.settings import load_settings
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
@@ -38,7 +42,7 @@ from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
 
 _MAX_LENGTH = 256  # the worker's default
-_GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (only config.json is read)"
+_GIVE_SHAPES = "set adapter.spec to a file from `raflora spec`, or pass --model FOLDER_OR_ID (no weights are read)"
 _NEEDS_RECORDS = "The privacy estimate needs the number of records: pass --examples or --site NAME=RANK:EXAMPLES."
 _DESIGN_NOTE = (
     "The privacy estimate is for DP-SGD below a given head. With a new head, DP-SGD often ends at chance: create the "
@@ -48,6 +52,12 @@ _NO_EVALUATION_NOTE = (
     "Sites with a privacy budget do not evaluate unless their policy.privacy.metrics allows it: set "
     "rounds.evaluate_every = 0, or use an evaluator (`raflora docs evaluation`)."
 )
+_PERSONS_NOTE = (
+    "The privacy estimate takes each record as one person. If a person has several, pass --records-per-person."
+)
+_RECORDS_NOTE = "The estimate for DP-SGD ignores --records-per-person, so it is too high for a budget per person."
+_NEEDS_MODEL = "name a model, as in `raflora plan --model FOLDER_OR_ID --labels no,yes`, or a federation.toml"
+_FROM_FOLDER = "check the name, or download the model and pass its folder as --model"
 
 Dtype = Literal["float32", "bfloat16", "float16"]
 Quantization = Literal["none", "8bit", "4bit"]
@@ -92,10 +102,25 @@ class PrivacyOptions:
     """Estimate the accuracy with this privacy budget at every site. Default: that of --worker, or the federation's."""
     delta: PositiveFloat | None = None
     """The delta that goes with --epsilon. Default: 0.1 divided by the number of records."""
+    records_per_person: Annotated[float, Parameter(validator=Number(gte=1, lte=1_000_000))] = 1.0
+    """The mean number of training records of one person, if the budget is per person."""
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
+class PlannedModel(ModelOptions):
+    """The model, and the options of `raflora init` that take the place of a settings file."""
+
+    model: str = ""
+    """A Hub ID or a folder. No weights are downloaded. Default: adapter.spec or model.base_model of FEDERATION."""
+    secure_aggregation: bool = False
+    """Plan a new federation with secure aggregation."""
 
 
 def plan(
-    federation: Annotated[Path, Parameter(help="The coordinator's settings file (federation.toml).")],
+    federation: Annotated[
+        Path | None, Parameter(help="A federation.toml. Default: what `raflora init` writes for --model.")
+    ] = None,
     /,
     *,
     sites: Annotated[str, Parameter(help="The sites as comma-separated RANKxCOUNT, for example 8x5,16x3,64x1.")] = "",
@@ -112,10 +137,7 @@ def plan(
     examples: Annotated[
         PositiveInt | None, Parameter(help="The number of training examples per site, unless --site gives one.")
     ] = None,
-    model: Annotated[
-        str,
-        Parameter(help="A folder or Hub ID, whose config.json is read. Default: adapter.spec or model.base_model."),
-    ] = "",
+    subject: PlannedModel = PlannedModel(),
     step: SiteStep = SiteStep(),
     links: Bandwidth = Bandwidth(),
     promised: PrivacyOptions = PrivacyOptions(),
@@ -125,14 +147,20 @@ def plan(
 ) -> None:
     """Estimate the traffic, memory and time of a federation.
 
-    Uses the settings in FEDERATION and a description of the sites, and also forecasts rank collapse. Each figure is
-    marked as exact, measured (with --probe) or estimated.
+    Takes a model with the options of `raflora init`, or the settings in FEDERATION, and a description of the sites.
+    Also forecasts what privacy costs, and rank collapse. Each figure is marked as exact, measured (with --probe)
+    or estimated.
     """
-    config = settings_of(CoordinatorConfig, federation, overrides=set_)
-    spec, base = _shapes(config, model, offline=offline)
     # Environment overrides are meant for a coordinator or worker on this machine, not for that site.
     worker = None if step.worker is None else with_policy_file(settings_of(WorkerConfig, step.worker, environ={}))
     budget = _budget_of(worker, promised)
+    if federation is None:
+        config = _new_config(subject, budget, set_, offline=offline)
+    elif subject != PlannedModel(subject.model):
+        raise ConfigError(f"{federation} already sets the task and the protection; leave it out, or use --set")
+    else:
+        config = settings_of(CoordinatorConfig, federation, overrides=set_)
+    spec, base = _shapes(config, subject.model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
     census = sites_of(config, Census(sites, site, probe, examples, is_private=budget is not None))
@@ -143,8 +171,34 @@ def plan(
         setting=replace(_setting_of(config, base, step, worker), is_private=budget is not None),
         sites=census.sites,
         links=Links(links.mbit, links.coordinator_mbit),
+        records_per_person=promised.records_per_person,
     )
     _print_plan(inputs, census, budget, format)
+
+
+def _new_config(
+    subject: PlannedModel, budget: PrivacyPolicy | None, overrides: tuple[str, ...], *, offline: bool
+) -> CoordinatorConfig:
+    """Return the settings that `raflora init` would write, with the overrides. Raises ConfigError."""
+    if not subject.model:
+        raise ConfigError(_NEEDS_MODEL)
+    source = _source_of(subject.model, offline=offline)
+    try:
+        read_metadata(source)  # without it, `init` would guess the task and the rank
+    except MetadataUnavailable as error:
+        raise ConfigError(f"--model: {error}; {_FROM_FOLDER}") from None
+    updates = UpdateOptions(masked=subject.secure_aggregation or None, epsilon=budget.epsilon if budget else None)
+    settings = proposed_settings(replace(subject, model=source), updates)
+    settings["model"]["base_model"] = subject.model
+    return load_settings(CoordinatorConfig, None, overrides=overrides, given=settings)
+
+
+def _source_of(model: str, *, offline: bool) -> str:
+    """Return the model's folder if there is one, and otherwise its Hub ID. Raises ConfigError."""
+    source = local_copy(model)
+    if offline and not Path(source).is_dir():
+        raise ConfigError(f"{model}: there is no such folder, and --offline rules out the Hub")
+    return source
 
 
 def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
@@ -155,6 +209,7 @@ def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy
     has_noised_sums = inputs.config.aggregation.protection is Protection.PRIVATE
     if budget is not None and has_noised_sums:
         sums = forecast_sums(inputs, budget)
+        notes += (_PERSONS_NOTE,) if sums and sums.own_noise and inputs.records_per_person == 1 else ()
     elif budget is not None:
         setting = inputs.setting
         table = pages_folder() / TABLE
@@ -163,21 +218,21 @@ def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy
         )
         private = forecast_private(inputs, budget, answer.cohort, curve)
         notes += () if private is None else (*caveats, _DESIGN_NOTE)
+        notes += (_RECORDS_NOTE,) if inputs.records_per_person > 1 else ()
     if budget is not None and private is None and sums is None:
         notes += (_NEEDS_RECORDS,)
     if budget is not None and inputs.config.rounds.evaluate_every and not has_noised_sums:
         notes += (_NO_EVALUATION_NOTE,)
-    assumed = PlanAssumptions(inputs, census.named, notes, says_what_privacy_costs=bool(private or sums))
+    cost = sums.sentence if sums else private_sentence(private) if private else ""
+    assumed = PlanAssumptions(inputs, census.named, notes, says_what_privacy_costs=bool(cost), privacy_cost=cost)
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
-        report |= {"noised_sums": asdict(sums)} if sums else {}
+        report |= {"noised_sums": sums.to_json()} if sums else {}
         print(json.dumps(report, indent=2, allow_nan=False))
     else:
         print_screen(plan_screen(answer, assumed))
         if private is not None:
             print_screen(private_screen(private))
-        if sums is not None:
-            print_screen(Text(f"\n{sums.sentence}", "cyan"))
     sys.stdout.flush()
 
 
@@ -238,11 +293,22 @@ def _base_in(path: Path) -> BaseFacts:
 
 
 def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
-    if find_spec("torch") is None or find_spec("transformers") is None:
-        raise Failed(
-            'reading a model needs torch and transformers (pip install "raflora[worker]"); alternatively, run '
-            "`raflora spec` on a machine that has them, and set adapter.spec"
-        )
+    try:
+        if find_spec("torch") is None or find_spec("transformers") is None:
+            spec, base = estimate_shapes(config, _source_of(model, offline=offline))
+        else:
+            spec, base = _built_shapes(config, model, offline=offline)
+        check_rank(spec, config.adapter.global_rank)
+    except MetadataUnavailable as error:
+        raise ConfigError(f"{error}; {_FROM_FOLDER}") from None
+    except WrongRank as error:
+        raise ConfigError(f"adapter.global_rank: {error}") from None
+    except RafloraError as error:
+        raise ConfigError(str(error)) from None
+    return spec, base
+
+
+def _built_shapes(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
     silence_libraries()  # must run before the next imports load them
@@ -257,11 +323,5 @@ def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) ->
         lora_rank=1,
         seed=0,  # shapes do not depend on it
     )
-    try:
-        shapes = shapes_of(ModelConfig(path=model, device="cpu", offline=offline), request)
-        check_rank(shapes.spec, config.adapter.global_rank)
-    except WrongRank as error:
-        raise ConfigError(f"adapter.global_rank: {error}") from None
-    except RafloraError as error:
-        raise ConfigError(str(error)) from None
+    shapes = shapes_of(ModelConfig(path=model, device="cpu", offline=offline), request)
     return shapes.spec, BaseFacts.from_json(shapes.base, model)

@@ -1,6 +1,9 @@
 """An estimate of a private federation's score, from the same signal that decides its head's share of the budget."""
 
 from dataclasses import dataclass
+from math import sqrt
+from statistics import fmean
+from typing import Any
 
 from raflora.cli.planning.cost import PlanInputs, weights_of
 from raflora.common.lora.head_statistics import output_layer_for
@@ -9,26 +12,41 @@ from raflora.coordinator.global_adapter.noised_sums import expected_gain
 from raflora.worker.agent.privacy.budget import sum_delta
 from raflora.worker.config import PrivacyPolicy
 
+Range = tuple[float, float]
+
 
 @dataclass(frozen=True)
 class SumsForecast:
     """The share of the gain over chance that remains. It is None for a task without a head, which has no estimate."""
 
     epsilon: float
-    gain_kept: float | None
-    gain_kept_with_shared_noise: float | None
+    persons: int  # at all sites together
+    own_noise: Range | None = None
+    shared_noise: Range | None = None
 
     @property
     def sentence(self) -> str:
         """The estimate in words."""
-        if self.gain_kept is None or self.gain_kept_with_shared_noise is None:
+        if self.own_noise is None or self.shared_noise is None:
             return "There is no privacy estimate for a task without a head; `raflora docs results` has a measurement."
+        own, shared = (f"{100 * low:.0f} to {100 * high:.0f} %" for low, high in (self.own_noise, self.shared_noise))
+        with_shared = "" if own == shared else f", or {shared} with shared noise"
         return (
-            f"With epsilon {self.epsilon:g} at every site, expect about {100 * self.gain_kept:.0f} % of the gain over "
-            f"chance that training without privacy reaches, and {100 * self.gain_kept_with_shared_noise:.0f} % with "
-            "shared noise. The estimate is fitted to a few classifiers, ignores the rounds and the adapted layers, and "
-            "can be 30 points off. With a budget per person, give --examples in persons."
+            f"With epsilon {self.epsilon:g} and {self.persons:,} persons, expect {own} of the gain over chance that "
+            f"training without privacy reaches{with_shared}. The better the base model already separates the classes, "
+            "the higher the share."
         )
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the ranges and their midpoints for JSON output."""
+        return {
+            "epsilon": self.epsilon,
+            "persons": self.persons,
+            "gain_kept": self.own_noise and fmean(self.own_noise),
+            "gain_kept_range": self.own_noise,
+            "gain_kept_with_shared_noise": self.shared_noise and fmean(self.shared_noise),
+            "gain_kept_with_shared_noise_range": self.shared_noise,
+        }
 
 
 def forecast_sums(inputs: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | None:
@@ -37,12 +55,14 @@ def forecast_sums(inputs: PlanInputs, budget: PrivacyPolicy) -> SumsForecast | N
         return None
     model = inputs.config.model
     records = weights_of(inputs.sites)
+    persons = [max(1, round(count / inputs.records_per_person)) for count in records]
     if (layer := output_layer_for(inputs.spec, model.task, len(model.labels))) is None:
-        return SumsForecast(budget.epsilon, None, None)
-    own, shared = (
-        whole_variance([Budget(budget.epsilon, sum_delta(budget, count), shares) for count in records])
-        for shares in (False, True)
-    )
-    return SumsForecast(
-        budget.epsilon, *(expected_gain(layer, model.task, sum(records), each) for each in (own, shared))
-    )
+        return SumsForecast(budget.epsilon, sum(persons))
+    ranges = []
+    for shares in (False, True):
+        variance = whole_variance([Budget(budget.epsilon, sum_delta(budget, count), shares) for count in persons])
+        # A person's k records are clipped together. They count as one if they are alike, and as sqrt(k) if unrelated.
+        low, _ = expected_gain(layer, model.task, sum(persons), variance)
+        _, high = expected_gain(layer, model.task, round(sqrt(sum(persons) * sum(records))), variance)
+        ranges.append((low, high))
+    return SumsForecast(budget.epsilon, sum(persons), *ranges)

@@ -4,7 +4,7 @@ All functions are pure.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -36,6 +36,7 @@ class PlanAssumptions:
     named: tuple[PlannedSite, ...] = ()  # the explicitly named sites
     notes: tuple[str, ...] = ()
     says_what_privacy_costs: bool = False  # a privacy forecast is shown; otherwise a note warns about small sites
+    privacy_cost: str = ""  # that forecast in words
 
 
 @dataclass(frozen=True)
@@ -47,13 +48,14 @@ class _Row:
 
 def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
     """Render the complete plan."""
-    parts: list[RenderableType] = [_header(plan, assumed)]
+    parts: list[RenderableType] = [Text(sentence, "bold") for sentence in _conclusion(plan, assumed)]
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in plan.warnings]
+    parts += [Text(), _header(plan, assumed)]
     if assumed.named:
         parts += [Text(), _sites_table(assumed.named)]
     for start in range(0, len(plan.levels), _LEVELS_PER_TABLE):
         parts += [Text(), _levels_table(plan.levels[start : start + _LEVELS_PER_TABLE], assumed)]
-    parts += [Text(), _totals_table(plan, assumed.inputs.config.rounds.num_rounds)]
+    parts += [Text(), _totals_table(plan, assumed.inputs)]
     if assumed.inputs.config.aggregation.protection is not Protection.PRIVATE:  # where ranks play no part
         parts += [Text(), _collapse_table(plan.partitions), Text(f"Forecast: {plain(plan.forecast.sentence)}", "cyan")]
     parts += [Text(), *(Text(plain(note), "dim") for note in _notes(plan, assumed))]
@@ -67,6 +69,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
     traffic = plan.traffic
     return {
         "federation": inputs.config.name,
+        "conclusion": list(_conclusion(plan, assumed)),
         "assumed": {
             "micro_batch": inputs.setting.micro_batch,
             "tokens": inputs.base.tokens or inputs.setting.tokens,
@@ -75,6 +78,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
             "gradient_checkpointing": inputs.setting.checkpoints_gradients,
             "site_mbit": inputs.links.site_mbit,
             "coordinator_mbit": inputs.links.coordinator_mbit,
+            "shapes": ESTIMATED if inputs.base.is_estimated else EXACT,
             "notes": list(assumed.notes),
         },
         "sites": [
@@ -158,6 +162,34 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
     }
 
 
+def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]:
+    """Yield what a consortium must know first: the GPU, the traffic, the time and the cost of privacy."""
+    levels = plan.levels
+    num_rounds = assumed.inputs.config.rounds.num_rounds
+    if all(level.least_bytes for level in levels):
+        yield (
+            f"A site needs about {_span([level.least_bytes for level in levels], _gibibytes)} of GPU memory, or "
+            f"{_span([level.footprint.total_bytes for level in levels], _gibibytes)} for full speed."
+        )
+    yield (
+        f"Per round, a site downloads {_span([level.download_bytes for level in levels])} and uploads "
+        f"{_span([level.update_bytes for level in levels])}. In {counted(num_rounds, 'round')}, the coordinator "
+        f"transfers {_size(plan.traffic.down_total + plan.traffic.up_total)}."
+    )
+    if plan.round_seconds:
+        yield f"Training takes about {_time(plan.round_seconds * num_rounds)}."
+    if assumed.privacy_cost:
+        yield assumed.privacy_cost
+
+
+def _span(sizes: Sequence[int], formatted: Callable[[int], str] = human_bytes) -> str:
+    return " to ".join(dict.fromkeys(map(formatted, (min(sizes), max(sizes)))))
+
+
+def _gibibytes(size_bytes: int) -> str:
+    return f"{size_bytes / (1 << 30):.1f} GiB"
+
+
 def _header(plan: FederationPlan, assumed: PlanAssumptions) -> Text:
     config = assumed.inputs.config
     about = [plain(config.name), plain(config.model.base_model), config.aggregation.method]
@@ -191,7 +223,8 @@ def _levels_table(levels: Sequence[LevelPlan], assumed: PlanAssumptions) -> Tabl
     for row in _rows(assumed):
         cells = [row.cell(level) for level in levels]
         if any(cell != NOTHING for cell in cells):
-            table.add_row(row.name, *cells, Text(row.basis, _STYLES[row.basis]))
+            basis = ESTIMATED if row.basis == EXACT and assumed.inputs.base.is_estimated else row.basis
+            table.add_row(row.name, *cells, Text(basis, _STYLES[basis]))
     return table
 
 
@@ -221,14 +254,15 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
     )
 
 
-def _totals_table(plan: FederationPlan, num_rounds: int) -> Table:
+def _totals_table(plan: FederationPlan, inputs: PlanInputs) -> Table:
+    num_rounds = inputs.config.rounds.num_rounds
     table = open_table()
     table.add_column("at the coordinator")
     for heading in ("per round", f"all {num_rounds} rounds" if num_rounds > 1 else "total"):
         table.add_column(heading, justify="right", no_wrap=True)
     table.add_column("basis", no_wrap=True)
     traffic = plan.traffic
-    bytes_are = EXACT if traffic.is_exact else ESTIMATED
+    bytes_are = EXACT if traffic.is_exact and not inputs.base.is_estimated else ESTIMATED
     seconds = plan.round_seconds
     rows = (
         ("sent to the sites", _size(traffic.down_round), _size(traffic.down_total), bytes_are),
@@ -274,6 +308,10 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         "coordinator, shared by the cohort. The round time excludes evaluation and model loading. The totals exclude "
         "downloads after the last round, for personalization and exports.",
     ]
+    if inputs.base.is_estimated:
+        notes.append(
+            "Without torch, the layers are estimated from the model's files. `raflora spec` lists them exactly."
+        )
     if not inputs.base.parameters:
         notes.append("The base model's size is unknown: regenerate adapter.spec with `raflora spec`, or pass --model.")
     small = small_sites(inputs.sites)

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
 from cyclopts.types import UInt16
@@ -178,6 +178,15 @@ def init(
     print(f"{note}1. {first}raflora coordinator --config {settings}")
     print(f"2. add each site:           raflora site add NAME --folder {given}")
     print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
+
+
+def proposed_settings(subject: ModelOptions, updates: UpdateOptions) -> dict[str, Any]:
+    """Return the settings that `init` would write, without writing anything. Raises ConfigError."""
+    sections = model_sections(subject)
+    if UNKNOWN_HEAD in sections.text:
+        raise ConfigError(f"--model {subject.model}: its head layers are unknown; name them, as in --head classifier")
+    place = _place_settings(Path(_DEFAULT_NAME), _DEFAULT_NAME, _LOCAL_NAMES, 0, is_local=True)
+    return tomllib.loads(_settings(place, sections, updates))
 
 
 def _place_settings(

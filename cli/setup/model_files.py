@@ -22,6 +22,12 @@ _MAX_BYTES = 64 << 20  # limit for a JSON file or header; a checkpoint's tensor 
 _LENGTH_BYTES = 8  # a safetensors file starts with the length of its header
 _HUB_ID = re.compile(r"[\w.-]+(/[\w.-]+)?", re.ASCII)
 _UNNAMED = re.compile(r"LABEL_\d+")
+_SHARD = re.compile(r"[\w.-]+\.safetensors", re.ASCII)
+# The fields of config.json that give the number of transformer blocks.
+BLOCKS = ("num_hidden_layers", "n_layers", "n_layer", "num_layers")
+DECODER_BLOCKS = ("num_decoder_layers", "decoder_layers")
+
+Shapes = Mapping[str, tuple[int, ...]]  # by tensor name
 
 
 class MetadataUnavailable(Exception):
@@ -45,7 +51,7 @@ class ModelMetadata:
 
 def read_metadata(model: str) -> ModelMetadata:
     """Read config.json from a folder or a Hub ID. Raises NotDescribed if it cannot be read."""
-    content = _content_of(model, "config.json")
+    content = read_json(model, "config.json")
     family, classes, labels = (content.get(key) for key in ("model_type", "architectures", "id2label"))
     names = [str(name) for name in labels.values()] if isinstance(labels, dict) else []
     is_named = not all(_UNNAMED.fullmatch(name) for name in names)
@@ -58,36 +64,37 @@ def read_metadata(model: str) -> ModelMetadata:
         is_decoder=content.get("is_decoder") is True or content.get("causal") is True,
         per_rank=_per_rank(content),
         is_multimodal=all(isinstance(content.get(part), dict) for part in ("text_config", "vision_config")),
-        has_experts=_number(content, "num_experts", "num_local_experts", "n_routed_experts") > 1,
+        has_experts=config_number(content, "num_experts", "num_local_experts", "n_routed_experts") > 1,
     )
 
 
 def _narrowest(config: Mapping[str, Any]) -> int:
     """Return the narrowest layer width. With grouped-query attention, keys and values are narrower than the model."""
-    width, _, shared = _attention_widths(config)
+    width, _, shared = attention_widths(config)
     names = "intermediate_size", "hidden_dim", "n_inner", "shared_expert_intermediate_size"
-    return min((size for size in (width, shared, *(_number(config, name) for name in names)) if size), default=0)
+    return min((size for size in (width, shared, *(config_number(config, name) for name in names)) if size), default=0)
 
 
 def _per_rank(config: Mapping[str, Any]) -> int:
     """Return the sum of both sides of all linear layers, as if the blocks were LLaMA's. Others have fewer layers."""
-    width, queries, shared = _attention_widths(config)
-    inner = _number(config, "intermediate_size", "hidden_dim", "n_inner", "d_ff", "ffn_dim") or 4 * width
+    width, queries, shared = attention_widths(config)
+    inner = config_number(config, "intermediate_size", "hidden_dim", "n_inner", "d_ff", "ffn_dim") or 4 * width
     attention = 2 * (width + queries) + 2 * (width + (shared or queries))
-    blocks = _number(config, "num_hidden_layers", "n_layers", "n_layer", "num_layers")
-    decoder_blocks = _number(config, "num_decoder_layers", "decoder_layers")  # these also have cross-attention
+    blocks = config_number(config, *BLOCKS)
+    decoder_blocks = config_number(config, *DECODER_BLOCKS)  # these also have cross-attention
     return (blocks + decoder_blocks) * (attention + 3 * (width + inner)) + decoder_blocks * attention
 
 
-def _attention_widths(config: Mapping[str, Any]) -> tuple[int, int, int]:
+def attention_widths(config: Mapping[str, Any]) -> tuple[int, int, int]:
     """Return the width of the model, of its queries, and of grouped keys and values. 0 means unknown."""
-    width = _number(config, "hidden_size", "dim", "d_model", "n_embd")
-    heads = _number(config, "num_attention_heads", "n_heads", "n_head")
-    head = _number(config, "head_dim") or (width // heads if heads else 0)
-    return width, heads * head or width, _number(config, "num_key_value_heads") * head
+    width = config_number(config, "hidden_size", "dim", "d_model", "n_embd")
+    heads = config_number(config, "num_attention_heads", "n_heads", "n_head")
+    head = config_number(config, "head_dim") or (width // heads if heads else 0)
+    return width, heads * head or width, config_number(config, "num_key_value_heads") * head
 
 
-def _number(config: Mapping[str, Any], *names: str) -> int:
+def config_number(config: Mapping[str, Any], *names: str) -> int:
+    """Return the first of these fields of config.json that is a positive integer, or 0."""
     text_config = config.get("text_config")  # present in multimodal models
     fields = text_config if isinstance(text_config, dict) else config
     return next((value for name in names if isinstance(value := fields.get(name), int) and value > 0), 0)
@@ -96,7 +103,7 @@ def _number(config: Mapping[str, Any], *names: str) -> int:
 def read_settings(model: str, name: str) -> Mapping[str, Any]:
     """Return one of a model's or an adapter's JSON files, or nothing if it cannot be read."""
     try:
-        return _content_of(model, name)
+        return read_json(model, name)
     except MetadataUnavailable:
         return {}
 
@@ -105,12 +112,17 @@ def has_only_pickled_weights(model: str) -> bool:
     """Return whether the model's weights are known to exist, but not as safetensors."""
 
     def exists(name: str) -> bool:
-        with suppress(MetadataUnavailable, HTTPException, OSError), _opened(model, name):
-            return True
-        return False
+        try:
+            with _opened(model, name):
+                return True
+        except (MetadataUnavailable, HTTPError, FileNotFoundError):
+            return False
 
     pickled, safe = ((name, f"{name}.index.json") for name in ("pytorch_model.bin", "model.safetensors"))
-    return any(map(exists, pickled)) and not any(map(exists, safe))
+    try:
+        return any(map(exists, pickled)) and not any(map(exists, safe))
+    except (HTTPException, OSError):  # a request without an answer does not show that a file is missing
+        return False
 
 
 def local_copy(model: str, revision: str | None = None) -> str:
@@ -132,13 +144,27 @@ def local_copy(model: str, revision: str | None = None) -> str:
 def read_tensor_names(model: str) -> frozenset[str]:
     """Return the names of the tensors in the model's checkpoint. Raises NotDescribed if they cannot be read."""
     try:
-        return frozenset(_content_of(model, "model.safetensors"))
+        return frozenset(read_json(model, "model.safetensors"))
     except MetadataUnavailable:
-        return frozenset(_content_of(model, "model.safetensors.index.json").get("weight_map") or ())
+        return frozenset(read_json(model, "model.safetensors.index.json").get("weight_map") or ())
 
 
-def _content_of(model: str, name: str) -> Mapping[str, Any]:
-    """Parse a JSON file, or the header of a safetensors file."""
+def read_tensor_shapes(model: str) -> Shapes:
+    """Return the shapes of the checkpoint's tensors, from the header of each file. Raises MetadataUnavailable."""
+    index = read_settings(model, "model.safetensors.index.json").get("weight_map")
+    shapes = {}
+    for file in sorted(set(map(str, index.values()))) if isinstance(index, dict) else ["model.safetensors"]:
+        if not _SHARD.fullmatch(file):
+            raise MetadataUnavailable(f"the index of {model} names {file!r}; expected a safetensors file beside it")
+        for name, entry in read_json(model, file).items():
+            shape = entry.get("shape") if isinstance(entry, dict) else None
+            if isinstance(shape, list) and all(isinstance(side, int) for side in shape):
+                shapes[name] = tuple(shape)
+    return shapes
+
+
+def read_json(model: str, name: str) -> Mapping[str, Any]:
+    """Parse a JSON file, or the header of a safetensors file. Raises MetadataUnavailable."""
     try:
         with _opened(model, name) as file:
             is_json = name.endswith(".json")

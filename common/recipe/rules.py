@@ -16,11 +16,7 @@ import numpy as np
 from raflora.common.recipe.versions import FIRST, Recipe
 
 MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
-# Fitted to docs/results/epsilon.csv.
-_MOST_KEPT = 0.85
-_HALF_KEPT = 0.47
 _ONE_BLOCK = 6 * 32 * 32 + 2  # the size of the gradients with which the private step's constants were chosen
-FORECAST_CLASSES = 64  # fewer count as this many, because two classes can be as hard to tell apart as many
 
 
 def muon_step(recipe: Recipe, learning_rate: float, *, corrected_sites: int = 0) -> float:
@@ -138,8 +134,3 @@ def private_step(recipe: Recipe, learning_rate: float, signal: float, slope: flo
         recipe.private_step / slope**recipe.slope_power, recipe.max_private_step * sqrt(directions)
     )
     return float(without_noise / (1 + (recipe.half_step_signal / signal) ** 2))
-
-
-def kept_gain(signal: float) -> float:
-    """Estimate the share of the gain over chance that a private federation keeps, from its `head_signal`."""
-    return _MOST_KEPT * signal**2 / (signal**2 + _HALF_KEPT**2)

@@ -6,7 +6,7 @@ Shares and step sizes depend only on what the sites have announced, and on sums 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from math import exp, sqrt
+from math import ceil, exp, floor, sqrt
 
 import numpy as np
 
@@ -17,11 +17,9 @@ from raflora.common.privacy.head_sums import Whitening
 from raflora.common.privacy.noise import Budget, whole_variance
 from raflora.common.privacy.queries import HEAD_QUERIES, MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, SumRequest, gradient_size
 from raflora.common.recipe.rules import (
-    FORECAST_CLASSES,
     head_share,
     head_shares,
     head_signal,
-    kept_gain,
     noisy_size,
     private_step,
     step_signal,
@@ -37,6 +35,22 @@ from raflora.coordinator.federation.state import Client, State
 from raflora.coordinator.manifest import Manifest
 
 _TAG_DILUTION = 4  # the words outside entities take up most of a record's clipped contribution
+
+
+@dataclass(frozen=True)
+class _GainCurve:
+    """The share of the gain over chance that remains, as a function of the head's signal."""
+
+    most: float  # with any amount of data
+    half_signal: float  # at which half of that remains
+    fewest_classes: int  # fewer count as this many, because two classes can be as hard to tell apart as many
+
+
+# Nobody knows beforehand how well the base model separates the classes. These two curves enclose the results in
+# docs/results/epsilon.csv. Those in forecast.csv test them, so never fit the curves to these.
+_HARD = _GainCurve(most=0.75, half_signal=0.55, fewest_classes=40)
+_EASY = _GainCurve(most=1.0, half_signal=0.35, fewest_classes=10)
+_RANGE_STEPS = 20  # a range is rounded outward to 5 points
 
 
 @dataclass(frozen=True, eq=False)
@@ -91,9 +105,14 @@ def signal_of_head(layer: OutputLayer, task: str, records: int, variance: float,
     return head_signal(records, max(fewest, classes), layer.num_features, variance)
 
 
-def expected_gain(layer: OutputLayer, task: str, records: int, variance: float) -> float:
-    """Estimate the share of the gain over chance that a private federation keeps."""
-    return kept_gain(signal_of_head(layer, task, records, variance, fewest=FORECAST_CLASSES))
+def expected_gain(layer: OutputLayer, task: str, units: int, variance: float) -> tuple[float, float]:
+    """Return the least and the most of the gain over chance that so many persons or records are expected to keep."""
+
+    def kept(curve: _GainCurve) -> float:
+        signal = signal_of_head(layer, task, units, variance, fewest=curve.fewest_classes)
+        return curve.most * signal**2 / (signal**2 + curve.half_signal**2)
+
+    return floor(_RANGE_STEPS * kept(_HARD)) / _RANGE_STEPS, ceil(_RANGE_STEPS * kept(_EASY)) / _RANGE_STEPS
 
 
 def after_head_sum(manifest: Manifest, adapter: Adapter, request: SumRequest, total: Unmasked) -> tuple[Adapter, bytes]:

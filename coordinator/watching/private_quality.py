@@ -1,5 +1,7 @@
 """What a private federation can say about its model: the noised score, and whether the data are too few. Pure."""
 
+from statistics import fmean
+
 from raflora.common.modes import Protection
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.privacy.scores import CHANCE, LOW, describe_score
@@ -42,7 +44,7 @@ def size_warning(manifest: Manifest | None, state: State) -> str:
     records, variance = announced(sites)
     findings = []
     if (layer := manifest.closed_form_layer) is not None:
-        is_enough = expected_gain(layer, manifest.model.task, records, variance) >= 0.5
+        is_enough = fmean(expected_gain(layer, manifest.model.task, records, variance)) >= 0.5
     else:
         size = noisy_size(manifest.recipe, gradient_size(manifest.spec, manifest.adapter.global_rank))
         is_enough = step_signal(records, size, variance) >= manifest.recipe.half_step_signal
