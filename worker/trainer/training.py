@@ -126,20 +126,7 @@ def train(
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
     set_dropout(model, plan.lora_dropout)
-    per_process = per_process_batch(plan.batch_size, group.size)
-    part = largest_divisor(per_process, at_most=memory_batch or per_process)
-    settings = {
-        "per_device_train_batch_size": part * group.size,  # the micro-batch of the whole process group
-        "gradient_accumulation_steps": per_process // part,
-        "lr_scheduler_type": "linear" if decays else "constant_with_warmup",
-        "warmup_steps": plan.warmup_steps,
-        "weight_decay": plan.weight_decay,
-        "max_grad_norm": plan.max_grad_norm,
-        "logging_strategy": "steps",
-        "logging_steps": 1,
-        "logging_nan_inf_filter": False,  # a non-finite loss must be reported, not replaced by an average
-        **({"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}),
-    }
+    settings = _trainer_settings(plan, group, memory_batch, decays=decays)
     trainer = last.take(settings) if last else None
     seed = plan.seed % MAX_SEED
     if trainer is None:
@@ -286,6 +273,24 @@ class _ProgressCallback(TrainerCallback):
         """Report progress after each evaluation batch."""
         self._predicted += 1
         self._report(self._predicted, len(eval_dataloader), 0.0)
+
+
+def _trainer_settings(plan: TrainingPlan, group: Group, memory_batch: int | None, *, decays: bool) -> dict[str, Any]:
+    """Return the training arguments that a cached Trainer must share with this plan."""
+    per_process = per_process_batch(plan.batch_size, group.size)
+    part = largest_divisor(per_process, at_most=memory_batch or per_process)
+    return {
+        "per_device_train_batch_size": part * group.size,  # the micro-batch of the whole process group
+        "gradient_accumulation_steps": per_process // part,
+        "lr_scheduler_type": "linear" if decays else "constant_with_warmup",
+        "warmup_steps": plan.warmup_steps,
+        "weight_decay": plan.weight_decay,
+        "max_grad_norm": plan.max_grad_norm,
+        "logging_strategy": "steps",
+        "logging_steps": 1,
+        "logging_nan_inf_filter": False,  # a non-finite loss must be reported, not replaced by an average
+        **({"max_steps": plan.local_steps} if plan.local_steps else {"num_train_epochs": plan.local_epochs}),
+    }
 
 
 def _arguments(model: AdaptedModel, **more: Any) -> Any:
