@@ -10,8 +10,11 @@ from typing import Any
 
 CUSTOM = "custom"  # the task in which every site runs a custom training script
 SEQ2SEQ = "seq2seq"
+IMAGE_TEXT = "image-text-to-text"
+IMAGE_TEXT_TOKENS = 2048  # the data.max_length that joining writes for it; one image may take a thousand
 WHISPER_TOKENS = 444  # of a transcript: the decoder's 448 positions without its start tokens
 _LANGUAGE_MODEL = "AutoModelForCausalLM"
+_VISION_LANGUAGE_MODEL = "AutoModelForImageTextToText"
 
 
 class Input(Enum):
@@ -87,7 +90,12 @@ class TaskSpec:
     @property
     def is_language_model(self) -> bool:
         """Whether the model is a decoder that continues a prompt."""
-        return self.auto_class == _LANGUAGE_MODEL
+        return self.auto_class in (_LANGUAGE_MODEL, _VISION_LANGUAGE_MODEL)
+
+    @property
+    def is_vision_language(self) -> bool:
+        """Whether the model is a language model whose prompts may hold images."""
+        return self.auto_class == _VISION_LANGUAGE_MODEL
 
     @property
     def is_encoder_decoder(self) -> bool:
@@ -97,11 +105,13 @@ class TaskSpec:
     @property
     def reads_files(self) -> bool:
         """Whether a record's input may be the name of a file."""
-        return self.input in (Input.IMAGE, Input.AUDIO)
+        return self.input in (Input.IMAGE, Input.AUDIO) or self.is_vision_language
 
     @property
     def processor(self) -> str:
         """The transformers class that prepares the input; empty if there is none."""
+        if self.is_vision_language:
+            return "AutoProcessor"
         others = {Input.IMAGE: "AutoImageProcessor", Input.AUDIO: "AutoProcessor"}
         return others.get(self.input, "AutoTokenizer") if self.auto_class else ""
 
@@ -155,6 +165,8 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              Input.PROMPT, Target.PREFERENCE, _LANGUAGE_MODEL, "text-generation", "preference_accuracy",
              columns={"prompt_column": (*_PROMPTS, "conversations"), "chosen_column": _CHOSEN,
                       "rejected_column": _REJECTED}),
+    TaskSpec(IMAGE_TEXT, "answers about images", "vision.image_text:ImageTextToText",
+             Input.PROMPT, Target.TEXT, _VISION_LANGUAGE_MODEL, IMAGE_TEXT, "whole_answers", merges_by_moments=True),
     TaskSpec(CUSTOM, "a custom training script", "", Input.TEXT, Target.UNKNOWN, "", "", init_metric="eval_loss"),
 )}
 # fmt: on

@@ -13,6 +13,7 @@ from raflora.common.lora.adapter import Adapter
 
 LANGUAGE_MODEL = "language_model"
 MULTIMODAL_CLASS = "AutoModelForImageTextToText"
+_PROJECTORS = ("projector", "connector", "merger", "embed_vision", "aligner")
 _TEXT_ONLY = "model."
 _PUBLISHED = f"model.{LANGUAGE_MODEL}."
 _IN_OLDER_FILES = f"{LANGUAGE_MODEL}.model."
@@ -21,6 +22,16 @@ _IN_OLDER_FILES = f"{LANGUAGE_MODEL}.model."
 def are_multimodal(names: Iterable[str]) -> bool:
     """Return whether any of these names or patterns addresses the language model inside a multimodal model."""
     return any(LANGUAGE_MODEL in name.split(".") for name in names)
+
+
+def is_in_language_model(name: str) -> bool:
+    """Return whether a vision-language model's layer belongs to its language model."""
+    return not {LANGUAGE_MODEL, "text_model"}.isdisjoint(name.split("."))
+
+
+def is_in_tower(name: str) -> bool:
+    """Return whether a vision-language model's layer is in neither its language model nor its projector for images."""
+    return not is_in_language_model(name) and not any(word in name for word in _PROJECTORS)
 
 
 def published_name(name: str) -> str:

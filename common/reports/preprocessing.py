@@ -3,6 +3,7 @@
 Everything here is pure, and describes settings; only a measured `image_range` depends on the site's records.
 """
 
+import json
 import math
 import re
 from collections import Counter
@@ -22,6 +23,10 @@ PROMPT_FORMAT = "prompt format (data.format, data.chat, data.prompt_template)"
 UNREPORTED = "unknown settings (sites that did not report their preprocessing)"
 CHANGED = "earlier settings (sites that changed their preprocessing after contributing)"
 CHAT_DEFAULT = "what an unset data.chat may mean (model.prefer_chat)"
+# Exports put these options into code and into a processor's files, so only known names with numbers are accepted.
+_OPTIONS = {"do_image_splitting", "image_seq_len", "max_pixels", "min_pixels", "size", "max_image_size"}
+_EDGES = {"shortest_edge", "longest_edge"}
+_MAX_OPTIONS_CHARACTERS = 256
 _DATE = re.compile(r"([0-9]{2} \w{3,9} [0-9]{4})?")
 
 
@@ -41,6 +46,7 @@ class Preprocessing:
     image_mode: str = ""  # Pillow's "RGB" or "L"
     image_range: tuple[float, ...] = ()  # black and white in images of more than 8 bits; empty if there were none
     replaces_windows: bool = False  # `image_range` also applies to DICOM files that have a window
+    processor_options: str = ""  # JSON: the arguments that give a vision-language model's processor `image_size`
 
 
 # The settings in which sites should agree. None means that a site has no value, which differs from no other.
@@ -56,6 +62,8 @@ _COMPARED: Mapping[str, Callable[[Preprocessing], object]] = {
 
 def preprocessing_from(source: Any) -> Preprocessing:
     """Build the record from a mapping or a protobuf message with its fields."""
+    if isinstance(source, Mapping):
+        source = {"processor_options": "", **source}  # which earlier releases did not store
     read = source.__getitem__ if isinstance(source, Mapping) else lambda name: getattr(source, name)
     values = {field.name: read(field.name) for field in fields(Preprocessing)}
     return Preprocessing(**{**values, "image_range": tuple(values["image_range"])})
@@ -68,12 +76,26 @@ def check_preprocessing(found: Preprocessing) -> None:
         "prompt_format": found.prompt_format in ("", CHAT, TEMPLATE, PLAIN_TEXT),
         "prompt_template": len(found.prompt_template) <= MAX_TEMPLATE_CHARACTERS,
         "chat_date": _DATE.fullmatch(found.chat_date) is not None,
+        "processor_options": _are_size_options(found.processor_options or "{}"),
         "image_mode": found.image_mode in ("", "L", "RGB"),
         "image_range": not levels or (len(levels) == 2 and -math.inf < levels[0] < levels[1] < math.inf),
     }
     for name, holds in is_valid.items():
         if not holds:
             raise InvalidRequest(f"preprocessing: {name} {getattr(found, name)!r:.60} is invalid or too long")
+
+
+def _are_size_options(text: str) -> bool:
+    try:
+        options = json.loads(text) if len(text) <= _MAX_OPTIONS_CHARACTERS else None
+    except ValueError:
+        return False
+    if not isinstance(options, dict) or not options.keys() <= _OPTIONS:
+        return False
+    groups = (
+        each.values() if isinstance(each, dict) and each.keys() <= _EDGES else [each] for each in options.values()
+    )
+    return all(isinstance(number, int) for group in groups for number in group)
 
 
 def settings_by_site(sites: Mapping[str, Preprocessing]) -> Iterator[tuple[str, dict[str, object]]]:

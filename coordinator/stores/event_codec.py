@@ -46,6 +46,7 @@ _OMITTED_DEFAULTS = (
     ',"preprocessing":null',
     ',"changed_preprocessing":false',
     ',"replaces_windows":false',
+    ',"processor_options":""',
     ',"fallback_metric":""',
     ',"metric_name":""',  # of a gain
     ',"first_round_seconds":0.0,"continues_schedule":false',

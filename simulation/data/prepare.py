@@ -149,6 +149,8 @@ def _check(experiment: ExperimentConfig) -> None:
         raise ConfigError(f"model.modules_to_save {list(model.modules_to_save)}: a class-name head stays frozen")
     if model.trained_layers and (spec := task_spec(model.task)).is_encoder_decoder and spec.input is not Input.AUDIO:
         raise ConfigError("model.trained_layers: an encoder-decoder has no single stack of layers; use target_modules")
+    if model.trained_layers and task_spec(model.task).is_vision_language:
+        raise ConfigError("model.trained_layers: is not supported for a vision-language model; use target_modules")
     if model.skip_padding and (model.class_name_head or not model.trained_layers):
         raise ConfigError("model.skip_padding needs model.trained_layers, without model.class_name_head")
     if data.train == DIGITS and model.task == TEXT_TASK:

@@ -28,8 +28,6 @@ from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.images.reading import (
-    check_image,
-    has_own_window,
     image_fingerprint,
     image_size_bytes,
     read_image,
@@ -37,9 +35,7 @@ from raflora.worker.trainer.tasks.images.reading import (
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.images.sets import (
     ImageCell,
-    SharedIntensityRange,
-    warn_low_contrast,
-    warn_replaced_windows,
+    SiteImages,
 )
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores
@@ -285,11 +281,7 @@ class _Images(_HeadPreparation):
         self._mode = mode
         self._target = target
         self._column = config.image_column
-        self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
-        self._scans = SharedIntensityRange(config.image_range, keep_windows=config.keep_windows)
-        self._warns_of_windows = config.image_range is not None and "keep_windows" not in config.model_fields_set
-        self._size = config.image_size or 0
-        self._has_range = config.image_range is not None
+        self._images = SiteImages(config)
         self.collator: Collator = default_data_collator
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
@@ -303,10 +295,7 @@ class _Images(_HeadPreparation):
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         found = super().examples(rows, is_training=is_training)
-        self._scans.look_at(self._deep)
-        self._has_range |= bool(self._deep)
-        self._deep.clear()
-        warn_low_contrast([self._image_cell(row) for row in rows], self._scans.range)
+        self._images.measure([self._image_cell(row) for row in rows])
         # Test images are read in full, so that sites with the same test split can be recognized.
         marks = () if is_training else row_fingerprints(rows, lambda row: image_fingerprint(*self._image_cell(row)))
         return replace(found, fingerprints=marks)
@@ -317,26 +306,15 @@ class _Images(_HeadPreparation):
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""
-        black = self._scans.range.black
-        white = self._scans.range.white
-        return Preprocessing(
-            image_size=self._size,
-            image_crop=bool(self._size and getattr(self._processor, "do_center_crop", None)),
-            image_mode=self._mode,
-            image_range=(black, white) if self._has_range and black < white else (),
-            replaces_windows=self._scans.range.replaces_windows,
-        )
+        used = self._images.preprocessing(self._mode)
+        return replace(used, image_crop=bool(used.image_size and getattr(self._processor, "do_center_crop", None)))
 
     def _check(self, row: Row) -> None:
         self._target.value(row)
-        if check_image(*self._image_cell(row)):
-            self._deep.append(self._image_cell(row))
-        elif self._warns_of_windows and has_own_window(*self._image_cell(row)):
-            self._warns_of_windows = False
-            warn_replaced_windows(row.where)
+        self._images.check(self._image_cell(row))
 
     def inputs(self, row: Row) -> Example:
-        image = read_image(*self._image_cell(row), mode=self._mode, scale=self._scans.range)
+        image = read_image(*self._image_cell(row), mode=self._mode, scale=self._images.range)
         pixels = self._processor(images=image, return_tensors="pt")["pixel_values"][0]
         return {"pixel_values": pixels}
 

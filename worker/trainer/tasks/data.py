@@ -16,6 +16,7 @@ import numpy as np
 
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig, not_found_hint
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
@@ -137,7 +138,7 @@ class LocalData:
 
     def scored_items(self, task: str) -> list[list[int]]:
         """Return the indices of the test examples that an evaluation counts as one, such as a conversation's."""
-        return (self.test_units if task == CAUSAL_LM else Units()).of(len(self.test), per_person=False)
+        return (self.test_units if task in (CAUSAL_LM, IMAGE_TEXT) else Units()).of(len(self.test), per_person=False)
 
     def count_units(self, *, per_person: bool) -> tuple[int, int]:
         """Return the numbers of records or of persons in the training and the test split."""
@@ -155,10 +156,10 @@ class LazyExamples(Sequence[Example]):
 
     def __init__(
         self,
-        rows: Sequence[Row],
+        rows: Sequence[Any],
         *,
-        check: Callable[[Row], None],
-        prepare: Callable[[Row], Example],
+        check: Callable[[Any], None],
+        prepare: Callable[[Any], Example],
         keep_bytes: int = KEEP_BYTES,
     ) -> None:
         for row in rows:
@@ -433,16 +434,20 @@ def _hub_rows(source: str, subset: str | None, split: str, offline: bool, asked:
     for name, feature in found.features.items():
         if isinstance(feature, datasets.Image):  # keep the bytes, so that all images go through the same decoder
             found = found.cast_column(name, datasets.Image(decode=False))
+        if isinstance(getattr(feature, "feature", None), datasets.Image):
+            found = found.cast_column(name, datasets.Sequence(datasets.Image(decode=False)))
         if isinstance(feature, datasets.Audio):
             found = found.cast_column(name, datasets.Audio(decode=False))
     # For a list column, use the feature of its elements.
     inner = {name: getattr(feature, "feature", feature) for name, feature in found.features.items()}
     class_names = {n: f.names for n, f in inner.items() if isinstance(f, datasets.ClassLabel) and f.names}
     names = Columns(asked).named(tuple(found.column_names))
+    has_images = any(isinstance(feature, datasets.Image) for feature in inner.values())
+    folder = Path(source) if has_images and Path(source).is_dir() else Path()
     rows = list[Row]()
     for batch in found.iter(batch_size=_HUB_BATCH_ROWS):
         cells = (with_class_names(batch[name], class_names.get(name, ())) for name in found.column_names)
         for values in zip(*cells, strict=True):
             where = f"{source} ({split}), row {len(rows) + 1}"
-            rows.append(Row(where, Path(), dict(zip(names, values, strict=True))))
+            rows.append(Row(where, folder, dict(zip(names, values, strict=True))))
     return rows

@@ -107,7 +107,22 @@ def with_prefetching(loader: Any) -> Any:
     return loader
 
 
-class ExactTrainer(Trainer):
+class Prefetches(Trainer):
+    """A Trainer that prepares LazyExamples ahead of their use."""
+
+    def get_train_dataloader(self) -> Any:
+        """Return the training batches, which are prefetched if a GPU computes."""
+        return self._for_device(super().get_train_dataloader())
+
+    def get_eval_dataloader(self, eval_dataset: Any = None) -> Any:
+        """Return the evaluation batches, which are prefetched if a GPU computes."""
+        return self._for_device(super().get_eval_dataloader(eval_dataset))
+
+    def _for_device(self, loader: Any) -> Any:
+        return loader if self.args.device.type == "cpu" else with_prefetching(loader)
+
+
+class ExactTrainer(Prefetches):
     """A Trainer with exact gradient accumulation: all examples have equal weight, even in a short micro-batch.
 
     The default Trainer leaves loss scaling to any model whose forward takes `**kwargs`, but classifiers do not scale.
@@ -143,17 +158,6 @@ class ExactTrainer(Trainer):
     def mean_loss(self, model: Any, inputs: Any) -> Any:
         """Return the micro-batch's mean loss and the model's outputs."""
         return super().compute_loss(model, inputs, return_outputs=True)
-
-    def get_train_dataloader(self) -> Any:
-        """Return the training batches, which are prefetched if a GPU computes."""
-        return self._for_device(super().get_train_dataloader())
-
-    def get_eval_dataloader(self, eval_dataset: Any = None) -> Any:
-        """Return the evaluation batches, which are prefetched if a GPU computes."""
-        return self._for_device(super().get_eval_dataloader(eval_dataset))
-
-    def _for_device(self, loader: Any) -> Any:
-        return loader if self.args.device.type == "cpu" else with_prefetching(loader)
 
     def counted(self, inputs: Any) -> int:
         """Return the number of labels that a micro-batch's loss is averaged over."""

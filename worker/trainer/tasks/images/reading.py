@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 import numpy as np
-from PIL import ExifTags, Image, UnidentifiedImageError
+from PIL import ExifTags, Image, ImageOps, UnidentifiedImageError
 
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.images.dicom import dicom_extremes, is_windowed, needs_shared_range, read_dicom
@@ -109,12 +109,16 @@ def image_fingerprint(value: object, where: str, find: Callable[[str], Path]) ->
 
 @contextmanager
 def _source(value: object, where: str, find: Callable[[str], Path]) -> Iterator[BinaryIO | Image.Image]:
-    """Open the value as a binary file, or as an image if it holds rows of grayscale values."""
+    """Open the value as a binary file, or as an image if it holds pixels."""
     if isinstance(value, Mapping):  # the Image feature of `datasets`, which has bytes or a path
         value = value.get("bytes") or value.get("path")
     if isinstance(value, str) and (value.startswith((_DATA_URL, *_IN_BASE64)) or _IN_HEX.match(value)):
         value = _from_text(value, where)
-    if isinstance(value, bytes):
+    if isinstance(value, np.ndarray) and value.ndim == 3 and value.dtype == np.uint8:
+        value = Image.fromarray(value)
+    if isinstance(value, Image.Image) and value.mode[0] not in "IF":  # of 8 bits
+        yield _on_white(ImageOps.exif_transpose(value)).convert("L" if value.mode == "L" else "RGB")
+    elif isinstance(value, bytes):
         yield io.BytesIO(value)
     elif isinstance(value, str):
         with _file(value, where, find) as file:

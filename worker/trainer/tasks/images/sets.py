@@ -8,9 +8,11 @@ from typing import TypeAlias
 import numpy as np
 import structlog
 
+from raflora.common.reports.preprocessing import Preprocessing
+from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.images.levels import Range, range_of
-from raflora.worker.trainer.tasks.images.reading import GRAY_LEVELS, levels_in, read_image
+from raflora.worker.trainer.tasks.images.reading import GRAY_LEVELS, check_image, has_own_window, levels_in, read_image
 
 ImageCell: TypeAlias = tuple[object, str, Callable[[str], Path]]  # an image cell, its location, and a path resolver
 
@@ -44,6 +46,56 @@ class SharedIntensityRange:
             black=self.range.black,
             white=self.range.white,
             why="all images share one intensity range; set data.image_range to override it",
+        )
+
+
+class SiteImages:
+    """The checks of a site's images, and the intensity range with which they are read."""
+
+    def __init__(self, config: DataConfig) -> None:
+        self._deep: list[ImageCell] = []  # images of more than 8 bits whose intensity range is not yet measured
+        self._scans = SharedIntensityRange(config.image_range, keep_windows=config.keep_windows)
+        self._warns_of_windows = config.image_range is not None and "keep_windows" not in config.model_fields_set
+        self._size = config.image_size or 0
+        self._has_range = config.image_range is not None
+
+    @property
+    def range(self) -> Range:
+        """The range of the images that were measured so far, unless the site has set one."""
+        return self._scans.range
+
+    def check(self, image: ImageCell) -> None:
+        """Validate an image's header, and remember it for `measure`. Raises DataError."""
+        if check_image(*image):
+            self._deep.append(image)
+        elif self._warns_of_windows and has_own_window(*image):
+            self._warns_of_windows = False
+            warn_replaced_windows(image[1])
+
+    def measure(self, pictures: Sequence[ImageCell]) -> None:
+        """Include these checked images in the range, and warn if they lack contrast."""
+        self._scans.look_at(self._deep)
+        self._has_range |= bool(self._deep)
+        self._deep.clear()
+        warn_low_contrast(pictures, self.range)
+
+    def require_range(self, pictures: Sequence[ImageCell]) -> None:
+        """Raise DataError if an image needs an intensity range, and none was set or measured."""
+        for image in pictures:
+            if not self._has_range and check_image(*image):
+                raise DataError(
+                    f"{image[1]} has more than 8 bits, but no intensity range is known; name the one used in training, "
+                    "for example with --set 'data.image_range=[0, 4095]'"
+                )
+
+    def preprocessing(self, mode: str) -> Preprocessing:
+        """Return how the images are read in this Pillow mode."""
+        scale = self.range
+        return Preprocessing(
+            image_size=self._size,
+            image_mode=mode,
+            image_range=(scale.black, scale.white) if self._has_range and scale.black < scale.white else (),
+            replaces_windows=scale.replaces_windows,
         )
 
 

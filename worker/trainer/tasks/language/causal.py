@@ -29,6 +29,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
     Conversation,
     Instruction,
     PlainText,
+    Record,
     check_columns,
     check_language_settings,
     columns_not_read,
@@ -79,7 +80,7 @@ class CausalLanguageModel(TokenMetrics):
     """The task of predicting the next token of a text, an answer or a chat turn."""
 
     name = "causal-lm"
-    auto_class = AutoModelForCausalLM
+    auto_class: Any = AutoModelForCausalLM
     trainer_class = LanguageTrainer
     evaluation_batch = 8
 
@@ -92,14 +93,8 @@ class CausalLanguageModel(TokenMetrics):
                 f"{folder}: the tokenizer has no end-of-sequence token, so the model cannot learn where an answer "
                 "ends; set eos_token in tokenizer_config.json to the base model's token"
             )
-        pad_with_eos(
-            tokenizer, model.config
-        )  # padding is on the right, where it affects neither attention nor the loss
-        choose_kernels()
-        if model.device.type != "meta":  # a meta model cannot compute; the check runs when the weights are loaded
-            _check_model(model, config)
-        most = min(config.max_length, tokenizer.model_max_length, longest_input(model))
-        return LanguagePreparation(Tokens(tokenizer, folder), config, _Limits(most, num_embeddings(model)))
+        limits = checked_limits(model, tokenizer, config)
+        return LanguagePreparation(Tokens(tokenizer, folder), config, limits)
 
     def example_losses(self, live: Any, inputs: Mapping[str, Any]) -> torch.Tensor:
         """Return each example's mean loss over its own target tokens. A batch-wide mean would couple the examples."""
@@ -107,7 +102,9 @@ class CausalLanguageModel(TokenMetrics):
 
 
 @dataclass(frozen=True)
-class _Limits:
+class Limits:
+    """What the model and the settings allow in an example."""
+
     max_length: int  # tokens per example
     num_embeddings: int  # the model's vocabulary size
 
@@ -124,7 +121,7 @@ class FittedRecords:
 class LanguagePreparation:
     """The preparation for language models. An example has `input_ids`, and `labels` for the target tokens only."""
 
-    def __init__(self, tokens: Tokens, config: DataConfig, limits: _Limits) -> None:
+    def __init__(self, tokens: Tokens, config: DataConfig, limits: Limits) -> None:
         self.tokenizer = tokens.tokenizer
         self.ends = tokens.ends
         self.collator = LanguageCollator(tokens.tokenizer)
@@ -241,7 +238,9 @@ class LanguagePreparation:
         return self._tokens.of_answer(text)
 
     def _tokenize(self, row: Row, kind: str) -> TokenizedRecord:
-        record = read_record(row, self._config, kind)
+        return self._tokenize_record(row, read_record(row, self._config, kind))
+
+    def _tokenize_record(self, row: Row, record: Record) -> TokenizedRecord:
         found = self._tokens.tokenize(record, row.where)
         for ids, _ in found.examples:
             check_known(ids, self._limits.num_embeddings, row.where)
@@ -286,6 +285,15 @@ def _packed(examples: Sequence[Example], max_length: int) -> Any:
 
 
 # ---------------------------------------------------------------- model compatibility checks
+
+
+def checked_limits(model: Any, tokenizer: Any, config: DataConfig) -> Limits:
+    """Set the model up for training, and return its limits. Raises ModelError if it cannot be trained."""
+    pad_with_eos(tokenizer, model.config)  # padding is on the right, where it affects neither attention nor the loss
+    choose_kernels()
+    if model.device.type != "meta":  # a meta model cannot compute; the check runs when the weights are loaded
+        _check_model(model, config)
+    return Limits(min(config.max_length, tokenizer.model_max_length, longest_input(model)), num_embeddings(model))
 
 
 def _check_model(model: Any, config: DataConfig) -> None:

@@ -14,7 +14,15 @@ from typing import Any
 from jinja2 import TemplateError
 from transformers.utils.chat_template_utils import render_jinja_template
 
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, USER, Arguments, Message
+from raflora.worker.trainer.tasks.language.turns import (
+    ASSISTANT,
+    IMAGE_MARK,
+    PART_MARK,
+    USER,
+    Arguments,
+    Message,
+    content_parts,
+)
 
 # A template that prints the current date would turn the same record into a different example every day.
 _TODAY = datetime.datetime(2024, 7, 26, tzinfo=datetime.UTC)  # the default date in Llama 3's template
@@ -46,6 +54,7 @@ class Template:
     tools: Sequence[Mapping[str, Any]] = ()
     needs_parts: bool = False  # it reads content only as a list of parts, as some vision-language models do
     needs_json: bool = False  # it reads a call's arguments only as a string, as DeepSeek's does
+    has_images: bool = False  # the marks in a content are rendered as content parts
 
     def __call__(self, messages: Sequence[Message], *, add_generation_prompt: bool) -> str:
         """Render the turns as one text, optionally with the prompt for the assistant's next turn."""
@@ -56,8 +65,7 @@ class Template:
     ) -> tuple[str, Sequence[tuple[int, int]]]:
         """Render the turns, and also return the character ranges inside `{% generation %}` markers."""
         turns = [(_with_json_arguments(message) if self.needs_json else message).for_template() for message in messages]
-        if self.needs_parts:
-            turns = [{**turn, "content": [{"type": "text", "text": turn["content"]}]} for turn in turns]
+        turns = [{**turn, "content": self._content(turn["content"])} for turn in turns]
         dated = with_fixed_date(self.text)
         render: Any = render_jinja_template
         texts, spans = render(
@@ -69,6 +77,11 @@ class Template:
             **{**dated, **self.variables},
         )
         return texts[0], spans[0] if spans else ()
+
+    def _content(self, text: str) -> str | list[dict[str, str]]:
+        if self.has_images and (IMAGE_MARK in text or PART_MARK in text):
+            return content_parts(text)
+        return [{"type": "text", "text": text}] if self.needs_parts else text
 
 
 def template_of(tokenizer: Any, tools: Sequence[Mapping[str, Any]] = ()) -> Template:

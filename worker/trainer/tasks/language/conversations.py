@@ -54,6 +54,7 @@ class Conversation:
     messages: tuple[Message, ...]
     tools: tuple[Mapping[str, Any], ...] = ()  # JSON schemas of the tools that the assistant may call
     options: Mapping[str, Any] = field(default_factory=dict)  # variables of the chat template, such as enable_thinking
+    images: tuple[Any, ...] = ()  # an ImageCell for each IMAGE_MARK in the messages
 
     @property
     def answers(self) -> list[int]:

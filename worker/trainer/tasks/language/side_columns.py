@@ -47,14 +47,18 @@ def side_values(row: Row, config: DataConfig) -> dict[str, Any]:
     return found
 
 
-def _history(row: Row, column: str) -> tuple[Message, ...] | None:
+def history_turns(value: Any) -> list[Any]:
     """Read Alpaca's pairs of a question and an answer, or a list of messages."""
-    cell = parse_literal(row[column])
+    cell = parse_literal(value)
     turns = turns_in(cell)
     if isinstance(cell, list | tuple) and all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in cell):
         said = (each for pair in cell for each in zip((USER, ASSISTANT), pair, strict=True))
         turns = [{"role": role, "content": text} for role, text in said if text]
-    return parse_turns(turns, row.where) or None
+    return turns
+
+
+def _history(row: Row, column: str) -> tuple[Message, ...] | None:
+    return parse_turns(history_turns(row[column]), row.where) or None
 
 
 def _tools(row: Row, column: str) -> tuple[Mapping[str, Any], ...]:

@@ -43,7 +43,9 @@ class TokenizedRecord:
 
 
 @dataclass(frozen=True)
-class _Rendered:
+class RenderedAnswers:
+    """The answers of a conversation, and what the template changed or dropped."""
+
     answers: Sequence[RenderedAnswer]
     dropped: Sequence[Part]
     notes: Sequence[str]
@@ -85,6 +87,10 @@ class Tokens:
         if isinstance(record, Instruction):
             return self._start_tokens(record.prompt)
         return self.of_answer(self._render(record, where).answers[-1].prompt)
+
+    def as_prompt(self, ids: list[int], record: Instruction | Conversation, where: str) -> list[int]:  # noqa: ARG002
+        """Return the first tokens of a record as a prompt. A vision-language model's also carries its images."""
+        return ids
 
     def reference_text(self, record: Instruction | Conversation, where: str) -> str:
         """Return the (last) answer as trained, including tool calls and reasoning but not the stop token."""
@@ -165,7 +171,7 @@ class Tokens:
             notes.append(note)
         return TokenizedRecord(self._examples(answers), tuple(dict.fromkeys(filter(None, notes))))
 
-    def _render(self, conversation: Conversation, where: str) -> _Rendered:
+    def _render(self, conversation: Conversation, where: str) -> RenderedAnswers:
         messages = conversation.messages[: conversation.last_answer + 1]
         conversation = self._without_markers(replace(conversation, messages=messages))
         usual = self._template(conversation, where)
@@ -180,7 +186,7 @@ class Tokens:
                 notes.append(f"reasoning is trained with {THINKING}, which must also be set at inference")
         except REFUSALS as error:
             raise DataError(f"{where}: the chat template refuses these messages: {error}") from None
-        return _Rendered(answers, found.dropped, notes)
+        return RenderedAnswers(answers, found.dropped, notes)
 
     def _with_stop_token(self, text: str) -> tuple[str, str]:
         """Return the answer up to a stop token, and a note if the base model cannot write the template's."""

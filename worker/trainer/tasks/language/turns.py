@@ -4,6 +4,7 @@ This module is pure and uses no tokenizer, torch or file. A turn's other fields 
 """
 
 import json
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -15,6 +16,9 @@ ROLES = ("system", "user", "assistant", "tool")
 SYSTEM, USER, ASSISTANT, TOOL = ROLES
 THOUGHTS = ("reasoning_content", "thinking", "reasoning")  # synonyms; each template uses one of them
 TOOL_CALLS = "tool_calls"
+# Unicode noncharacters that stand in a turn's content for an image, and for the border between two content parts.
+IMAGE_MARK = "\ufdd0"
+PART_MARK = "\ufdd1"
 # What opens and what closes a reasoning block: in most families, and in Gemma 4.
 REASONING_TAGS = (("<think>", "\n</think>\n\n"), ("<|channel>thought", "\n<channel|>"))
 # Keys used by OpenAI, Mistral, axolotl, ms-swift and torchtune, each with the value that marks a training target.
@@ -131,6 +135,12 @@ def turns_in(cell: Any) -> list[Any]:
     return turns if all(isinstance(turn, Mapping) and turn.keys() & {"role", "from"} for turn in turns) else []
 
 
+def content_parts(content: str) -> list[dict[str, str]]:
+    """Return a content with marks as the typed parts that chat templates read."""
+    pieces = filter(None, re.split(f"({IMAGE_MARK})|{PART_MARK}", content))
+    return [{"type": "image"} if piece == IMAGE_MARK else {"type": "text", "text": piece} for piece in pieces]
+
+
 def check_weight(value: Any, where: str) -> None:
     """Raise DataError if a conversation has a weight other than 1."""
     if not is_null(value) and _YES_OR_NO.get(str(value).strip().lower()) is not True:
@@ -157,7 +167,7 @@ def read_tools(value: Any, where: str) -> tuple[Mapping[str, Any], ...]:
 def _turn(turn: Any, where: str) -> Message:
     if not isinstance(turn, Mapping):
         raise DataError(f'{where} is {turn!r:.{_SHOWN}}; {{"role": ..., "content": ...}} is expected')
-    turn = _in_standard_form(turn)
+    turn = in_standard_form(turn)
     role = turn.get("role")
     content = turn.get("content")
     # Tabular formats give every turn every key, and most of the values are empty.
@@ -185,7 +195,7 @@ def _turn(turn: Any, where: str) -> Message:
     return Message(role, text, role != ASSISTANT or _is_target(more, where), _for_template(more, where))
 
 
-def _in_standard_form(turn: Mapping[str, Any]) -> Mapping[str, Any]:
+def in_standard_form(turn: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the turn with OpenAI's keys and roles."""
     if turn.keys() >= {"from", "value"} and not turn.keys() & {"role", "content"}:  # ShareGPT's format
         turn = {{"from": "role", "value": "content"}.get(key, key): value for key, value in turn.items()}

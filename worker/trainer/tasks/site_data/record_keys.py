@@ -23,6 +23,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.site_data.groups import persons_of
 from raflora.worker.trainer.tasks.site_data.hold_out import text_fingerprint
+from raflora.worker.trainer.tasks.vision.records import mark_images, record_format
 
 _FEATURE_DIGITS = 4  # of a record's largest value
 
@@ -35,6 +36,7 @@ class KeyedRow:
     person: str | None  # the canonical ID
     given: bytes  # a digest of the model's input
     answer: bytes = b""  # a digest of the text that the model learns to write
+    images: bytes = b""  # a digest of a conversation's images, which all questions about them share
 
     def content(self, *, with_answers: bool) -> bytes:
         """Return what identifies the record without its person."""
@@ -46,11 +48,22 @@ def keyed_rows(table: Table) -> list[KeyedRow]:
     plain = table.config.model_copy(update={"chat": False, "prompt_template": "{prompt}"})
     found = []
     for row, person in zip(table.rows, persons_of(table.rows, table.config), strict=True):
-        digests = (b"", b"")
+        digests: tuple[bytes, ...] = (b"", b"")
         with suppress(DataError):
             digests = _digests(row, table.task or _likely_task(row, plain), plain)
         found.append(KeyedRow(row, person, *digests))
     return found
+
+
+def image_text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, bytes]:
+    """Return the digests of a record's questions with their images, of its answers, and of its images if it has any."""
+    from raflora.worker.trainer.tasks.images.reading import image_fingerprint  # noqa: PLC0415 # needs Pillow
+
+    marked = mark_images(row, config)
+    images = b"".join(image_fingerprint(*cell) for cell in marked.images)
+    settings = config.model_copy(update={"format": record_format(row, config)})
+    asked, answered = _text_digests(marked.row, settings)
+    return blake2b(images + asked, digest_size=16).digest(), answered, images
 
 
 def _likely_task(row: Row, config: DataConfig) -> str:
@@ -66,9 +79,11 @@ def _likely_task(row: Row, config: DataConfig) -> str:
     return next((task for column, task in tasks.items() if column in row.values), ENTITIES)
 
 
-def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, bytes]:
+def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, ...]:
     """Return the digests of a record's input and of its answer."""
     spec = Table(task, (), (), config).spec
+    if spec.is_vision_language:
+        return image_text_digests(row, config)
     if task == CAUSAL_LM:
         return _text_digests(row, config)
     if spec.input is Input.TEXT:

@@ -1,0 +1,1 @@
+"""The task image-text-to-text: conversations with images, for vision-language models."""
