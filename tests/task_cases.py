@@ -20,6 +20,7 @@ from transformers import (
     WhisperForConditionalGeneration,
     WhisperTokenizer,
 )
+from vision_models import save_vision_model
 
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 from raflora.worker.trainer_protocol import ModelOrder
@@ -143,6 +144,12 @@ CASES: Mapping[str, Case] = {
     "seq2seq": Case(save_t5, (), (), lambda n, _: {"source": text(n), "target": " ".join(words(n)[1:])}),
     "speech-to-text": Case(
         save_whisper, ("en",), (), lambda n, folder: {"file_name": recording(n, folder), "transcript": text(n)}
+    ),
+    "image-text-to-text": Case(
+        save_vision_model,
+        (),
+        (),
+        lambda n, _: {"image": [image(n + k) for k in range(n % 3)], "question": text(n), "answer": WORDS[n % 4]},
     ),
     "dpo": Case(tiny_llama, (), (), lambda n, _: {"question": text(n), "chosen": text(n % 3), "rejected": "Why"}),
 }

@@ -145,7 +145,7 @@ class DataConfig(Section):
     """Column with the second text, for sentence-pair classification. Unset: each record has a single text."""
     image_column: str = "image"
     """Column with the image, for image classification: a PNG, JPEG, TIFF or DICOM file (as bytes, or as a path relative
-    to the data file), or rows of grayscale values."""
+    to the data file), or rows of grayscale values. For image-text-to-text, it may also hold a list or be empty."""
     image_range: tuple[float, float] | None = None
     """Pixel values that map to black and white in images with more than 8 bits, for example [0, 4095]. It replaces
     the windows of DICOM files. Unset: the range is derived from those of the site's images that have no window."""
@@ -153,7 +153,7 @@ class DataConfig(Section):
     """Apply `image_range` only to the DICOM files that have no window or VOI lookup table of their own."""
     image_size: int | None = Field(default=None, ge=8, le=4096)
     """Side length in pixels to which images are resized, for models that accept several input sizes. Unset: the size
-    in the model's own configuration."""
+    in the model's own configuration. For image-text-to-text, it bounds the resolution and thus the image tokens."""
     audio_column: str = "audio"
     """Column with the recording, for speech to text: a WAV, FLAC, MP3 or Ogg file, as a path relative to the data file
     or as bytes. The transcript is in `text_column`."""
@@ -206,7 +206,7 @@ class DataConfig(Section):
     the assistant's turns only."""
     prompt_template: str = "{prompt}"
     """Prompt template for prompt-response data without a chat template. `{prompt}` is replaced by the text in
-    `prompt_column`."""
+    `prompt_column`. For image-text-to-text, a template without `{prompt}` is the question of records that have none."""
     chat: bool | None = None
     """Apply the tokenizer's chat template to prompt-response data, as one user turn and one assistant turn. Unset: true
     if the federation sets `model.prefer_chat`, the tokenizer has a chat template, and `prompt_template` is unset."""
@@ -219,7 +219,7 @@ class DataConfig(Section):
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     max_length: int = Field(default=256, ge=8, le=131_072)
     """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
-    response is dropped."""
+    response is dropped. For image-text-to-text, it includes the image tokens, and joining sets it to 2048."""
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 

@@ -87,12 +87,13 @@ def adapter_config(
     alpha, use_rslora = lora_alpha_of(scaling, adapter.rank)
     spec = task_spec(task)
     # The class with which AutoPeftModel loads the base model when the config has no task_type.
-    auto_class = None if spec.is_language_model else spec.auto_class or None
+    is_causal_lm = spec.is_language_model and not spec.is_vision_language
+    auto_class = None if is_causal_lm else spec.auto_class or None
     return {
         "peft_type": "LORA",
         # With task_type SEQ_CLS, PEFT adds every "classifier" and "score" module to modules_to_save. So task_type is
         # set only for the task whose PEFT class adds nothing.
-        "task_type": "CAUSAL_LM" if spec.is_language_model else None,
+        "task_type": "CAUSAL_LM" if is_causal_lm else None,
         "auto_mapping": auto_class and {"base_model_class": auto_class, "parent_library": "transformers"},
         "base_model_name_or_path": public_name(base_model),
         "r": adapter.rank,

@@ -31,7 +31,7 @@ from raflora.common.errors import BadJoinToken, ConfigError, ProxyFailed
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.settings import read_toml
 from raflora.common.system.durable import write_durably
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
 from raflora.common.transport import reachability
@@ -174,6 +174,7 @@ async def _confirmed(
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
     added |= {"model.path": _toml_string(base), **({"data.one_hot": "true"} if found.one_hot else {})}
     added |= {} if handshake.trained_parts is TrainedParts.CORE or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
+    added |= {"data.max_length": str(IMAGE_TEXT_TOKENS)} if task == IMAGE_TEXT else {}
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
     grouping, lines = record_lines(found.applied_to(draft.data), task, labels, may_group=may_group)

@@ -56,7 +56,8 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     except TaskFailed as error:
         # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
         needs_counts = config.policy.privacy or config.data.opt_out or task_spec(handshake.model.task).is_language_model
-        if error.word == DataError.reason and needs_counts:
+        lacks_processor = error.word == "model_error" and task_spec(handshake.model.task).is_vision_language
+        if (error.word == DataError.reason and needs_counts) or lacks_processor:
             raise ConfigError(str(error)) from None
         return [f"not counted: {plain(str(error))}"]
     task = handshake.model.task

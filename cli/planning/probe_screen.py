@@ -13,7 +13,7 @@ from rich.text import Text
 
 from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import LiveScreen, open_table, stderr_console
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import Input, task_spec
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
 from raflora.worker.agent.profiling.proposal import SearchResult, SearchSpace
@@ -216,7 +216,7 @@ def _when_nothing_fits(found: ProbeReport) -> Iterator[str]:
             f"nothing fits this machine: {tried}; the smallest ({name_of(smallest)}) takes "
             f"{human_bytes(smallest.peak_bytes)}, but the limit per step is {human_bytes(found.probe.limit_bytes)}"
         )
-    if found.probe is None or not task_spec(found.probe.task).reads_files:
+    if found.probe is None or task_spec(found.probe.task).input not in (Input.IMAGE, Input.AUDIO):
         yield f"try a smaller data.max_length (now {found.settings.data.max_length})"
     if "4bit" not in space.quantizations:
         yield f'allow quantization: remove model.quantization (now "{space.quantizations[0]}")'

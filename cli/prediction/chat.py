@@ -17,16 +17,17 @@ from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.support.formatting import counted, plain, plain_lines
 from raflora.cli.support.output import Format
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import IMAGE_TEXT, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.trainer.quiet import silence_libraries
 
 if TYPE_CHECKING:
-    from raflora.worker.trainer.prediction.chat import Chat, Exchange
+    from raflora.worker.trainer.prediction.chat import Chat, Content, Exchange
 
 _HELP = """\
 /base, /adapter  answer without or with the adapter
 /retry           answer the last message again, for example after a switch
+/image FILE      show a vision-language model this image with the next message; /send sends it without a text
 /clear           start a new conversation
 /exit            leave, as Ctrl-D does; Ctrl-C stops an answer
 End a line with \\ to continue it. Write // for a message that starts with /."""
@@ -37,6 +38,7 @@ def chat(
     /,
     *,
     system: Annotated[str, Parameter(help="The system message. Use that of the training records, if any.")] = "",
+    image: Annotated[tuple[Path, ...], Parameter(help="An image for the first message. Repeatable.")] = (),
     chat_template_kwargs: Annotated[
         str, Parameter(help="""Variables of the chat template as JSON, such as '{"enable_thinking": true}'.""")
     ] = "",
@@ -57,6 +59,8 @@ def chat(
     export = read_export(folder, data_settings(set_))
     if not task_spec(export.origin.task).is_language_model:
         raise ConfigError(f"{folder}: its task is {export.origin.task!r}, not causal-lm or dpo; use `raflora predict`")
+    has_vision = task_spec(export.origin.task).is_vision_language
+    images = [_image_part(path, has_vision=has_vision) for path in image]
     if system and not export.config.chat:
         raise ConfigError(f"--system: {folder} was not trained with a chat template, so it takes no system message")
     variables = _template_variables(chat_template_kwargs)
@@ -70,7 +74,10 @@ def chat(
     if not export.config.chat:
         _note("This model's prompt format has no turns, so it sees each message without the earlier ones.")
     model = inference.chat(system, variables)
-    conversation = _Conversation(model, has_adapter=not is_merged(folder), is_json=format == "json")
+    conversation = _Conversation(
+        model, has_adapter=not is_merged(folder), is_json=format == "json", has_vision=has_vision
+    )
+    conversation.images = images
     for message in _messages():
         if message.strip() in ("/exit", "/quit", "/bye"):
             return
@@ -85,12 +92,14 @@ def chat(
 class _Conversation:
     """The history, and which of the two models answers."""
 
-    def __init__(self, model: "Chat", *, has_adapter: bool, is_json: bool) -> None:
+    def __init__(self, model: "Chat", *, has_adapter: bool, is_json: bool, has_vision: bool) -> None:
+        self.images: list[dict[str, str]] = []  # for the next message
+        self._has_vision = has_vision
         self._model = model
         self._has_adapter = has_adapter
         self._is_json = is_json
         self._history: list[Exchange] = []
-        self._last: tuple[list[Exchange], str] | None = None  # the last question, and the history before it
+        self._last: tuple[list[Exchange], Content] | None = None  # the last question, and the history before it
         self._speaker = "adapter"
 
     def handle(self, message: str) -> None:
@@ -107,16 +116,33 @@ class _Conversation:
             case "/clear":
                 self._history = []
                 self._last = None
+                self.images = []
             case "/retry":
                 if self._last is None:
                     raise ConfigError("/retry: there is no message to answer yet")
                 self._answer(*self._last)
             case command if command.startswith("/") and not command.startswith("//"):
-                raise ConfigError(f"{command:.40}: no such command; see /help, or start a message with // for /")
+                self._handle_images(command)
             case question:
-                self._answer(self._history, question.removeprefix("/"))
+                self._answer(self._history, self._with_images(question.removeprefix("/")))
 
-    def _answer(self, history: "list[Exchange]", question: str) -> None:
+    def _handle_images(self, command: str) -> None:
+        name, _, file = command.partition(" ")
+        if name == "/image":
+            self.images.append(_image_part(Path(file.strip().strip("'\"")), has_vision=self._has_vision))
+        elif command != "/send":
+            raise ConfigError(f"{command:.40}: no such command; see /help, or start a message with // for /")
+        elif not self.images:
+            raise ConfigError("/send: there is no image to send; add one with /image FILE")
+        else:
+            self._answer(self._history, self._with_images(""))
+
+    def _with_images(self, text: str) -> "Content":
+        images = self.images
+        self.images = []
+        return [*images, {"type": "text", "text": text}] if images else text
+
+    def _answer(self, history: "list[Exchange]", question: "Content") -> None:
         self._last = (history, question)
         self._write(f"{self._speaker}> ")
         try:
@@ -134,6 +160,14 @@ class _Conversation:
     def _write(self, text: str) -> None:
         if not self._is_json:
             print(plain_lines(text), end="", flush=True)
+
+
+def _image_part(path: Path, *, has_vision: bool) -> dict[str, str]:
+    if not has_vision:
+        raise ConfigError(f"{path}: this model reads only text; images need an export of the task {IMAGE_TEXT}")
+    if not path.expanduser().is_file():
+        raise ConfigError(f"{path}: is not a file; name an image on this machine")
+    return {"type": "image", "path": str(path.expanduser().absolute())}
 
 
 def _template_variables(text: str) -> dict[str, Any]:

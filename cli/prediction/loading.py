@@ -18,13 +18,13 @@ from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
-from raflora.common.tasks import Input, Target, task_spec
+from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
 from raflora.worker.readers.rows import Row, unsaved_formulas
-from raflora.worker.trainer.tasks.columns.checks import Table
+from raflora.worker.trainer.tasks.columns.checks import Table, unread_input
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
 from raflora.worker.trainer.tasks.columns.detection import usual_settings
 from raflora.worker.trainer.tasks.data import columns_of
@@ -40,6 +40,7 @@ _UNRECORDED = {
     "sequence-classification": ("max_length",),
     "token-classification": ("max_length",),
     "image-classification": ("image_size",),
+    IMAGE_TEXT: ("image_size", "prompt_template"),
     "causal-lm": ("chat", "prompt_template"),
 }
 
@@ -133,7 +134,7 @@ def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
     recorded |= {"keep_windows": False} if "image_range" in overrides else {}
     if overrides.get("chat"):
         recorded.pop("prompt_template", None)
-    elif overrides.get("prompt_template", "{prompt}") != "{prompt}":
+    elif overrides.get("prompt_template", "{prompt}") != "{prompt}" and origin.task != IMAGE_TEXT:
         recorded.pop("chat", None)
     try:
         config = DataConfig.model_validate_json(json.dumps({**recorded, **overrides}, default=str))
@@ -172,6 +173,9 @@ def with_columns_of(file: Path, export: Export) -> Export:
     notes = [unsaved_formulas(rows)]
     if spec.target is Target.CLASS and "label_column" in unset:
         notes.append(f"the labels are read from column {unset['label_column']!r}; if it holds none, pass --no-metrics")
+    if spec.is_vision_language and rows:  # an image or a question under an unusual name would not be missed
+        unread = unread_input(Table(origin.task, (), rows, config.model_copy(update=unset)))
+        notes.append(unread.replace("to train without", "to predict without"))
     export = replace(export, config=config.model_copy(update=unset), notes=(*export.notes, *filter(None, notes)))
     return _with_only_text(rows, export) if has_text else export
 
@@ -222,11 +226,12 @@ def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max
 
 def _recorded_settings(origin: Origin) -> dict[str, Any]:
     """Return the keys of [data] that reproduce the export's preprocessing."""
-    found: dict[str, Any] = {}
+    spec = task_spec(origin.task)
+    found: dict[str, Any] = {"chat": spec.is_vision_language}
     if origin.asked is not None:
         found |= {"chat": True} if origin.asked.chat else {"prompt_template": origin.asked.prompt_template}
     if (used := origin.preprocessing) is not None:
-        if task_spec(origin.task).is_encoder_decoder:
+        if spec.is_encoder_decoder or spec.is_vision_language:
             found["prompt_template"] = used.prompt_template
         found |= {
             "max_length": used.max_length if used.max_length >= 8 else 0,  # a lower limit is the model's own

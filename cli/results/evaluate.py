@@ -134,6 +134,8 @@ def _origin_of(folder: Path) -> Origin | None:
     if not (folder / RECORD_FILE).is_file():
         return None
     origin = read_origin(folder)
+    if task_spec(origin.task).is_vision_language:
+        raise ConfigError(f"{folder}: benchmarks with images are not supported; score a file with `raflora predict`")
     if not task_spec(origin.task).is_language_model:
         raise ConfigError(
             f"{folder}: its task is {origin.task!r}, but lm-eval only evaluates language models ({_LANGUAGE_MODEL!r})"

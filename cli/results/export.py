@@ -182,7 +182,8 @@ async def export(
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)
-    if form.worker is not None and task_spec(published.origin.task).is_language_model:
+    spec = task_spec(published.origin.task)
+    if form.worker is not None and spec.is_language_model and not spec.is_vision_language:  # which has one format
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
     if format == "table":

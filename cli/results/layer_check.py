@@ -58,7 +58,8 @@ def check_layers(layers: Collection[str], origin: Origin, checkpoint: str, *, is
     except MetadataUnavailable as error:
         return LayerCheck(count, not_checked=f"{plain(str(error))}; name the base model's folder with --model")
     missing = _missing(layers, stored)
-    if missing and task_spec(origin.task).is_language_model and not are_multimodal(layers):
+    spec = task_spec(origin.task)
+    if missing and spec.is_language_model and not spec.is_vision_language and not are_multimodal(layers):
         after_renaming = _missing([published_name(name) for name in layers], stored)
         if len(after_renaming) < len(missing):
             return LayerCheck(count, after_renaming, is_renamed=True)

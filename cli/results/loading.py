@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.cli.results.origin import Origin
-from raflora.cli.results.preprocessing import encoding_lines
+from raflora.cli.results.preprocessing import encoding_lines, processor_options
 from raflora.cli.support.formatting import plain
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import SEQ2SEQ, WHISPER_TOKENS, Input, Target, task_spec
@@ -142,11 +142,12 @@ def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
         f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})",
     ]
     if spec.processor:
-        lines.append(f"{_variable_of(spec.processor)} = {spec.processor}.from_pretrained({base})")
+        options = "".join(f", {name}={value!r}" for name, value in processor_options(origin).items())
+        lines.append(f"{_variable_of(spec.processor)} = {spec.processor}.from_pretrained({base}{options})")
     if origin.chat_template:
         lines += ["from pathlib import Path", "from transformers.utils import cached_file"]
         file = f"cached_file({plain(place.where)!r}, {CHAT_TEMPLATE_FILE!r})"
-        lines.append(f"tokenizer.chat_template = Path({file}).read_text(encoding='utf-8')")
+        lines.append(f"{_variable_of(spec.processor)}.chat_template = Path({file}).read_text(encoding='utf-8')")
     if spec.input is Input.TEXT and spec.target is not Target.TAGS:
         # As in training: a generative base model that is used as a classifier has no padding token.
         lines += [

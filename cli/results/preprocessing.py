@@ -1,7 +1,7 @@
 """An export's preprocessing as Python code for stock libraries, as text, and in the files of a merged model."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,8 @@ def encoding_lines(origin: Origin) -> list[str]:
         return []
     if spec.input is Input.IMAGE:
         return list(_image_lines(used))
+    if spec.is_vision_language:
+        return list(_image_text_lines(used))
     options = f"truncation=True, max_length={used.max_length}, return_tensors='pt'"
     if spec.input is Input.PROMPT:
         tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used)
@@ -37,6 +39,11 @@ def encoding_lines(origin: Origin) -> list[str]:
         ]
     texts = "text, text_pair" if used.text_pair else "text"
     return [f"def encode({texts}): return tokenizer({texts}, {options})"]
+
+
+def processor_options(origin: Origin) -> dict[str, Any]:
+    """Return the arguments with which a vision-language model's processor has the resolution of training."""
+    return dict(json.loads((origin.preprocessing and origin.preprocessing.processor_options) or "{}"))
 
 
 def describe_preprocessing(used: Preprocessing | None) -> str:
@@ -83,6 +90,11 @@ def write_into_merged(folder: Path, origin: Origin) -> None:
     if spec.input is Input.IMAGE and used.image_size:
         _update(folder / "preprocessor_config.json", _sizes(used))
         _update(folder / "processor_config.json", _sizes(used), section="image_processor")
+    if options := processor_options(origin):
+        of_processor = {name: options.pop(name) for name in options.keys() & {"image_seq_len"}}
+        _update(folder / "preprocessor_config.json", options)
+        _update(folder / "processor_config.json", options, section="image_processor")
+        _update(folder / "processor_config.json", of_processor)
 
 
 def _update(path: Path, changes: dict[str, Any], section: str = "") -> None:
@@ -100,6 +112,29 @@ def _sizes(used: Preprocessing) -> dict[str, dict[str, int]]:
 
 
 def _image_lines(used: Preprocessing) -> Iterator[str]:
+    image = yield from _reading_lines(used)
+    sizes = "".join(f", {name}={size!r}" for name, size in _sizes(used).items())
+    yield f"def encode(image): return processor({image}{sizes}, return_tensors='pt')"
+
+
+def _image_text_lines(used: Preprocessing) -> Iterator[str]:
+    image = yield from _reading_lines(used)
+    template = used.prompt_template
+    question = f"prompt or {template!r}" if template else "prompt"
+    if "{prompt}" in template:
+        question = f"{template!r}.replace('{{prompt}}', prompt)"
+    date = f", date_string={used.chat_date!r}" if used.chat_date else ""
+    yield f"def shown(image): return dict(type='image', image={image})"
+    yield "def parts(text, images): return [*map(shown, images), *([dict(type='text', text=text)] if text else [])]"
+    yield f"def messages(prompt, images): return [dict(role='user', content=parts({question}, images))]"
+    yield f"options = dict(add_generation_prompt=True{date}, tokenize=True, return_dict=True, return_tensors='pt')"
+    encode = "def encode(prompt, *images): return processor.apply_chat_template(messages(prompt, images), **options)"
+    yield encode + (_WITH_CONTEXT if used.has_context else "")
+    yield "# model.generate(**encode(prompt, image), max_new_tokens=256, do_sample=False, repetition_penalty=1.0)"
+
+
+def _reading_lines(used: Preprocessing) -> Generator[str, None, str]:
+    """Yield the functions that read a Pillow image as in training, and return their application to `image`."""
     yield "from PIL import Image, ImageOps"
     image = "ImageOps.exif_transpose(image)"
     if used.image_range:
@@ -110,9 +145,7 @@ def _image_lines(used: Preprocessing) -> Iterator[str]:
         yield "def in_8_bits(image): return Image.fromarray(levels(image)) if image.mode[0] in 'IF' else image"
         image = f"in_8_bits({image})"
     yield "def on_white(im): return Image.alpha_composite(Image.new('RGBA', im.size, 'white'), im.convert('RGBA'))"
-    sizes = "".join(f", {name}={size!r}" for name, size in _sizes(used).items())
-    image = f"on_white({image}).convert({used.image_mode!r})"
-    yield f"def encode(image): return processor({image}{sizes}, return_tensors='pt')"
+    return f"on_white({image}).convert({used.image_mode!r})"
 
 
 def _prompt_tokens(used: Preprocessing, options: str = "return_tensors='pt'") -> str:

@@ -56,6 +56,11 @@ def accepted_rank(rank: int) -> int:
 
 def check_served(origin: Origin) -> None:
     """Raise Failed, with the reason, if vLLM would reject this federation's adapter."""
+    if task_spec(origin.task).is_vision_language:
+        raise Failed(
+            "--for vllm: a server may ignore the LoRA layers of a projector, and would not resize images as in "
+            "training; export with --merged --model BASE and serve the merged model"
+        )
     if not task_spec(origin.task).is_language_model:
         raise Failed(
             f"--for vllm: the federation's task is {origin.task!r}, but only language model adapters "

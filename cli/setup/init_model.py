@@ -11,7 +11,7 @@ from pathlib import Path
 from cyclopts import Parameter
 
 from raflora.cli.setup.conventions import check_weight_files, translation_languages
-from raflora.cli.setup.model_families import ENCODERS, model_refusal
+from raflora.cli.setup.model_families import ENCODERS, ONLY_WITH_IMAGES, model_refusal
 from raflora.cli.setup.model_files import MetadataUnavailable, ModelMetadata, read_metadata, read_tensor_names
 from raflora.cli.setup.model_heads import (
     ENTITIES,
@@ -34,7 +34,7 @@ from raflora.cli.setup.model_layers import (
 from raflora.cli.support.formatting import named, percent, plain
 from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
-from raflora.common.tasks import SEQ2SEQ, TASKS, Input, Target, task_spec
+from raflora.common.tasks import IMAGE_TEXT, SEQ2SEQ, TASKS, Input, Target, task_spec
 from raflora.coordinator.tasks import labels_error
 from raflora.worker.config import CUSTOM, KNOWN_TASKS, ModelConfig
 from raflora.worker.layer_names import are_multimodal
@@ -74,7 +74,8 @@ class ModelOptions:
     """Base model: a Hugging Face Hub ID or a folder. If omitted, an example is written."""
     task: str = ""
     """Task: sequence-classification (the default with --labels), causal-lm, image-classification,
-    token-classification, multi-label-classification, regression, seq2seq, speech-to-text, dpo, ..."""
+    token-classification, multi-label-classification, regression, seq2seq, speech-to-text, dpo,
+    image-text-to-text, ..."""
     labels: tuple[str, ...] = ()
     """Class labels, in order: --labels no --labels yes, or --labels no,yes. For NER, the entity types."""
     head: tuple[str, ...] = ()
@@ -161,7 +162,7 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
         *([_PREFER_CHAT] if task_spec(task).is_language_model else []),
         "",
         "[adapter]",
-        *_target_lines(layers),
+        *_target_lines(layers, task),
         *([head] if head else []),
     ]
     return ModelSections("\n".join(lines) + "\n", layers.narrowest, layers.per_rank, _experts_note(layers, about))
@@ -206,7 +207,7 @@ def _labels_for(task: str, subject: ModelOptions) -> tuple[str, ...]:
 
 def _layers_of(model: str, order: ModelOrder, about: ModelMetadata) -> AdaptedLayers:
     """Choose the layers to adapt. Raises ConfigError if transformers cannot build the model for the task."""
-    if not (about.is_multimodal and task_spec(order.task).is_language_model):
+    if order.task == IMAGE_TEXT or not (about.is_multimodal and task_spec(order.task).is_language_model):
         return _wide_layers(model, order, about)
     try:
         layers = _wide_layers(model, replace(order, target_modules=in_language_model(ALL_LINEAR)), about)
@@ -242,7 +243,10 @@ def _wide_layers(model: str, order: ModelOrder, about: ModelMetadata) -> Adapted
     return replace(layers_by_width(widths, about.narrowest), per_rank=per_rank, expert_share=shapes.expert_share)
 
 
-def _target_lines(layers: AdaptedLayers) -> list[str]:
+def _target_lines(layers: AdaptedLayers, task: str) -> list[str]:
+    if task == IMAGE_TEXT:
+        line = f"target_modules = {_toml_value(layers.targets)}  # the vision tower stays frozen"
+        return [line] if layers.is_checked else [line, _UNCHECKED]
     if are_multimodal(layers.targets):
         line = f"target_modules = {_toml_value(layers.targets)}  # without the vision tower, which no text reaches"
         return [line] if layers.is_checked else [line, _UNCHECKED]
@@ -278,6 +282,8 @@ def _task_for(about: ModelMetadata, subject: ModelOptions) -> str:
             f"--model {subject.model}: this model does not generate text, so it needs class labels: "
             f"--labels no,yes; for named-entity recognition, add --task {ENTITIES}.{existing}"
         )
+    if about.family in ONLY_WITH_IMAGES:
+        return IMAGE_TEXT
     if about.family == "whisper":
         return "speech-to-text"
     return "seq2seq" if about.is_encoder_decoder else _CAUSAL_LM

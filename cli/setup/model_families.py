@@ -19,12 +19,20 @@ ENCODER_DECODERS = families_in("""
 # Decoders whose loss trl cannot compute from their last hidden states.
 UNSUPPORTED_DECODERS = families_in("""
     git inkling_text llama4 llama4_text mllama modernbert-decoder recurrent_gemma""")
+# Vision-language families that causal-lm cannot load, and those that place images without a chat template.
+ONLY_WITH_IMAGES = families_in("idefics3 smolvlm")
+_WITHOUT_CHAT = families_in("blip blip-2 florence2 instructblip kosmos-2 paligemma pix2struct")
 _CUSTOM = "train it with a custom training script, --task custom (see `raflora docs python`)"
 
 
 def model_refusal(task: str, about: ModelMetadata) -> str:
     """Return why the model does not fit the task and what to do, or "" if no reason is known."""
     spec = task_spec(task)
+    if spec.is_vision_language and about.family and (not about.has_vision or about.family in _WITHOUT_CHAT):
+        return (
+            f"{task} needs a chat model with a vision tower, such as HuggingFaceTB/SmolVLM-256M-Instruct; for a "
+            f"{about.family} model, choose another --task, or {_CUSTOM}"
+        )
     if spec.is_language_model:
         return causal_lm_refusal(about).replace("causal-lm", task)
     if about.family and spec.input is Input.AUDIO and about.family != "whisper":

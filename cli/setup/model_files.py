@@ -47,6 +47,7 @@ class ModelMetadata:
     per_rank: int = 0  # LoRA parameters per rank on all linear layers, rather too many than too few; 0 if unknown
     is_multimodal: bool = False  # the checkpoint holds a vision tower beside its language model
     has_experts: bool = False
+    has_vision: bool = False  # like `is_multimodal`, but also if the language model's fields are at the top level
 
 
 def read_metadata(model: str) -> ModelMetadata:
@@ -65,6 +66,7 @@ def read_metadata(model: str) -> ModelMetadata:
         per_rank=_per_rank(content),
         is_multimodal=all(isinstance(content.get(part), dict) for part in ("text_config", "vision_config")),
         has_experts=config_number(content, "num_experts", "num_local_experts", "n_routed_experts") > 1,
+        has_vision=isinstance(content.get("vision_config"), dict),
     )
 
 

@@ -44,6 +44,8 @@ SUMMED = "the coordinator sees this only summed over at least {} organizations"
 
 def describe_preprocessing(task: str) -> str:
     """Describe the preprocessing settings that the task has."""
+    if task_spec(task).is_vision_language:
+        return f"{PREPROCESSING}; the options that give the model's processor that image size"
     is_text = task_spec(task).input in (Input.TEXT, Input.PROMPT) and task_spec(task).processor
     return _TEXT_PREPROCESSING if is_text else PREPROCESSING
 

@@ -67,7 +67,8 @@ def loaded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     folder = tmp_path_factory.mktemp("task")
     file = case.write(folder / "data.jsonl", range(12))
     found = detect_columns(task, case.labels, list(read_rows(file, ())))
-    config = found.applied_to(DataConfig(train=str(file), test=str(file), max_length=16))
+    longest = 64 if TASKS[task].is_vision_language else 16
+    config = found.applied_to(DataConfig(train=str(file), test=str(file), max_length=longest))
     model = load_model(ModelConfig(path=str(case.save(folder / "model")), device="cpu"), case.order(task))
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
     data = load_data(config, preparation, seed=0, offline=True, task=task, labels=case.labels)

@@ -42,6 +42,8 @@ def keep_frozen(
         raise ModelError(f"model.keep_frozen: {processes} processes train for this worker; use one, or set it to false")
     if task_spec(model.task.name).is_encoder_decoder:
         raise ModelError("model.keep_frozen: an encoder-decoder model has no single stack of layers; set it to false")
+    if task_spec(model.task.name).is_vision_language:
+        raise ModelError("model.keep_frozen: is not supported for a vision-language model; set it to false")
     if data.num_packed and not data.train_units.records:
         raise ModelError("model.keep_frozen: packed examples cannot be cached; set data.packing = false")
     if not layers_of(model).frozen:

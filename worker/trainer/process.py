@@ -533,7 +533,11 @@ class _Trainer:
             hook.remove()
         progress = Progress(self._say, "comparing answers", self._stopping, model.device)
         page, _ = session.evaluating.fit(
-            self._synchronized(lambda batch: site_page(model, session.data.test_rows, session.config, batch, progress)),
+            self._synchronized(
+                lambda batch: site_page(
+                    model, session.data.test_rows, session.config, batch, progress, preparation=session.preparation
+                )
+            ),
             batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
             doing="comparing answers",
             device=str(model.device),

@@ -94,7 +94,7 @@ def plan_export(origin: Origin, base: ModelConfig, *, with_base: bool) -> GgufEx
 
     Raises Failed, ConfigError or ModelError.
     """
-    if not task_spec(origin.task).is_language_model:
+    if not task_spec(origin.task).is_language_model or task_spec(origin.task).is_vision_language:
         raise Failed(f"--for llama.cpp: the task is {origin.task!r}, but only causal-lm and dpo are supported")
     if origin.modules_to_save:
         raise Failed(

@@ -29,7 +29,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.modes import evaluation_mode
-from raflora.worker.trainer.tasks.data import Example
+from raflora.worker.trainer.tasks.data import Example, LazyExamples
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report
 
@@ -53,7 +53,7 @@ def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_
     with head_frozen(model):
         at_once = 1 if needs_single_examples(model) else batch_size
     units = summed.units
-    if model.base.main_input_name == "input_ids":  # less padding
+    if model.base.main_input_name == "input_ids" and not isinstance(summed.examples, LazyExamples):  # less padding
         units = sorted(units, key=lambda unit: len(summed.examples[unit[0]]["input_ids"]))
     order = [number for unit in units for number in unit]
 

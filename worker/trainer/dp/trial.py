@@ -60,6 +60,9 @@ def _batch_obstacle(model: AdaptedModel, data: DataConfig) -> str:
         check_model(model.live)
         with example_gradients(model.live) as collected:
             work = ClippedGradients(model, preparation.collator, collected, len(examples))
+            if task_spec(model.task.name).is_vision_language:
+                _check_single(model, work, examples[-1])
+                return "the projector gets the images of all examples together"
             try:
                 work.try_out(examples)
                 why = ""

@@ -45,6 +45,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     entity_scores,
     token_scores,
 )
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan
@@ -310,8 +311,20 @@ def _answers(work: _Evaluation) -> _Answers:
             f"(task causal-lm); set evaluation.method = {LOSS!r}"
         )
     rows = work.chosen(tests.data.test_rows)
+    if task_spec(model.task.name).is_vision_language:
+        rows = _with_room(work, answering, rows)
     measure = _by_choice if plan.method == CHOICE else _by_generation
     return measure(work, answering, rows)
+
+
+def _with_room(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> list[Row]:
+    """Leave out the records whose prompt is too long, since images cannot be truncated. Raises WrongMethod."""
+    room = min(work.tests.config.max_length - 1, longest_input(work.model.base) - work.plan.max_new_tokens)
+    kept = [row for row in rows if len(answering.prompt(row)) <= room]
+    if not kept:
+        raise WrongMethod("no test prompt leaves room for an answer; lower evaluation.max_new_tokens")
+    warn_truncated(num_cut=0, num_left_out=len(rows) - len(kept), num_records=len(rows), max_length=room)
+    return kept
 
 
 def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> _Answers:

@@ -14,8 +14,10 @@ import structlog
 import torch
 from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaList
 
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.task import longest_input
+from raflora.worker.trainer.tasks.vision.processor import ImagePrompt, image_inputs
 from raflora.worker.trainer.training import Report
 
 Tokens = Sequence[int]
@@ -120,6 +122,8 @@ def generate(
         pad_token_id=pad_id,
     )
     room = longest_input(model.base) - max_new_tokens
+    for prompt in prompts:
+        _check_room(prompt, room)
     _warn_cut_prompts([len(prompt) for prompt in prompts], room)
     outputs = [""] * len(prompts)
     were_cut = [False] * len(prompts)
@@ -133,6 +137,7 @@ def generate(
             out = model.base.generate(
                 input_ids=ids,
                 attention_mask=mask,
+                **image_inputs([prompts[n] for n in numbers], ids),
                 generation_config=settings,
                 stopping_criteria=criteria,
                 synced_gpus=False,  # each process of a group has different prompts
@@ -194,6 +199,8 @@ def log_likelihoods(
 ) -> list[float]:
     """Return the natural log of each answer's probability given its prompt. `report` is called after every batch."""
     longest = longest_input(model.base)
+    for one in given:
+        _check_room(one.prompt, longest - len(one.answer))
     texts = [[*one.prompt, *one.answer][-longest:] for one in given]
     _warn_cut_prompts([len(one.prompt) + len(one.answer) for one in given], longest)
     found = [0.0] * len(given)
@@ -201,7 +208,8 @@ def log_likelihoods(
     with evaluation_mode(model.live):
         for done, numbers in enumerate(batches):
             ids, mask = _padded([texts[n] for n in numbers], 0, model.device, on_left=False)
-            logits = model.base(input_ids=ids, attention_mask=mask, use_cache=False).logits
+            images = image_inputs([given[n].prompt for n in numbers], ids)
+            logits = model.base(input_ids=ids, attention_mask=mask, **images, use_cache=False).logits
             for row, number in enumerate(numbers):
                 end = len(texts[number])
                 start = max(1, end - len(given[number].answer))  # the first token has no prediction
@@ -209,6 +217,15 @@ def log_likelihoods(
                 found[number] = float(scores.gather(-1, ids[row, start:end, None]).sum())
             report(done + 1, len(batches), 0.0)
     return found
+
+
+def _check_room(prompt: Tokens, room: int) -> None:
+    """Raise DataError for a vision-language model's prompt that is too long. Truncation could divide an image."""
+    if isinstance(prompt, ImagePrompt) and len(prompt) > room:
+        raise DataError(
+            f"{prompt.where}: takes {len(prompt)} tokens with its images, but the model has room for {room} before the "
+            "answer; shorten it, or lower data.image_size or the number of new tokens"
+        )
 
 
 def _warn_cut_prompts(lengths: Sequence[int], room: int) -> None:

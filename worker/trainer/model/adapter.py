@@ -164,6 +164,12 @@ def _adapted(
 ) -> AdaptedModel:
     task = task_named(order.task, order.labels)
     device = device_of(config)
+    is_vision_language = task_spec(order.task).is_vision_language
+    if division is not None and is_vision_language:
+        raise ModelError(
+            "launch: a vision-language model cannot be sharded, because a process whose records have no image would "
+            "not gather the vision tower; set launch.shard_base = false, and use model.quantization to save memory"
+        )
     base = load_base(folder, config, order)
     if division is not None:
         check_shardable(base, division.group)
@@ -171,6 +177,8 @@ def _adapted(
     heads = resolve_heads(base, order.modules_to_save)
     torch.manual_seed(order.seed % (1 << 63))
     live = put_lora(base, targets, heads, order.first_rank)
+    if is_vision_language:
+        base.disable_input_require_grads()  # PEFT's hooks; see `load_base`
     adapted = AdaptedModel(
         live=live,
         task=task,

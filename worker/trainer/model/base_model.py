@@ -29,7 +29,14 @@ from raflora.worker.layer_names import are_multimodal
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.trainer.accelerator import automatic_kind, num_devices
 from raflora.worker.trainer.model.config_overrides import settings_for
-from raflora.worker.trainer.model.targets import expert_share, is_linear, is_under, layers_of_the_base, model_class
+from raflora.worker.trainer.model.targets import (
+    expert_share,
+    is_linear,
+    is_under,
+    layers_of_the_base,
+    model_class,
+    quantizable_layers,
+)
 from raflora.worker.trainer.modes import is_quantized
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.registry import task_named
@@ -262,6 +269,9 @@ def load_base(folder: Path, config: ModelConfig, order: ModelOrder) -> Any:
     if task_spec(order.task).is_language_model:
         _warn_text_only_names(base, folder)
     _enable_checkpointing(base, config)
+    if task_spec(order.task).is_vision_language:
+        # These hooks would backpropagate through the frozen vision tower. Only reentrant checkpointing needs them.
+        base.disable_input_require_grads()
     inner = base.config.get_text_config()
     if getattr(inner, _ROUTERS, False):
         setattr(inner, _ROUTERS, False)
@@ -360,7 +370,7 @@ def _unquantized_layers(folder: Path, config: ModelConfig, order: ModelOrder) ->
         raise ModelError(
             f'{config.path}: cannot be quantized for {order.task}: {error}; use quantization = "none"'
         ) from None
-    inside = set(layers_of_the_base(meta_model))
+    inside = set(quantizable_layers(meta_model, order.task))
     saved = order.modules_to_save
     names = [name for name, module in meta_model.named_modules() if is_linear(module)]
     return [name for name in names if name not in inside or any(is_under(name, head) for head in saved)]

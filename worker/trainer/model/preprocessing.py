@@ -23,6 +23,7 @@ from raflora.worker.trainer.tasks.classification import image_processor_in
 from raflora.worker.trainer.tasks.images.scaling import scale_to
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, with_fixed_date
 from raflora.worker.trainer.tasks.task import tokenizer_in
+from raflora.worker.trainer.tasks.vision.processor import VisionProcessor
 from raflora.worker.trainer_protocol import ModelOrder
 
 # Article 1 of the Universal Declaration of Human Rights, or its beginning, and texts that tokenizers treat differently.
@@ -68,7 +69,7 @@ def with_chat_default(config: WorkerConfig, order: ModelOrder, folder: Path) -> 
     data = config.data
     if not order.prefers_chat or data.chat is not None or data.prompt_template != DataConfig().prompt_template:
         return config
-    has_template = bool(tokenizer_in(folder).chat_template)
+    has_template = task_spec(order.task).is_vision_language or bool(tokenizer_in(folder).chat_template)
     return config.model_copy(update={"data": data.model_copy(update={"chat": has_template})})
 
 
@@ -85,6 +86,12 @@ def preprocessing_digests(model: AdaptedModel, image_size: int | None = None) ->
         return {"image processor": _digest(_probe_image_values(processor, mode))}
     tokenizer = tokenizer_in(model.folder)
     found = {"tokenizer": _digest(list(_ids(tokenizer)))}
+    if spec.is_vision_language:
+        vision = VisionProcessor(model.folder, image_size)
+        tokenizer.chat_template = vision.stock.chat_template or tokenizer.chat_template
+        pixels = vision.pixels([Image.new("RGB", (_SIDE, _SIDE // 2), (200, 100, 50))])
+        shapes = {name: (each.shape, round(float(each.float().max()), 1)) for name, each in sorted(pixels.items())}
+        found["image processor"] = _digest(shapes)
     if spec.is_language_model and tokenizer.chat_template:
         with suppress(*REFUSALS):  # a template may reject a plain conversation; training on one reports the reason
             found["chat template"] = _digest(_written(tokenizer))

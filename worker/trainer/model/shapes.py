@@ -21,8 +21,8 @@ from raflora.worker.config import ModelConfig, not_found_hint
 from raflora.worker.trainer.model.targets import (
     expert_share,
     is_transposed,
-    layers_of_the_base,
     model_class,
+    quantizable_layers,
     resolve_heads,
     resolve_targets,
 )
@@ -50,7 +50,7 @@ def shapes_of(config: ModelConfig, order: ModelOrder) -> Shapes:
         for head in heads
         for name, parameter in base.get_submodule(head).named_parameters()
     )
-    return Shapes(AdapterSpec(modules, tensors), base_facts(base), expert_share(base))
+    return Shapes(AdapterSpec(modules, tensors), base_facts(base, order.task), expert_share(base))
 
 
 def head_of(config: ModelConfig, order: ModelOrder) -> tuple[str, ...]:
@@ -71,10 +71,10 @@ def _sizes_in(model: Any, part: str) -> list[torch.Size]:
     return [parameter.shape for parameter in model.get_submodule(part).parameters()]
 
 
-def base_facts(base: Any) -> Mapping[str, int | str]:
+def base_facts(base: Any, task: str = "") -> Mapping[str, int | str]:
     """Return facts about the model other than its adapted layers. Values missing from its configuration are 0."""
     settings = base.config.get_text_config()
-    layers = [base.get_submodule(name) for name in layers_of_the_base(base)]
+    layers = [base.get_submodule(name) for name in quantizable_layers(base, task)]
     return {
         "model_type": str(base.config.model_type),
         "dtype": str(base.config.dtype or torch.float32).removeprefix("torch."),

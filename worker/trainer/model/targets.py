@@ -14,7 +14,7 @@ from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImage
 from transformers.pytorch_utils import Conv1D
 
 from raflora.common.tasks import task_spec
-from raflora.worker.layer_names import are_multimodal, is_in_tower
+from raflora.worker.layer_names import are_multimodal, is_in_language_model, is_in_tower
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
@@ -104,6 +104,12 @@ def layers_of_the_base(base: Any) -> list[str]:
     return [
         name for name, each in base.named_modules() if is_linear(each) and name.startswith(start) and each is not head
     ]
+
+
+def quantizable_layers(base: Any, task: str) -> list[str]:
+    """Return the layers that quantization shrinks. A vision tower and its projector keep their precision."""
+    has_towers = task_spec(task).is_vision_language
+    return [name for name in layers_of_the_base(base) if not has_towers or is_in_language_model(name)]
 
 
 def expert_share(base: Any) -> float:

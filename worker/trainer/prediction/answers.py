@@ -76,10 +76,11 @@ class AnswerRecords:
 
     def target(self, row: Row) -> PromptedAnswer:
         """Return the trained tokens of the last answer, and those before them. Raises DataError."""
-        ids, labels = self.tokens.of_record(self._record(row)[0], row.where)
+        record, _ = self._record(row)
+        ids, labels = self.tokens.of_record(record, row.where)
         end = 1 + max(place for place, label in enumerate(labels) if label != IGNORE_INDEX)
         start = 1 + max(place for place in range(end) if labels[place] == IGNORE_INDEX)
-        return PromptedAnswer(ids[:start], ids[start:end])
+        return PromptedAnswer(self.tokens.as_prompt(ids[:start], record, row.where), ids[start:end])
 
     def _format(self, row: Row) -> str:
         if self.config.format != "auto":

@@ -16,8 +16,10 @@ from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.tasks.language.side_columns import OPTIONS
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER
 from raflora.worker.trainer.tasks.task import ModelError, longest_input
+from raflora.worker.trainer.tasks.vision.records import CallerRow
 
-Exchange = tuple[str, str]  # a question and its answer
+Content = str | list[dict[str, str]]  # a text, or typed parts with images
+Exchange = tuple[Content, str]  # a question and its answer
 
 
 @dataclass(frozen=True)
@@ -41,7 +43,7 @@ class Chat:
     variables: Mapping[str, Any]  # of the chat template
 
     def reply(
-        self, history: Sequence[Exchange], question: str, *, uses_adapter: bool, write: Callable[[str], None]
+        self, history: Sequence[Exchange], question: Content, *, uses_adapter: bool, write: Callable[[str], None]
     ) -> Reply:
         """Answer greedily, and pass each new piece of the text to `write`. Raises DataError or ModelError."""
         prompt, num_left_out = self._fitting_prompt(history, question)
@@ -58,7 +60,7 @@ class Chat:
         stream.extend_to(text)
         return Reply(text, message_content(options.tokenizer, stream.tokens), cuts.were_cut[0], num_left_out)
 
-    def _fitting_prompt(self, history: Sequence[Exchange], question: str) -> tuple[Sequence[int], int]:
+    def _fitting_prompt(self, history: Sequence[Exchange], question: Content) -> tuple[Sequence[int], int]:
         """Leave out whole exchanges, so that the system message and the template's markers stay intact."""
         room = longest_input(self.model.base) - self.options.max_new_tokens
         for num_left_out in range(len(history) + 1):
@@ -70,16 +72,16 @@ class Chat:
             "--max-new-tokens"
         )
 
-    def _row(self, history: Sequence[Exchange], question: str) -> Row:
+    def _row(self, history: Sequence[Exchange], question: Content) -> Row:
         config = self.records.config
         if not config.chat:
             return Row("your message", Path(), {config.prompt_column: question})
-        turns = [(SYSTEM, self.system)] if self.system else []
+        turns: list[tuple[str, Content]] = [(SYSTEM, self.system)] if self.system else []
         for asked, answered in history:
             if answered.strip():  # no conversation in training has an empty turn
                 turns += [(USER, asked), (ASSISTANT, answered)]
         messages = [{"role": role, "content": content} for role, content in (*turns, (USER, question))]
-        return Row("your message", Path(), {config.messages_column: messages, OPTIONS: self.variables})
+        return CallerRow("your message", Path(), {config.messages_column: messages, OPTIONS: self.variables})
 
 
 def message_content(tokenizer: Any, tokens: Sequence[int]) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from itertools import islice
 from os import PathLike, fspath
+from os.path import isfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
@@ -14,7 +15,7 @@ from PIL import Image
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import output_names
 from raflora.common.reports.counts import entity_types
-from raflora.common.tasks import Input, Target, task_spec
+from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Row
@@ -39,11 +40,14 @@ from raflora.worker.trainer.prediction.records import (
 )
 from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, EntityTally, TermTally
 from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
+from raflora.worker.trainer.tasks.columns.checks import Table
+from raflora.worker.trainer.tasks.columns.detection import usual_settings
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
+from raflora.worker.trainer.tasks.vision.records import CallerRow
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.prediction.answers import AnswerRecords
@@ -83,6 +87,11 @@ class Inference:
     @cached_property
     def records(self) -> TaskRecords:
         """The task's view of a record. The modules of NER and of language models take seconds to import."""
+        if self.spec.is_vision_language:
+            from raflora.worker.trainer.prediction.image_answers import ImageAnswerRecords  # noqa: PLC0415
+            from raflora.worker.trainer.tasks.vision.tokens import ImageTokens  # noqa: PLC0415
+
+            return ImageAnswerRecords(ImageTokens(self._folder, self.config), self.config)
         if self.spec.is_language_model:
             from raflora.worker.trainer.prediction.answers import AnswerRecords  # noqa: PLC0415
             from raflora.worker.trainer.tasks.language.tokens import Tokens  # noqa: PLC0415
@@ -123,7 +132,7 @@ class Inference:
         """Yield the records of a file or a folder of images or recordings. Raises DataError."""
         if self.spec.input is Input.AUDIO and (recordings := recordings_in(path, self.config)):
             return iter(recordings)
-        return rows_in(path, self.config, has_images=self.spec.input is Input.IMAGE)
+        return rows_in(path, self.config, has_images=self.spec.input is Input.IMAGE or self.spec.is_vision_language)
 
     def new_tally(self, match: str) -> Tally:
         """Return an empty tally of the task's metrics."""
@@ -223,7 +232,7 @@ class Predictor:
             inputs: One text, image or record, or an iterable of inputs, or a pandas DataFrame. An input is a text or
                 a prompt, a pair of texts, a list of tokens, a list of chat messages, an image (a path, bytes, a
                 Pillow image or an array), a recording (a path or bytes), a list of features, or a mapping with the
-                columns of a data file.
+                columns of a data file, such as {"image": "scan.png", "prompt": "Any fracture?"}.
 
         Returns:
             One prediction for a single text, image or record, and otherwise a list in the order of the inputs.
@@ -262,7 +271,7 @@ class Predictor:
             raise ConfigError("stream: expected an iterable of inputs; use predict for a single one")
         items = inputs.to_dict("records") if hasattr(inputs, "iterrows") and hasattr(inputs, "to_dict") else inputs
         return self._predictions(
-            Row(f"input {number}", Path(), self._values(item)) for number, item in enumerate(items)
+            CallerRow(f"input {number}", Path(), self._values(item)) for number, item in enumerate(items)
         )
 
     def predict_file(self, path: str | PathLike[str]) -> Iterator[Prediction]:
@@ -299,8 +308,10 @@ class Predictor:
         spec = self._inference.spec
         is_list = isinstance(item, list | tuple)
         if isinstance(item, Mapping):
-            return self._columns.record({str(name): value for name, value in item.items()})
-        if spec.input is Input.IMAGE:
+            values = self._columns.record({str(name): value for name, value in item.items()})
+            return _with_usual_columns(values, config) if spec.is_vision_language else values
+        is_text = is_list or (isinstance(item, str) and not isfile(item))
+        if spec.input is Input.IMAGE or (spec.is_vision_language and not is_text):
             image = Image.fromarray(item) if isinstance(item, np.ndarray) and item.dtype == np.uint8 else item
             return {config.image_column: fspath(image) if isinstance(image, PathLike) else image}
         if spec.input is Input.FEATURES or spec.is_encoder_decoder:
@@ -315,3 +326,9 @@ class Predictor:
         if not is_list or len(item) != 2:
             raise DataError(f"{item!r:.60}: this model reads two texts; a pair is expected")
         return dict(zip((config.text_column, config.text_pair_column), item, strict=True))
+
+
+def _with_usual_columns(values: Mapping[str, Any], config: DataConfig) -> Mapping[str, Any]:
+    """Also accept a key such as "question". An image and a question are optional, so neither would be missed."""
+    found = usual_settings(Table(IMAGE_TEXT, (), [Row("", Path(), values)], config))
+    return {**{getattr(config, key): values[name] for key, name in found.items() if getattr(config, key)}, **values}

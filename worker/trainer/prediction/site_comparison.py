@@ -11,20 +11,33 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.prediction.answers import AnswerRecords, decoding_options
 from raflora.worker.trainer.prediction.comparison import Question, compare_answers, question_in
 from raflora.worker.trainer.prediction.comparison_page import comparison_page
+from raflora.worker.trainer.prediction.image_answers import ImageAnswerRecords
 from raflora.worker.trainer.tasks.language.conversations import TEXT, format_of
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.language.turns import turns_in
-from raflora.worker.trainer.tasks.task import longest_input, tokenizer_in
+from raflora.worker.trainer.tasks.task import Preparation, longest_input, tokenizer_in
+from raflora.worker.trainer.tasks.vision.image_text import ImageTextPreparation
+from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 from raflora.worker.trainer.training import Report
 
 _FEWEST_NEW_TOKENS = 32
 _CONTINUED_CHARACTERS = 1000  # of a plain text, whose first half is the prompt
 
 
-def site_page(model: AdaptedModel, rows: Sequence[Row], config: WorkerConfig, batch: int, report: Report) -> bytes:
+def site_page(
+    model: AdaptedModel,
+    rows: Sequence[Row],
+    config: WorkerConfig,
+    batch: int,
+    report: Report,
+    *,
+    preparation: Preparation | None = None,
+) -> bytes:
     """Return the page for evenly spaced test records. Raises DataError if none of them has a prompt."""
     count = min(config.compared_prompts, len(rows))
-    tokens = Tokens(tokenizer_in(model.folder), model.folder)
+    # Images must be read with the intensity range that the preparation has measured.
+    own = preparation.tokens if isinstance(preparation, ImageTextPreparation) else None
+    tokens = own or Tokens(tokenizer_in(model.folder), model.folder)
     questions = []
     for number in range(count):
         with suppress(DataError):
@@ -50,6 +63,8 @@ def site_page(model: AdaptedModel, rows: Sequence[Row], config: WorkerConfig, ba
 def _question(row: Row, tokens: Tokens, config: WorkerConfig, task: str) -> Question:
     """Prepare a record. The reference is a preference pair's chosen response, or a plain text's second half."""
     data = config.data
+    if isinstance(tokens, ImageTokens):
+        return question_in(row, ImageAnswerRecords(tokens, data))
     if task_spec(task).target is Target.PREFERENCE:
         chosen = row[data.chosen_column]
         turns = turns_in(chosen)

@@ -41,7 +41,7 @@ from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_unknown_values,
     warn_unread_input,
 )
-from raflora.worker.trainer.tasks.site_data.groups import check_groups
+from raflora.worker.trainer.tasks.site_data.groups import check_groups, check_one_group_each
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
 from raflora.worker.trainer.tasks.site_data.independence import check_independent
 from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
@@ -308,6 +308,8 @@ def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
     for key in ("text_pair_column", "context_column") if source == config.train else ():
         if (column := getattr(config, key)) is not None and column not in table.names:
             raise DataError(f"{source}: data.{key}: column {column!r} {table.rows[0].why_missing(column)}")
+    if table.spec.is_vision_language:
+        check_one_group_each(table.rows, config)
     table = mapped_table(table)
     known, unknown = known_records(table)
     warn_unknown_values(source, unknown)

@@ -6,7 +6,7 @@ All functions are pure. `raflora worker --join` stops at unread input, and a wor
 import json
 import shlex
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -14,7 +14,7 @@ from functools import cached_property
 from raflora.common.tasks import Input, Target, TaskSpec, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.names import normalize_name
-from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 from raflora.worker.trainer.tasks.columns.contents import (
     column_names,
     filled_rows,
@@ -41,6 +41,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
     side_columns_read,
 )
 from raflora.worker.trainer.tasks.targets import LabelSetReader
+from raflora.worker.trainer.tasks.vision.records import image_columns, record_format
 
 TEXTS = "sequence-classification"
 IMAGES = "image-classification"
@@ -73,6 +74,8 @@ class Table:
     def format(self) -> str:
         """The format of most of a language model's records, or "" if none has one."""
         found = Counter[str]()
+        if self.spec.is_vision_language:
+            found.update(record_format(row, self.config) for row in self.rows[:_SAMPLE])
         for row in self.rows[:_SAMPLE] if self.task == CAUSAL_LM else ():
             with suppress(DataError):
                 found[format_of(row, self.config)] += 1
@@ -87,6 +90,9 @@ class Table:
     def required(self) -> tuple[str, ...]:
         """The columns that every record must fill."""
         config = self.config
+        if self.spec.is_vision_language:  # the image and the question are both optional
+            answer = config.choices_column if config.choices_column in self.names else config.response_column
+            return (config.messages_column if self.format == MESSAGES else answer,)
         if self.task == CAUSAL_LM and self.format == PROMPT_RESPONSE:
             has_choices = config.choices_column in self.names
             return (config.prompt_column,) if has_choices else (config.prompt_column, config.response_column)
@@ -111,6 +117,8 @@ class Table:
         """The columns that neither reach the model nor group the records."""
         config = self.config
         read = {*self.required, config.group_column}
+        if self.spec.is_vision_language:
+            read |= {*image_columns(config)}
         if self.format:
             everything = Row("", self.rows[0].folder, dict.fromkeys(self.names))
             read |= {*self.names} - {*columns_not_read(everything, config, self.format)}
@@ -144,6 +152,8 @@ def unread_input(table: Table) -> str:
     found = [f"{_columns(texts)} text that the model would not see"] if texts else []
     if media:
         takes = {Input.IMAGE: "one image per record", Input.AUDIO: "one recording"}.get(table.spec.input, "only text")
+        if table.spec.is_vision_language:
+            takes = f"only the images in {config.image_column!r} (data.image_column), which may be a list"
         found.append(f"{_columns(media)} images, sound or video, but the task {table.task} reads {takes}")
     ignore = setting("ignore_columns", [*config.ignore_columns, *texts, *media])
     use = "" if media else _advice_to_read(table, texts)
@@ -259,6 +269,9 @@ def _names_the_image(table: Table, name: str) -> bool:
     """Return whether the column only records where a file came from, beside a column with its bytes."""
     first = table.rows[0].values
     is_name = isinstance(first.get(name), str)
+    if table.spec.is_vision_language:
+        cells = [unwrapped(first.get(column)) for column in image_columns(table.config)]
+        return is_name and any(isinstance(cell, bytes | Mapping) for cell in cells)
     return table.spec.reads_files and is_name and not isinstance(first.get(table.required[0]), str)
 
 
@@ -287,6 +300,8 @@ def _advice_to_read(table: Table, texts: Sequence[str]) -> str:
     if table.spec.input is Input.TEXT and table.task != ENTITIES and config.text_pair_column is None:
         flags = f"{setting('text_column', config.text_column)} {setting('text_pair_column', first)}"
         use = f"to read {first!r} after {config.text_column!r}: {flags}"
+    elif table.spec.is_vision_language and table.format != MESSAGES and config.prompt_column not in table.names:
+        use = f"to read {first!r} as the question: {setting('prompt_column', first)}"
     elif (table.format == PROMPT_RESPONSE or "prompt_column" in table.spec.columns) and config.context_column is None:
         use = f"to append {first!r} to the prompt: {setting('context_column', first)}"
     elif table.format == TEXT:

@@ -33,6 +33,7 @@ from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 from raflora.worker.trainer.tasks.site_data.groups import likely_grouping
 from raflora.worker.trainer.tasks.site_data.hold_out import row_fingerprints
 from raflora.worker.trainer.tasks.targets import LabelSetReader, number_texts, readings_of, separator_in, target_reader
+from raflora.worker.trainer.tasks.vision.records import image_columns
 
 # Earlier releases offered these names here.
 TEXTS = checks.TEXTS
@@ -150,6 +151,9 @@ def _usual_inputs(table: Table, free: Sequence[str]) -> Mapping[str, str]:
     """Return the input columns that joining would choose by their names, if those of the settings do not exist."""
     config = table.config
     names = table.names
+    if table.spec.is_vision_language:
+        chosen = {key: name for key, name in config if key in _NEEDED & config.model_fields_set and name in names}
+        return _image_text_columns(table, chosen, free, needs_answer=False).columns
     if table.spec.input is Input.IMAGE and config.image_column not in names:
         return {"image_column": next((name for name in free if contents.holds_media(table.rows, name)), "")}
     if table.spec.input is Input.TEXT and config.text_pair_column not in (None, *names):
@@ -176,6 +180,8 @@ def _free_columns(table: Table, chosen: Mapping[str, str]) -> list[str]:
 
 def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
     free = _free_columns(table, chosen)
+    if table.spec.is_vision_language:
+        return _image_text_columns(table, chosen, free, needs_answer=True)
     if table.task == CAUSAL_LM:
         return _language_columns(table, chosen, free)
     if table.spec.columns:
@@ -306,6 +312,36 @@ def _language_columns(table: Table, chosen: Mapping[str, str], free: Sequence[st
         f"data: the columns are {', '.join(table.names)}; name the input and the answer with "
         "--set data.prompt_column=NAME --set data.response_column=NAME, or plain text with --set data.text_column=NAME"
     )
+
+
+def _image_text_columns(
+    table: Table, chosen: Mapping[str, str], free: Sequence[str], *, needs_answer: bool
+) -> DetectedColumns:
+    """Find the images, and either the conversation or the answer and its optional question."""
+    config = table.config
+    is_table = config.format == "prompt-response" or bool({"prompt_column", "response_column"} & chosen.keys())
+    lists = [name for name in free if table.rows and isinstance(parse_literal(table.rows[0].values.get(name)), list)]
+    usual = _first_named(contents.MESSAGES_NAMES, free) or _first_named(("texts",), lists)
+    messages = "" if is_table else config.messages_column if config.messages_column in table.names else usual
+    columns = {"messages_column": messages} if messages else dict(_prompt_and_response(table, chosen, free).columns)
+    if not columns:
+        prompt = chosen.get("prompt_column") or _first_named(contents.PROMPT_NAMES, free)
+        answers = (*contents.RESPONSE_NAMES, *contents.DESCRIPTION_NAMES)
+        response = chosen.get("response_column") or _first_named(answers, free)
+        if needs_answer and not response:
+            raise ConfigError(
+                f"data: the columns are {', '.join(table.names)}; name the answer with "
+                f"{setting('response_column', 'NAME')}, and any question with {setting('prompt_column', 'NAME')}"
+            )
+        context = chosen.get("context_column") or _first_named(contents.CONTEXT_NAMES, set(free) - {prompt})
+        columns = {"prompt_column": prompt, "context_column": context, "response_column": response}
+    image = next((name for name in image_columns(config) if name in table.names), "")
+    if not image and "image_column" not in chosen:
+        media = (name for name in free if name not in columns.values() and contents.holds_media(table.rows, name))
+        image = columns["image_column"] = next(media, "")
+    columns = {key: name for key, name in columns.items() if name}
+    answer = columns.get("response_column", "")
+    return DetectedColumns(columns, answer and columns.get("prompt_column", image), answer)
 
 
 def _prompt_and_response(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:

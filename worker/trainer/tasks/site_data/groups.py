@@ -6,13 +6,14 @@ Identifiers are only compared with each other. They are never logged or sent.
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import PureWindowsPath
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.person_ids import Subject, canonical_id, distinct_ids, subject_of, written_id
 from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.trainer.tasks.images.dicom_signature import patient_in
+from raflora.worker.trainer.tasks.vision.records import image_names
 
 _IN_PATH = re.compile(
     r"(?<![a-z])(patient|pat|person|subject|subj|sub|case|speaker|spk|customer|pt|pid|mrn|p(?=[-_]?[0-9]{2}(?!/p)))"
@@ -71,6 +72,17 @@ def check_groups(rows: Sequence[Row], config: DataConfig, source: str) -> None:
     raise DataError(f"{source}: data.group_column: column {column!r} {rows[0].why_missing(column)}")
 
 
+def check_one_group_each(rows: Sequence[Row], config: DataConfig) -> None:
+    """Raise DataError for a record with images of several groups. Only the first one could opt out."""
+    for row in rows if config.has_groups and config.group_column is None else ():
+        singles = [replace(row, values={config.image_column: name}) for name in image_names(row, config)]
+        if len(singles) > 1 and len(set(persons_of(singles, config))) > 1:
+            raise DataError(
+                f'{row.where}: with data.group_by = "{config.group_by}", its images belong to different persons; '
+                "remove the record, or name its person in data.group_column"
+            )
+
+
 def likely_grouping(rows: Sequence[Row], config: DataConfig, *, has_classes: bool = True) -> Grouping | None:
     """Return the grouping that keeps each subject's records together, unless one is set or the data suggests none.
 
@@ -116,6 +128,8 @@ def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, 
 
 def _file_name(row: Row, config: DataConfig) -> str:
     cell = row.values.get(config.image_column, row.values.get(config.audio_column))
+    if not isinstance(cell, str) or cell.lstrip().startswith(("[", "file://")) or not cell.strip():
+        cell = next(iter(image_names(row, config)), "")
     return cell.strip() if isinstance(cell, str) and len(cell) < _LONGEST_PATH else ""
 
 

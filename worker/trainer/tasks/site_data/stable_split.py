@@ -149,7 +149,7 @@ def _used_as(
 def _place(record: KeyedRow, rule: SplitRule) -> float:
     """Return the number from 0 to 1 that the record's hash stands for."""
     if record.person is None:
-        key = record.content(with_answers=rule.with_answers)
+        key = record.images or record.content(with_answers=rule.with_answers)
     else:
         key = record.person.encode(errors="surrogatepass")
     return int.from_bytes(blake2b(key, digest_size=6).digest()) / 2**48

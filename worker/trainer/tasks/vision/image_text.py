@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import structlog
 from PIL import Image
 from transformers import AutoModelForImageTextToText
 
@@ -40,6 +41,8 @@ _PROBE_SIDES = (2048, 1448, 1024, 724, 512, 362, 256, 128, 64, 32, 16)  # the pr
 _MAX_PROBE_IMAGES = 4
 _REPEATED_TOKEN = re.compile(r"(<[^<>\s]+>|\[IMG\])\1{3,}")
 _ADVICE = "raise data.max_length, or bound the resolution with data.image_size"
+
+log = structlog.get_logger()
 
 
 class ImageTextCollator(LanguageCollator):
@@ -118,7 +121,7 @@ class ImageTextPreparation(LanguagePreparation):
             sum(map(bool, fitted)),
             lengths=TextLengths(lengths, most, sum(length > most for length in lengths)),
             sources=[number for number, own in enumerate(fitted) for _ in own],
-            notes=warn_changed_records(rows, notes, is_training=is_training),
+            notes=warn_changed_records(rows, notes, is_training=is_training) + self._resolution_note(is_training),
             shown=tuple((_REPEATED_TOKEN.sub(_counted, text), is_trained) for text, is_trained in self.shown(kept[0])),
         )
 
@@ -137,6 +140,10 @@ class ImageTextPreparation(LanguagePreparation):
             processor_options=json.dumps(options) if options else "",
         )
 
+    def answer(self, row: Row, text: str) -> Sequence[int]:
+        """Tokenize a choice with the space that a template such as SmolVLM's writes before an answer."""
+        return super().answer(row, " " + text.lstrip() if self.response(row).startswith(" ") else text)
+
     def longest_example(self, tokens: list[int]) -> Example:
         """Return an example of this many tokens that begins with the largest images that fit. Raises ModelError."""
         processor = self.tokens.processor
@@ -151,6 +158,14 @@ class ImageTextPreparation(LanguagePreparation):
                 pixels = processor.pixels([Image.new("RGB", (side, side), "white")] * count)
                 return {"input_ids": prompt + answer, "labels": [IGNORE_INDEX] * len(prompt) + answer, **pixels}
         raise ModelError(f"one image takes {len(image) - 1} of an example's {len(text)} tokens; {_ADVICE}")
+
+    def _resolution_note(self, is_training: bool) -> tuple[str, ...]:
+        tile = self.tokens.processor.tile
+        if not is_training or (self._config.image_size or tile) >= tile:
+            return ()
+        note = f"data.image_size is below the {tile} pixels of this model's pretraining, so it recognizes much less"
+        log.warning("small images", why=note)
+        return (note,)
 
     def _check_columns(self, rows: Sequence[Row]) -> None:
         """A record may lack a question or an image, so a misspelled column would otherwise go unnoticed."""

@@ -32,6 +32,7 @@ class VisionProcessor:
         """Raises ModelError."""
         try:
             stock = _load(folder, {})
+            self.tile = _tile_of(stock)
             self.options = _size_options(stock, image_size) if image_size else {}
             self.stock = _load(folder, self.options) if self.options else stock
             self.placeholder = str(self.stock.image_token)
@@ -119,12 +120,17 @@ def _without_video(folder: Path | str, options: Mapping[str, Any]) -> Any:
     return lenient.from_args_and_dict([parts.get(name) for name in stock.get_attributes()], settings, **more, **options)
 
 
+def _tile_of(processor: Any) -> int:
+    """Return the side of the tiles into which SmolVLM and Idefics3 divide an image, or 0 for another family."""
+    return int(dict(getattr(processor.image_processor, "max_image_size", None) or {}).get("longest_edge", 0))
+
+
 def _size_options(processor: Any, side: int) -> dict[str, Any]:
     """Return the arguments of from_pretrained that bound an image to `side` x `side` pixels. Raises ModelError."""
     images = processor.image_processor
     size = dict(images.size or {})
     edge = {"longest_edge": side}
-    if tile := dict(getattr(images, "max_image_size", None) or {}).get("longest_edge"):  # SmolVLM and Idefics3
+    if tile := _tile_of(processor):
         step = tile // isqrt(processor.image_seq_len)  # pixels per token
         if side % (tile if side > tile else step):
             raise ModelError(f"data.image_size {side}: use a multiple of {step} up to {tile}, or a multiple of {tile}")

@@ -62,7 +62,7 @@ class ImageTokens(Tokens):
         return ImagePrompt(ids, where, self.processor, partial(self._read, kept))
 
     def _missing_start(self, ids: Sequence[int]) -> list[int]:
-        """Unlike a tokenizer, a processor adds the beginning-of-sequence token that a template such as LLaVA's lacks."""
+        """A processor adds the beginning-of-sequence token that a template such as LLaVA's lacks."""
         return [self._beginning] if self._adds_beginning and ids[0] != self._beginning else []
 
     def _read(self, cells: Sequence[ImageCell]) -> list[Image.Image]:
