@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 from PIL import Image
+from pydicom import Dataset, uid
 from tiny_models import BOS, save_bpe
 from tokenizers.processors import TemplateProcessing
 from transformers import AutoConfig, AutoModelForImageTextToText, AutoTokenizer
@@ -110,4 +111,14 @@ def save_picture(path: Path, seed: int, size: tuple[int, int] = (24, 16)) -> str
     """Write an image of four random colors, and return its name."""
     path.parent.mkdir(parents=True, exist_ok=True)
     Image.fromarray(np.random.default_rng(seed).integers(0, 256, (2, 2, 3), np.uint8)).resize(size).save(path)
+    return path.name
+
+
+def save_scan(path: Path, patient: str, brightest: int = 4000) -> str:
+    """Write a DICOM file of 16 bits without a window, and return its name."""
+    data = Dataset()
+    data.set_pixel_data(np.linspace(0, brightest, 256).astype(np.uint16).reshape(16, 16), "MONOCHROME2", 16)
+    data.SOPClassUID = uid.CTImageStorage
+    data.PatientID = patient
+    data.save_as(path, enforce_file_format=True)
     return path.name
