@@ -1,11 +1,11 @@
-"""Compare a worker's training step with a bare transformers or trl step, for five tasks with pretrained models.
+"""Compare a worker's training step with a bare transformers or trl step, for six tasks with pretrained models.
 
     python -m benchmarks.task_step                     all tasks on the CPU, about half an hour
     python -m benchmarks.task_step --tasks dpo --device cuda --batch 8 --tokens 256
 
 Both sides train LoRA factors of the same rank on the same layers and inputs, with AdamW and gradient clipping. The bare
-side is a loop around the model's own loss, and for DPO it is trl's DPOTrainer. They run alternately in one process. On
-a CPU, the times are CPU times, so that other programs do not disturb them.
+side is a loop around the model's own loss, for DPO it is trl's DPOTrainer, and for images with text its SFTTrainer.
+They run alternately in one process. On a CPU, the times are CPU times, which other programs do not disturb.
 """
 
 import argparse
@@ -23,6 +23,7 @@ from transformers import PrinterCallback, TrainerCallback
 from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.trainer.dry_run import DryRunSetup, load_dry_run_setup
 from raflora.worker.trainer.quiet import silence_libraries
@@ -30,6 +31,7 @@ from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder
 
 RANK = 8
+IMAGE_SIZE = 128
 LEARNING_RATE = 1e-4
 _BERT = "distilbert/distilbert-base-uncased"
 _HEAD = ("pre_classifier", "classifier")
@@ -41,6 +43,7 @@ SETTINGS: Mapping[str, tuple[str, tuple[str, ...], tuple[str, ...], tuple[str, .
     "seq2seq": ("google/flan-t5-small", (), ("q", "v"), ()),
     "speech-to-text": ("openai/whisper-tiny", ("en",), _PROJECTIONS, ()),
     "dpo": ("HuggingFaceTB/SmolLM2-135M-Instruct", (), _PROJECTIONS, ()),
+    IMAGE_TEXT: ("HuggingFaceTB/SmolVLM-256M-Instruct", (), _PROJECTIONS, ()),
 }
 
 Tick = Callable[[], None]  # called after each step
@@ -67,7 +70,7 @@ def measured(task: str, given: argparse.Namespace) -> list[str]:
     """Return the cells of a task's row."""
     path, *parts = SETTINGS[task]
     model = ModelConfig(path=path, device=given.device, dtype="float32")
-    config = WorkerConfig(model=model, data=DataConfig(train="none", max_length=given.tokens))
+    config = WorkerConfig(model=model, data=DataConfig(train="none", max_length=given.tokens, image_size=IMAGE_SIZE))
     bench = load_dry_run_setup(config, ModelOrder(task, parts[0], parts[1], parts[2], RANK, 0))
     plan = TrainingPlan(LEARNING_RATE, given.steps + 1, 0.0, given.batch, 0.0, 1.0, 0, 0)
     clock = time.process_time if given.device == "cpu" else time.perf_counter
@@ -77,7 +80,7 @@ def measured(task: str, given: argparse.Namespace) -> list[str]:
         run(bench, plan, lambda: ends.append(clock()))
         return statistics.median(after - before for before, after in pairwise(ends))
 
-    bare = _trl_steps if task == "dpo" else _bare_steps
+    bare = _trl_steps if task in ("dpo", IMAGE_TEXT) else _bare_steps
     turns = take_turns({"ours": lambda: timed(_worker_steps), "bare": lambda: timed(bare)}, given.turns, warm_ups=0)
     times = (f"{1e3 * statistics.median(turns[side]):.0f}" for side in ("ours", "bare"))
     return [task, *times, f"{Median.of_ratios(turns['ours'], turns['bare']):.2f}"]
@@ -109,7 +112,10 @@ def _trl_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:
     from datasets import Dataset  # noqa: PLC0415
     from peft import LoraConfig  # noqa: PLC0415
 
-    class Bare(trl.DPOTrainer):  # type: ignore[misc, name-defined, unused-ignore]
+    is_dpo = bench.model.task.name == "dpo"
+    stock: Any = trl.DPOTrainer if is_dpo else trl.SFTTrainer
+
+    class Bare(stock):  # type: ignore[misc]
         def _prepare_dataset(self, dataset: Any, *_: Any, **__: Any) -> Any:
             return dataset
 
@@ -121,18 +127,26 @@ def _trl_steps(bench: DryRunSetup, plan: TrainingPlan, tick: Tick) -> None:
             tick()
 
     ids = bench.example["input_ids"]
-    middle = bench.example["middle"]
-    pair = {"prompt_ids": ids[:1], "chosen_ids": ids[1:middle], "rejected_ids": ids[middle + 1 :]}
+    more: dict[str, Any] = {}
+    if is_dpo:
+        middle = bench.example["middle"]
+        record = {"prompt_ids": ids[:1], "chosen_ids": ids[1:middle], "rejected_ids": ids[middle + 1 :]}
+    else:
+        record = {"input_ids": ids}
+        more["data_collator"] = lambda records: bench.collator([bench.example] * len(records))
     with tempfile.TemporaryDirectory() as folder:
         settings: Any = {"use_cpu": bench.model.device.type == "cpu", "bf16": False, "gradient_checkpointing": None}
         settings |= {"max_steps": plan.local_steps, "per_device_train_batch_size": plan.batch_size}
         settings |= {"save_strategy": "no", "report_to": "none", "disable_tqdm": True, "logging_strategy": "no"}
         trainer = Bare(
             str(bench.model.folder),
-            args=trl.DPOConfig(folder, **settings, model_init_kwargs={"dtype": "float32"}),
-            train_dataset=Dataset.from_list([pair] * (plan.local_steps * plan.batch_size)),
-            peft_config=LoraConfig(r=RANK, target_modules=list(_PROJECTIONS)),
+            args=(trl.DPOConfig if is_dpo else trl.SFTConfig)(
+                folder, **settings, model_init_kwargs={"dtype": "float32"}
+            ),
+            train_dataset=Dataset.from_list([record] * (plan.local_steps * plan.batch_size)),
+            peft_config=LoraConfig(r=RANK, target_modules=list(bench.model.layers)),
             callbacks=[Ticking()],
+            **more,
         )
         trainer.remove_callback(PrinterCallback)
         trainer.train()

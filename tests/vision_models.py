@@ -48,7 +48,7 @@ FAMILIES = {
         {"image_processor_type": "Gemma3ImageProcessor", "size": {"height": 16, "width": 16}},
         {"processor_class": "Gemma3Processor", "image_seq_length": 4},
         _VIT | {"vision_use_head": False},
-        model={"mm_tokens_per_image": 4},
+        model={"mm_tokens_per_image": 4, "tie_word_embeddings": False},
     ),
     "qwen3_vl": Family(
         _TURNS.replace("IMAGE", "<vs><|image_pad|><ve>"),

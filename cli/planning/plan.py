@@ -20,6 +20,7 @@ from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
 from raflora.cli.planning.dp_forecast import forecast_private
 from raflora.cli.planning.dp_screen import private_json, private_screen, private_sentence
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
+from raflora.cli.planning.image_tokens import image_tokens_note
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.setup.init import UpdateOptions, proposed_settings
@@ -31,7 +32,7 @@ from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.settings import load_settings
-from raflora.common.tasks import Target, task_spec
+from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, Target, task_spec
 from raflora.common.text.text_files import read_text
 from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
@@ -73,7 +74,7 @@ class SiteStep:
     micro_batch: PositiveInt | None = None
     """Examples per forward pass, like a worker's batch_size. Default: training.batch_size."""
     max_length: PositiveInt | None = None
-    """Tokens per example, like a worker's data.max_length. Default: 256."""
+    """Tokens per example, like a worker's data.max_length. Default: 256, or 2048 with images."""
     dtype: Dtype | None = None
     """The dtype of the frozen weights in memory. Default: the checkpoint's dtype, or bfloat16 with quantization."""
     quantization: Quantization | None = None
@@ -173,6 +174,10 @@ def plan(
         links=Links(links.mbit, links.coordinator_mbit),
         records_per_person=promised.records_per_person,
     )
+    if config.model.task == IMAGE_TEXT:
+        size = worker.data.image_size if worker else None
+        note = image_tokens_note(subject.model or config.model.base_model, size, inputs.setting.tokens, offline=offline)
+        census = replace(census, notes=(*census.notes, note))
     _print_plan(inputs, census, budget, format)
 
 
@@ -254,11 +259,12 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
     if checkpoints is None:
         checkpoints = worker is not None and worker.model.gradient_checkpointing
     spec = task_spec(config.model.task)
+    usual_length = IMAGE_TEXT_TOKENS if spec.is_vision_language else _MAX_LENGTH
     num_texts = 2 if spec.target is Target.PREFERENCE else 1  # per record
     parts = trained_parts_of(config)
     return StepSetting(
         micro_batch=step.micro_batch or (worker and worker.batch_size) or config.training.batch_size,
-        tokens=num_texts * (step.max_length or (worker.data.max_length if worker else _MAX_LENGTH)),
+        tokens=num_texts * (step.max_length or (worker.data.max_length if worker else usual_length)),
         dtype=dtype,
         quantization=quantization,
         checkpoints_gradients=checkpoints,

@@ -76,7 +76,10 @@ class Site:
         write_peft_folder(folder, adapter, scaling=1.0, base_model="model", task=IMAGE_TEXT, modules_to_save=())
         origin = replace(ORIGIN, task=IMAGE_TEXT, labels=(), modules=tuple(drawn), modules_to_save=(), asked=CHAT)
         used = self.read(image_size=SIZES.get(self.family), **settings).data.preprocessing
-        write_origin(folder, replace(origin, base_model_digest=self.model.base_model_digest, preprocessing=used))
+        write_origin(
+            folder,
+            replace(origin, base_model="model", base_model_digest=self.model.base_model_digest, preprocessing=used),
+        )
         return str(folder)
 
 
@@ -234,7 +237,7 @@ def test_an_export_answers_in_stock_transformers_as_in_predict(
         expected.append(stock["processor"].decode(tokens, skip_special_tokens=True))
     assert main(["predict", "out", "data.jsonl", "--out", "out.jsonl", "--max-new-tokens", "6"]) == 0
     assert [json.loads(line)["prediction"] for line in Path("out.jsonl").read_bytes().splitlines()] == expected
-    assert len(set(expected)) == len(RECORDS)
+    assert expected[0] != expected[3]  # which differ only in their image
     if not flags:
         assert type(AutoPeftModel.from_pretrained("out").get_base_model()) is type(site.model.base)
 

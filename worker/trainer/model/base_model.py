@@ -117,7 +117,7 @@ def emulates_bfloat16(device: torch.device) -> bool:
     return device.type == "cpu" and not (has_kernels and has_kernels())
 
 
-def resolve_folder(config: ModelConfig) -> Path:
+def resolve_folder(config: ModelConfig, *, with_weights: bool = True) -> Path:
     """Return the folder of a local model or of a Hub model's snapshot, which is downloaded unless offline."""
     folder = Path(config.path).expanduser()
     if folder.is_dir():
@@ -128,7 +128,7 @@ def resolve_folder(config: ModelConfig) -> Path:
             revision=config.revision,
             local_files_only=config.offline,
             allow_patterns=_DOWNLOADED,
-            ignore_patterns=_NOT_INSIDE,
+            ignore_patterns=_NOT_INSIDE if with_weights else [*_NOT_INSIDE, "*.safetensors"],
         )
     except LocalEntryNotFoundError:
         why = "offline is set" if config.offline else "the hub was not reached"

@@ -195,7 +195,8 @@ def read_main_columns(row: Row, config: DataConfig, kind: str) -> Record:
         return PlainText(row.text(config.text_column))
     if isinstance(row.values.get(config.prompt_column), list) and (asked := turns_in(row[config.prompt_column])):
         # trl's conversational prompt and completion, of which only the completion is a training target.
-        answer = turns_in(row[config.response_column]) or [{"role": ASSISTANT, "content": _response(row, config)}]
+        completion = turns_in(row.values.get(config.response_column))
+        answer = completion or [{"role": ASSISTANT, "content": _response(row, config)}]
         turns = read_turns([*({**turn, "masked": True} for turn in asked), *answer], f"{row.where}: the conversation")
         return Conversation(turns)
     prompt = prompt_in(row, config)
