@@ -75,6 +75,7 @@ nav:
       - Train:
           - Data and models: how-to/data-and-models.md
           - Language models: how-to/language-models.md
+          - Vision-language models: how-to/vision-language.md
           - NER, multi-label, regression, seq2seq, speech and DPO: how-to/tasks.md
           - Warm start: how-to/warm-start.md
           - how-to/ranks.md
@@ -122,6 +123,7 @@ nav:
       - Estimates of a plan: reference/plan.md
       - Limits and quotas: reference/limits.md
       - reference/chat-templates.md
+      - reference/vision-language-formats.md
       - reference/accelerate.md
       - reference/it-department.md
       - reference/glossary.md

@@ -84,6 +84,7 @@ _TOPICS = {
     "simulation#tune-the-learning-rate": "hyperparameter-tuning",
     "tasks": "dpo multi-label preference-tuning regression seq2seq speech speech-to-text summarization whisper",
     "tasks#named-entity-recognition-ner": "named-entity-recognition ner token-classification",
+    "vision-language": "image-text-to-text llava medgemma multimodal qwen-vl smolvlm vlm vqa",
     "warm-start": "from-adapter initial-adapter",
     "site-policy": "egress",
     "text-classification": "quickstart tutorial",

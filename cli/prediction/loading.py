@@ -174,10 +174,17 @@ def with_columns_of(file: Path, export: Export) -> Export:
     if spec.target is Target.CLASS and "label_column" in unset:
         notes.append(f"the labels are read from column {unset['label_column']!r}; if it holds none, pass --no-metrics")
     if spec.is_vision_language and rows:  # an image or a question under an unusual name would not be missed
-        unread = unread_input(Table(origin.task, (), rows, config.model_copy(update=unset)))
-        notes.append(unread.replace("to train without", "to predict without"))
+        notes += _unread_notes(Table(origin.task, (), rows, config.model_copy(update=unset)))
     export = replace(export, config=config.model_copy(update=unset), notes=(*export.notes, *filter(None, notes)))
     return _with_only_text(rows, export) if has_text else export
+
+
+def _unread_notes(table: Table) -> list[str]:
+    config = table.config
+    notes = [unread_input(table).replace("to train without", "to predict without")]
+    if {config.prompt_column, config.messages_column}.isdisjoint(table.names):
+        notes.append("no column is read as a question; if there is one, pass --set data.prompt_column=NAME")
+    return notes
 
 
 def _with_only_text(rows: Sequence[Row], export: Export) -> Export:

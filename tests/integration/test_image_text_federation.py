@@ -21,7 +21,7 @@ from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.peft_format import read_peft_folder
 
-pytestmark = [pytest.mark.search, pytest.mark.torch]
+pytestmark = [pytest.mark.search, pytest.mark.nightly, pytest.mark.torch]
 RANKS = {"a": 2, "b": 8, "texts": 4}
 
 
@@ -35,7 +35,7 @@ def write_data(site: str) -> Path:
     return file
 
 
-@pytest.mark.parametrize("flags", [(), pytest.param(("--epsilon", "8"), marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("flags", [(), ("--epsilon", "8")])
 async def test_sites_with_and_without_images_train_together(
     flags: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -65,10 +65,11 @@ async def test_sites_with_and_without_images_train_together(
     assert len(rounds[-1]["contributions"]) == len(RANKS)
     assert read_peft_folder(Path("adapter"))[0].modules["model.visual.merger.linear_fc1"].lora_B.any()
     assert '"max_pixels": 256' in str(read_origin(Path("adapter")).preprocessing)
-    assert "processor_options" in Path("a/egress.jsonl").read_text()
+    assert "processor_options" in (tmp_path / "a/egress.jsonl").read_text()
     assert load("adapter", max_new_tokens=4).predict("data/a0.png").text
     planned = await run("plan", "fed/federation.toml", "--sites", "4x3", "--worker", "a.toml", "--format", "json")
     assert "takes 4 of an example's 2,048 tokens" in planned
     if not flags:
-        assert ".png]" in next(Path("a").glob("*.html")).read_text()
-        print("AUDIT", await run("audit", "--config", "a.toml"))
+        assert ".png]" in next((tmp_path / "a").glob("*.html")).read_text()
+        await asyncio.to_thread(main, ["audit", "--config", "a.toml"])
+        assert "leakage found" in capsys.readouterr().out.lower()  # either verdict

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from datasets import Dataset
 from exporting import printed_lines
 from origins import ORIGIN
 from peft import AutoPeftModel
@@ -197,6 +198,19 @@ def test_a_site_bounds_the_resolution_or_learns_that_it_is_fixed(site: Site) -> 
 
 
 @only("llava")
+def test_parquet_and_an_image_folder_give_the_same_examples(site: Site) -> None:
+    expected = site.read(RECORDS[:1]).data.train[0]
+    texts = {"prompt": "How many?", "response": "books"}
+    Dataset.from_list([{**texts, "images": site.images(RECORDS[0])}]).to_parquet("packed/train.parquet")
+    name = save_picture(Path("folder/train/a.png"), 0)
+    Path("folder/train/metadata.jsonl").write_text(json.dumps({**texts, "file_name": name}))
+    for source in ("packed/train.parquet", "packed", "folder"):
+        (example,) = site.read(train=source, test=source, test_split="train").data.train
+        assert example["input_ids"] == expected["input_ids"]
+        assert torch.equal(example["pixel_values"], expected["pixel_values"])
+
+
+@only("llava")
 def test_scans_share_a_range_and_their_patients_can_opt_out(site: Site) -> None:
     records = [{"images": [save_scan(Path(f"{n}.dcm"), f"p{n}", 1000 * n)], "response": "books"} for n in (1, 2, 9)]
     Path("out.txt").write_text("p9\n")
@@ -249,6 +263,9 @@ def test_chat_and_python_and_a_comparison_take_images(
     export = site.export()
     model = load(export, max_new_tokens=6)
     asked = model.predict({"image": site.images(RECORDS[0])[0], "question": "How many?"}).text
+    assert model.predict({"image": "a.png", "text": "How many?"}).text == asked
+    with pytest.raises(DataError, match="cannot be read"):
+        model.predict("missing.png")
     described = model.predict("b.png").text
     short = ["--max-new-tokens", "6"]
     assert main(["predict", export, "data.jsonl", "--compare", "--out", "page.html", *short]) == 0

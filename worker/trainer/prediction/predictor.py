@@ -41,6 +41,7 @@ from raflora.worker.trainer.prediction.records import (
 from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, EntityTally, TermTally
 from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
 from raflora.worker.trainer.tasks.columns.checks import Table
+from raflora.worker.trainer.tasks.columns.contents import is_media
 from raflora.worker.trainer.tasks.columns.detection import usual_settings
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.labels import Labels
@@ -310,7 +311,7 @@ class Predictor:
         if isinstance(item, Mapping):
             values = self._columns.record({str(name): value for name, value in item.items()})
             return _with_usual_columns(values, config) if spec.is_vision_language else values
-        is_text = is_list or (isinstance(item, str) and not isfile(item))
+        is_text = is_list or (isinstance(item, str) and not isfile(item) and not is_media(item))
         if spec.input is Input.IMAGE or (spec.is_vision_language and not is_text):
             image = Image.fromarray(item) if isinstance(item, np.ndarray) and item.dtype == np.uint8 else item
             return {config.image_column: fspath(image) if isinstance(image, PathLike) else image}
@@ -330,5 +331,7 @@ class Predictor:
 
 def _with_usual_columns(values: Mapping[str, Any], config: DataConfig) -> Mapping[str, Any]:
     """Also accept a key such as "question". An image and a question are optional, so neither would be missed."""
-    found = usual_settings(Table(IMAGE_TEXT, (), [Row("", Path(), values)], config))
+    found = dict(usual_settings(Table(IMAGE_TEXT, (), [Row("", Path(), values)], config)))
+    if "text" in values:  # the question's name in a pipeline of transformers
+        found.setdefault("prompt_column", "text")
     return {**{getattr(config, key): values[name] for key, name in found.items() if getattr(config, key)}, **values}

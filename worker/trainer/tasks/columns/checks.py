@@ -90,9 +90,11 @@ class Table:
     def required(self) -> tuple[str, ...]:
         """The columns that every record must fill."""
         config = self.config
-        if self.spec.is_vision_language:  # the image and the question are both optional
+        if self.spec.is_vision_language:  # a table with questions may have records without an image
             answer = config.choices_column if config.choices_column in self.names else config.response_column
-            return (config.messages_column if self.format == MESSAGES else answer,)
+            needs_image = {config.prompt_column, *image_columns(config)} & {*self.names} == {config.image_column}
+            of_table = (config.image_column, answer) if needs_image else (answer,)
+            return (config.messages_column,) if self.format == MESSAGES else of_table
         if self.task == CAUSAL_LM and self.format == PROMPT_RESPONSE:
             has_choices = config.choices_column in self.names
             return (config.prompt_column,) if has_choices else (config.prompt_column, config.response_column)

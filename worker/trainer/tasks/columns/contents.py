@@ -60,7 +60,7 @@ def holds_media(rows: Sequence[Row], name: str) -> bool:
     """Return whether a column holds images, sound or video, or the names of such files."""
     is_named = normalize_name(name) in _MEDIA_WORDS
     cells = [row.values[name] for row in filled_rows(rows, name)]
-    return 2 * sum(_is_media(cell) or (is_named and not isinstance(cell, int | float)) for cell in cells) > len(cells)
+    return 2 * sum(is_media(cell) or (is_named and not isinstance(cell, int | float)) for cell in cells) > len(cells)
 
 
 def holds_input(rows: Sequence[Row], name: str, *, has_classes: bool) -> bool:
@@ -118,7 +118,8 @@ def _is_filled(cell: Any) -> bool:
     return not is_null(cell, may_lack=True) and not (isinstance(cell, str) and cell in _EMPTY_LISTS)
 
 
-def _is_media(cell: Any) -> bool:
+def is_media(cell: Any) -> bool:
+    """Return whether a cell holds a file's bytes, or the name of an image, a recording or a video."""
     if isinstance(cell, bytes) or (isinstance(cell, Mapping) and "bytes" in cell):
         return True
     return any(

@@ -84,22 +84,22 @@ def mark_images(row: Row, config: DataConfig) -> MarkedRecord:
     """Find the record's images. Those without a place go before the first question. Raises DataError."""
     places = _Places(row.where)
     changed: dict[str, Any] = {}
+    listed = _listed_images(row, config)
     if (column := side_columns(row, config).get(HISTORY)) and (earlier := history_turns(row.values[column])):
         changed[column] = places.in_turns(earlier)
     if record_format(row, config) == MESSAGES:
         changed[config.messages_column] = places.in_turns(_turns(row, config.messages_column))
     else:
+        if not listed and is_null(row.values.get(config.prompt_column), may_lack=True):
+            raise DataError(
+                f"{row.where}: has neither an image nor a question; fill it, or set data.image_column and "
+                f"data.prompt_column (the columns are {', '.join(row.values)})"
+            )
         asked = turns_in(row.values.get(config.prompt_column)) or [{"role": USER, "content": _question(row, config)}]
         changed[config.prompt_column] = places.in_turns(asked)
-    listed = _listed_images(row, config)
     first = next((turn for turns in changed.values() for turn in turns if turn.get("role") == USER), None)
     if listed and not places.found and first is not None:
         first["content"] = places.in_text("<image>" * len(listed)) + str(first.get("content") or "")
-    if first is not None and not first.get("content"):
-        raise DataError(
-            f"{row.where}: has neither an image nor a question; fill it, or set data.image_column and "
-            f"data.prompt_column (the columns are {', '.join(row.values)})"
-        )
     if isinstance(answer := unwrapped(row.values.get(config.response_column)), int | float) and not is_null(answer):
         changed[config.response_column] = str(answer)  # such as a count
     images = enumerate(places.filled_from(listed), start=1)
@@ -109,6 +109,8 @@ def mark_images(row: Row, config: DataConfig) -> MarkedRecord:
 
 def image_names(row: Row, config: DataConfig) -> list[str]:
     """Return the record's images that are given as text. What an unusable record lacks is reported elsewhere."""
+    if row.values.keys().isdisjoint((*image_columns(config), config.messages_column, config.prompt_column)):
+        return []
     with suppress(DataError):
         return [image for image, _, _ in mark_images(row, config).images if isinstance(image, str)]
     return []
