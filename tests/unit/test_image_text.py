@@ -189,7 +189,7 @@ def test_unusable_records_and_settings_are_named_before_training(site: Site) -> 
 
 def test_a_site_bounds_the_resolution_or_learns_that_it_is_fixed(site: Site) -> None:
     if site.family not in SIZES:
-        with pytest.raises(ModelError, match="is fixed"):
+        with pytest.raises(ModelError, match="cannot be set"):
             site.read(image_size=32)
         return
     examples = (site.read(image_size=size).data.train[0] for size in (None, SIZES[site.family]))

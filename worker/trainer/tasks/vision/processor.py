@@ -140,9 +140,7 @@ def _size_options(processor: Any, side: int) -> dict[str, Any]:
         least = min(size["shortest_edge"], side**2)
         # The checkpoint's min_pixels and max_pixels would take precedence over `size`.
         return {"size": {"shortest_edge": least, "longest_edge": side**2}, "min_pixels": least, "max_pixels": side**2}
-    if size.keys() == edge.keys():  # Pixtral
-        return {"size": edge}
-    raise ModelError(f"data.image_size {side}: the resolution of a {type(processor).__name__} is fixed; remove it")
+    raise ModelError(f"data.image_size {side}: the resolution of a {type(processor).__name__} cannot be set; remove it")
 
 
 def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
