@@ -7,9 +7,10 @@ One layer can have three names:
     language_model.model.layers.0.mlp.up_proj  in the weight files of older families, such as Gemma 3
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from raflora.common.lora.adapter import Adapter
+from raflora.common.tasks import task_spec
 
 LANGUAGE_MODEL = "language_model"
 MULTIMODAL_CLASS = "AutoModelForImageTextToText"
@@ -26,12 +27,19 @@ def are_multimodal(names: Iterable[str]) -> bool:
 
 def is_in_language_model(name: str) -> bool:
     """Return whether a vision-language model's layer belongs to its language model."""
-    return not {LANGUAGE_MODEL, "text_model"}.isdisjoint(name.split("."))
+    is_unnested = name.startswith(f"{_TEXT_ONLY}layers.")  # in the weight files of Qwen2.5-VL
+    return is_unnested or not {LANGUAGE_MODEL, "text_model"}.isdisjoint(name.split("."))
 
 
-def is_in_tower(name: str) -> bool:
-    """Return whether a vision-language model's layer is in neither its language model nor its projector for images."""
-    return not is_in_language_model(name) and not any(word in name for word in _PROJECTORS)
+def is_in_projector(name: str) -> bool:
+    """Return whether a layer belongs to the part between a vision tower and the language model."""
+    return any(word in name for word in _PROJECTORS)
+
+
+def outside_towers(matched: Collection[str], task: str) -> tuple[str, ...]:
+    """Return the layers to adapt among a target's matches. A vision tower's count only if there are no others."""
+    inside = tuple(name for name in matched if is_in_language_model(name) or is_in_projector(name))
+    return inside if inside and task_spec(task).is_vision_language else tuple(matched)
 
 
 def published_name(name: str) -> str:

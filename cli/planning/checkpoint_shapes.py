@@ -27,7 +27,7 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of, task_spec
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.layer_names import loaded_name
+from raflora.worker.layer_names import is_in_language_model, is_in_projector, loaded_name, outside_towers
 
 # config.json determines the matrices of these families, which helps with a gated or quantized checkpoint.
 _LIKE_LLAMA = families_in("gemma gemma2 gemma3_text llama mistral qwen2 qwen3 smollm3")
@@ -48,22 +48,24 @@ def estimate_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec,
     settings = read_json(model, "config.json")
     family = str(settings.get("model_type", ""))
     tensors = _loaded_tensors(_stored_tensors(model, settings), settings, config.model.task)
+    has_tower = task_spec(config.model.task).is_vision_language
     layers = [
         ModuleShape(name.removesuffix(".weight"), *(reversed(shape) if family in _TRANSPOSED else shape))
         for name, shape in tensors.items()
-        if len(shape) == 2 and (_IN_BLOCK.search(name) or _is_under(name, [POOLER])) and not _NOT_LINEAR.search(name)
+        if len(shape) == 2 and _is_linear(name, has_tower=has_tower)
     ]
     saved = config.adapter.modules_to_save
     if task_spec(config.model.task).has_head:
         trained = _head(config, settings)
     else:
         trained = {name: shape for name, shape in tensors.items() if _is_under(name, saved)}
-    modules = _targets([layer for layer in layers if not _is_under(layer.name, saved)], config.adapter.target_modules)
+    modules = _targets([layer for layer in layers if not _is_under(layer.name, saved)], config)
+    quantizable = [layer for layer in layers if not has_tower or is_in_language_model(layer.name)]
     patch = config_number(settings, "patch_size")
     patches = (config_number(settings, "image_size") // patch) ** 2 + 1 if patch else 0
     base = BaseFacts(
         parameters=sum(map(prod, {**tensors, **trained}.values())),
-        linear_parameters=sum(layer.out_features * layer.in_features for layer in layers),
+        linear_parameters=sum(layer.out_features * layer.in_features for layer in quantizable),
         hidden_size=attention_widths(settings)[0],
         layers=_num_blocks(settings),
         vocabulary=config_number(settings, "vocab_size"),
@@ -73,6 +75,12 @@ def estimate_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec,
         is_estimated=True,
     )
     return AdapterSpec(modules, tuple(TensorShape(*each) for each in trained.items())), base
+
+
+def _is_linear(name: str, *, has_tower: bool) -> bool:
+    if has_tower and is_in_projector(name):
+        return name.endswith(".weight")
+    return bool(_IN_BLOCK.search(name) or _is_under(name, [POOLER])) and not _NOT_LINEAR.search(name)
 
 
 def _stored_tensors(model: str, settings: Mapping[str, Any]) -> Shapes:
@@ -145,14 +153,15 @@ def _head(config: CoordinatorConfig, settings: Mapping[str, Any]) -> Shapes:
     return shapes
 
 
-def _targets(layers: Sequence[ModuleShape], targets: tuple[str, ...]) -> tuple[ModuleShape, ...]:
+def _targets(layers: Sequence[ModuleShape], config: CoordinatorConfig) -> tuple[ModuleShape, ...]:
+    targets = config.adapter.target_modules
     chosen: dict[str, ModuleShape] = {}
     for target in targets:
         found = {layer.name: layer for layer in layers if targets == ALL_LINEAR or _matches(layer.name, target)}
         if not found:
             endings = named(sorted({layer.name.rpartition(".")[2] for layer in layers})) or "nothing"
             raise ConfigError(f"target_modules {target!r}: no match among the stored layers, which end in {endings}")
-        chosen |= found
+        chosen |= {name: found[name] for name in outside_towers(found, config.model.task)}
     return tuple(chosen.values())
 
 

@@ -19,9 +19,14 @@ from vision_models import FAMILIES, save_picture, save_scan, save_vision_model
 
 from raflora import load
 from raflora.cli.main import main
+from raflora.cli.planning.checkpoint_shapes import estimate_shapes
 from raflora.cli.results.origin import write_origin
+from raflora.cli.setup.init import UpdateOptions, proposed_settings
+from raflora.cli.setup.init_model import ModelOptions
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.settings import load_settings
 from raflora.common.tasks import IMAGE_TEXT
+from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.rows import DataError
@@ -146,6 +151,18 @@ def test_a_target_reaches_the_tower_only_by_naming_it(site: Site) -> None:
     for target, part in (("q_proj", "language_model"), ("vision_tower.*", "vision_tower")):
         spec = shapes_of(ModelConfig(path=str(site.model.folder)), replace(ORDER, target_modules=(target,))).spec
         assert {module.name.split(".")[1] for module in spec.modules} == {part}
+
+
+def test_a_plan_finds_the_layers_without_torch_and_counts_image_tokens(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    settings = proposed_settings(ModelOptions("model", IMAGE_TEXT), UpdateOptions())
+    spec, base = estimate_shapes(load_settings(CoordinatorConfig, None, given=settings), "model")
+    built = shapes_of(ModelConfig(path="model"), ORDER)
+    assert (len(spec.modules), base.linear_parameters) == (len(built.spec.modules), built.base["linear_parameters"])
+    assert main(["plan", "--model", "model", "--task", IMAGE_TEXT, "--sites", "4x3", "--format", "json"]) == 0
+    count = {"gemma3": 10, "qwen3_vl": 16, "llava": 4}.get(site.family, "")
+    assert f"{count} of an example's 2,048 tokens" in capsys.readouterr().out
 
 
 def test_truncation_never_divides_an_image(site: Site) -> None:

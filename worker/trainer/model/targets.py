@@ -4,7 +4,7 @@ A name that matches no layer is rejected with a list of valid names. This module
 """
 
 import re
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import translate
 from math import prod
 from typing import Any
@@ -14,7 +14,7 @@ from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImage
 from transformers.pytorch_utils import Conv1D
 
 from raflora.common.tasks import task_spec
-from raflora.worker.layer_names import are_multimodal, is_in_language_model, is_in_tower
+from raflora.worker.layer_names import are_multimodal, is_in_language_model, outside_towers
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
@@ -53,13 +53,13 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
     if order.target_modules == (ALL_LINEAR,):
         if not of_base:
             raise ModelError(f"target_modules {ALL_LINEAR!r}: this {type(base).__name__} has no linear layer")
-        return _outside_towers(of_base, order.task)
+        return outside_towers(of_base, order.task)
     chosen: set[str] = set()
     for target in order.target_modules:
         found = _matching(target, of_base) if _WILD & set(target) else _named(target, inside, base)
         if not found:
             raise ModelError(_no_match_message(target, base, inside))
-        chosen.update(_outside_towers(found, order.task))
+        chosen.update(outside_towers(found, order.task))
     if not chosen:
         raise ModelError(f"target_modules: at least one is needed, or {ALL_LINEAR!r}")
     return tuple(sorted(chosen))
@@ -128,12 +128,6 @@ def expert_share(base: Any) -> float:
 def is_under(name: str, module: str) -> bool:
     """Return whether the module or parameter `name` is inside a module called `module`, at any depth."""
     return f".{module}." in f".{name}."
-
-
-def _outside_towers(matched: Collection[str], task: str) -> tuple[str, ...]:
-    """A target adapts a vision-language model's vision tower only if it matches nothing else."""
-    has_towers = task_spec(task).is_vision_language
-    return tuple(name for name in matched if not (has_towers and is_in_tower(name))) or tuple(matched)
 
 
 def _ends_with(name: str, target: str) -> bool:
