@@ -31,6 +31,7 @@ from raflora.worker.trainer.prediction.predictor import Inference
 from raflora.worker.trainer.prediction.tally import ClassTally, TermTally
 from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.data import load_data
+from raflora.worker.trainer.tasks.site_data.privacy_units import Units
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import GENERATION, LOSS, EvaluationPlan, Privacy
 
@@ -56,7 +57,7 @@ class Site:
 
     def metrics(self, part: slice = slice(None)) -> tuple[int, dict[str, float]]:
         examples = [self.tests.data.test[number] for number in range(len(self.tests.data.test))[part]]
-        tests = replace(self.tests, data=replace(self.tests.data, test=examples))
+        tests = replace(self.tests, data=replace(self.tests.data, test=examples, test_units=Units()))
         return evaluation.evaluate_by(self.plan, self.model, tests, PACE)
 
 
