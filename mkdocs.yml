@@ -120,6 +120,7 @@ nav:
       - Python API: reference/python-api.md
       - gRPC API: reference/grpc.md
       - reference/protocol.md
+      - Status and dashboard: reference/status.md
       - Estimates of a plan: reference/plan.md
       - Limits and quotas: reference/limits.md
       - reference/chat-templates.md

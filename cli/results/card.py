@@ -19,6 +19,7 @@ from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
 from raflora.common.privacy import scores
 from raflora.common.tasks import Target, task_spec
+from raflora.common.telemetry.metric_names import CHANCE, LOW
 
 CARD_FILE = "README.md"
 CURVE_FILES = ("curves-federated.svg", "curves-central.svg")
@@ -171,8 +172,8 @@ def _evaluation(origin: Origin) -> Iterator[str]:
         yield from (f"Results for {when}{note}:", "")
         yield from _metrics_table({"Clients (federated)": measured.federated, "Evaluators (central)": measured.central})
         yield from _levels_table(measured.levels)
-        if {scores.LOW, scores.CHANCE} <= measured.federated.keys():
-            is_chance = measured.federated[scores.LOW] <= measured.federated[scores.CHANCE]
+        if {LOW, CHANCE} <= measured.federated.keys():
+            is_chance = measured.federated[LOW] <= measured.federated[CHANCE]
             warning = "**Warning:** the model is no better than chance. " * is_chance
             yield from (f"{warning}The score is from noised counts: {scores.describe_score(measured.federated)}.", "")
     if best is not None:

@@ -20,6 +20,7 @@ from raflora.cli.support.output import open_table
 from raflora.cli.watching.advice import count_unreported_gains
 from raflora.cli.watching.evaluation_screen import best_line, eval_loss, evaluation_lines, headline, headline_names
 from raflora.cli.watching.gains import gain_of, gains_line
+from raflora.cli.watching.summary import answers_in, shown_forecast, shown_reports
 from raflora.cli.watching.training_screen import training_lines, verdict_line
 from raflora.common.text.formatting import human_bytes
 from raflora.v1 import status_pb2
@@ -39,38 +40,62 @@ Partitions = Sequence[status_pb2.RankPartition]
 
 def status_screen(status: status_pb2.FederationStatus, notice: str = "", *, is_brief: bool = False) -> Group:
     """Render the full status. `notice` is a message about the connection, such as "reconnecting ..."."""
-    first = [verdict_line(status.verdict)] if status.verdict.never_evaluated else []
-    parts: list[RenderableType] = [federation_header(status), *first]
+    parts: list[RenderableType] = [federation_header(status)]
+    if status.HasField("summary"):
+        is_over = status.phase == status_pb2.PHASE_FINISHED
+        parts += [Text(), summary_table(status, is_brief=is_brief and not is_over)]
+        parts += [Text()] if status.warnings or notice else []
+    elif status.verdict.never_evaluated:
+        parts.append(verdict_line(status.verdict))
     parts += [Text(f"! {plain(warning)}", style="yellow") for warning in status.warnings]
     if notice:
         parts.append(Text(notice, style="bold yellow"))
     if status.assignments:
         parts += [Text(), assignments_table(status.assignments)]
-    parts += [metrics_screen(one, is_brief=is_brief) for one in status.reports if one.round == status.reports[0].round]
+    reports = shown_reports(status)
+    parts += [metrics_screen(one, is_brief=is_brief) for one in reports if one.round == reports[0].round]
     last = status.restored_round if status.HasField("restored_round") else status.last_round
     if last.round:
-        title = f"Energy per rank partition after round {last.round}"
-        parts += [
-            Text(),
-            Text(title, style="bold"),
-            energy_bars(last.partitions, rounds=last.round),
-            spectrum_line(last),
-        ]
+        parts.append(Text())
+        if len(last.partitions) > 1:  # a single partition has all the energy
+            title = Text(f"Energy per rank partition after round {last.round}", style="bold")
+            parts += [title, energy_bars(last.partitions, rounds=last.round), spectrum_line(last)]
         parts += [round_line(last, status.num_rounds), *evaluation_lines(last, is_one_model=status.whole_adapter)]
     if status.HasField("best"):
         parts.append(best_line(status))
     if status.HasField("gains"):
         parts.append(gains_line(status.gains, count_unreported_gains(status)))
     parts += [*training_lines(status), Text(), traffic_line(status)]
+    return Group(*parts, *_closing_lines(status))
+
+
+def _closing_lines(status: status_pb2.FederationStatus) -> list[Text]:
+    parts = []
     if status.security:
         is_open = status.security.startswith("INSECURE")
         parts.append(Text(f"Connections: {plain(status.security)}", style="bold red" if is_open else "dim"))
-    for title, sentence in (("Head", status.head), ("Bases", status.bases), ("Privacy", status.privacy)):
+    privacy = "" if status.summary.mode in ("secure", "private") else status.privacy  # which would repeat the summary
+    for title, sentence in (("Head", status.head), ("Bases", status.bases), ("Privacy", privacy)):
         if sentence:
             parts.append(Text(f"{title}: {plain(sentence)}", style="dim"))
-    if status.forecast.sentence:
-        parts.append(Text(f"Forecast: {plain(status.forecast.sentence)}", style="cyan"))
-    return Group(*parts)
+    if forecast := shown_forecast(status):
+        parts.append(Text(f"Forecast: {plain(forecast)}", style="cyan"))
+    return parts
+
+
+def summary_table(status: status_pb2.FederationStatus, *, is_brief: bool = False) -> Table:
+    """Render the three answers. The brief form keeps only the details of the score, and those that need attention."""
+    table = Table.grid(padding=(0, 2))
+    table.add_column(no_wrap=True, style="bold")
+    table.add_column(overflow="fold")
+    for question, answer in answers_in(status).items():
+        table.add_row(question, Text(plain(answer.headline), "bold yellow" if answer.needs_attention else "bold"))
+        if answer.command:
+            table.add_row("", Text(plain(answer.command), "cyan"))
+        if not is_brief or answer.needs_attention or answer == status.summary.quality:
+            for sentence in answer.details:
+                table.add_row("", Text(plain(sentence)))
+    return table
 
 
 def federation_header(status: status_pb2.FederationStatus) -> Text:

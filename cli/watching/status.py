@@ -16,7 +16,7 @@ from raflora.cli.support.connection import Connection
 from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
-from raflora.cli.watching.screens import round_line, state_line, status_screen
+from raflora.cli.watching.screens import round_line, state_line, status_screen, summary_table
 from raflora.cli.watching.training_screen import change_line, verdict_line
 from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import fetch_status, messages_of, reach
@@ -35,8 +35,9 @@ async def status(
 ) -> None:
     """Show the status of a federation.
 
-    Shows the open round, the metrics by class and the energy per rank partition. With --watch, a shorter
-    display updates until the federation is finished, and reconnects if the coordinator restarts.
+    Opens with how good the adapter is, what protects the data and what to do next. The open round, the metrics by class
+    and the energy per rank partition follow. With --watch, a shorter display updates until the federation is finished,
+    and reconnects if the coordinator restarts.
     """
     if watch:
         await watch_status(connection, _view_for(format, stdout_console()))
@@ -132,8 +133,11 @@ class LineView:
         for change in status.changes:
             if change not in self._last.changes:
                 self._print(change_line(change))
+        has_ended = status.phase == status_pb2.PHASE_FINISHED and status.HasField("summary")
         if status.verdict.next_step and _verdict_key(status) != _verdict_key(self._last):
-            self._print(verdict_line(status.verdict))
+            self._print(verdict_line(status.verdict, with_next_step=not has_ended))
+        if has_ended:
+            self._console.print(summary_table(status))
         self._last = status
 
     def _show_evaluation(self, status: status_pb2.FederationStatus) -> None:

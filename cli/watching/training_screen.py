@@ -7,6 +7,7 @@ from rich.text import Text
 from raflora.cli.support.formatting import NOTHING, counted, plain
 from raflora.cli.watching.advice import describe_change
 from raflora.cli.watching.evaluation_screen import eval_loss, headline
+from raflora.cli.watching.summary import shows_verdict
 from raflora.v1 import status_pb2
 
 _CHANGES_SHOWN = 3
@@ -20,11 +21,11 @@ def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
         return
     yield Text()
     yield Text(f"Learning rate: {status.learning_rate:.3g}")
-    if not status.verdict.never_evaluated:  # that comes first on the screen
-        yield verdict_line(status.verdict)
+    if shows_verdict(status) and not status.verdict.never_evaluated:  # that comes first on the screen
+        yield verdict_line(status.verdict, with_next_step=not status.HasField("summary"))
     if status.HasField("warm_start"):
         yield Text(f"Warm start: {plain(status.warm_start.sentence)}", style="dim")
-    if status.HasField("initial_round"):
+    if status.HasField("initial_round") and not status.HasField("summary"):
         yield initial_line(status.initial_round)
     yield from map(change_line, status.changes[-_CHANGES_SHOWN:])
     if status.last_round.round:
@@ -35,9 +36,9 @@ def training_lines(status: status_pb2.FederationStatus) -> Iterator[Text]:
         yield Text(f"Rounds kept for `raflora rollback`: {earlier}{kept}", style="dim")
 
 
-def verdict_line(verdict: status_pb2.Verdict) -> Text:
+def verdict_line(verdict: status_pb2.Verdict, *, with_next_step: bool = True) -> Text:
     """Render the verdict and the next step."""
-    next_step = f". Next step: {plain(verdict.next_step)}" if verdict.next_step else ""
+    next_step = f". Next step: {plain(verdict.next_step)}" if verdict.next_step and with_next_step else ""
     style = "bold yellow" if verdict.never_evaluated else _STYLES.get(verdict.trend, "")
     return Text(f"Verdict: {plain(verdict.sentence)}{next_step}", style=style)
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raflora.cli.web.numbers import json_number
-from raflora.common.telemetry.metric_names import LOSS, SCORES
+from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW, SCORES
 from raflora.v1 import status_pb2 as pb
 
 MAX_LINES = 8  # sites or ranks per chart
@@ -20,7 +20,9 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
     """Return the values that the dashboard keeps for one round."""
     federated = federated_metrics(summary)
     central = summary.central_metrics
+    noised = {"interval": [_number(federated, LOW), _number(federated, HIGH)], "chance": _number(federated, CHANCE)}
     return {
+        **(noised if LOW in federated else {}),
         "round": summary.round,
         "attempts": summary.attempts,
         "measure": next((name for name in SCORES if name in federated or name in central), ""),

@@ -12,6 +12,8 @@ from typing import Any
 from raflora.cli.reports.metrics_text import baseline_verdict, mean_scope, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains, describe_change
+from raflora.cli.watching.summary import answers_in, shown_forecast, shown_reports, shows_verdict
+from raflora.cli.web.curves import curve_point
 from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
 
@@ -28,6 +30,8 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
     """Return the data of the overview page. `recent_seconds` holds the total duration of each recent round."""
     conditions = [condition_of(assignment) for assignment in status.assignments]
     return {
+        "answers": [_answer(*each) for each in answers_in(status).items()],
+        "initial": curve_point(status.initial_round) if status.HasField("initial_round") else None,
         "federation": status.federation,
         "base_model": status.base_model,
         "task": status.task,
@@ -46,7 +50,10 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "verdict": verdict_of(status, conditions),
         "explanation": status.explanation,
         "learning_rate": json_number(status.learning_rate),
-        "trend": {"sentence": status.verdict.sentence, "next_step": status.verdict.next_step},
+        "trend": {
+            "sentence": status.verdict.sentence,
+            "next_step": status.verdict.next_step if shows_verdict(status) else "",
+        },
         "changes": [describe_change(change) for change in status.changes],
         "never_evaluated": status.verdict.never_evaluated,
         "discarded": _discarded_spans(status),
@@ -62,10 +69,10 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
         "states": dict(sorted(Counter(conditions).items(), key=lambda both: _ORDER[both[0]])),
         "sites": _most_urgent(status.assignments, conditions),
         "warnings": [{"text": warning, "advice": advice_for(warning)} for warning in status.warnings],
-        "forecast": status.forecast.sentence,
+        "forecast": shown_forecast(status),
         "best": _best(status),
         "gains": _gains(status),
-        "reports": [_report(report, status) for report in status.reports],
+        "reports": [_report(report, status) for report in shown_reports(status)],
         "sent_by_sites": list(status.sent_by_sites),
         "connected": status.clients_connected,
         "known": status.clients_known,
@@ -92,6 +99,8 @@ def verdict_of(status: pb.FederationStatus, conditions: Sequence[str]) -> Mappin
         return {"kind": "waits", "words": "Waiting"}
     if any(condition in _NEEDS_ATTENTION for condition in conditions):
         return {"kind": "look", "words": "Running with sites missing"}
+    if any(answer.needs_attention for answer in answers_in(status).values()):
+        return {"kind": "look", "words": "Needs attention"}
     return {"kind": "well", "words": "Going well"}
 
 
@@ -114,6 +123,16 @@ def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -
         return None
     rounds = status.num_rounds - status.last_round.round
     return json_number(max(0, rounds) * sum(recent_seconds) / len(recent_seconds))
+
+
+def _answer(question: str, answer: pb.Answer) -> dict[str, Any]:
+    return {
+        "question": question,
+        "headline": answer.headline,
+        "details": list(answer.details),
+        "command": answer.command,
+        "needs_attention": answer.needs_attention,
+    }
 
 
 def _discarded_spans(status: pb.FederationStatus) -> list[tuple[int, int]]:

@@ -8,11 +8,8 @@ import numpy as np
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import Target, task_spec
+from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOW
 
-# Reported with the score.
-LOW = "score_low"
-HIGH = "score_high"
-CHANCE = "score_by_chance"
 MAX_ROWS = 10  # with more classes, the noise of one row each would swamp the counts
 _METRICS = {Target.TAGS: "f1", Target.LABEL_SET: "f1", Target.NUMBER: "mae", Target.PREFERENCE: "preference_accuracy"}
 _CHANCE = {Target.TAGS: 0.0, Target.LABEL_SET: 0.0, Target.PREFERENCE: 0.5, Target.TEXT: 0.5}

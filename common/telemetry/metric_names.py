@@ -30,3 +30,7 @@ GAIN_METRICS = (
 )
 """Metrics in which a site can report its gain."""
 LOSS = "eval_loss"
+# Reported with a noised score: the ends of its 95 % interval, and what chance gives.
+LOW = "score_low"
+HIGH = "score_high"
+CHANCE = "score_by_chance"

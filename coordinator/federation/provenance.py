@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 
 from raflora.common.reports.protection import PrivacyRecord, SiteRecord
+from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.rounds import Audit
 from raflora.coordinator.federation.state import Membership, State
 
@@ -12,6 +13,14 @@ from raflora.coordinator.federation.state import Membership, State
 def updates_in(state: State, number: int) -> Mapping[str, int]:
     """Return each client's number of updates in a round's adapter."""
     return Counter(c.client_id for each in state.lineage_of(number) for c in state.history[each - 1].contributions)
+
+
+def site_claims(state: State) -> list[PrivacyClaim | None]:
+    """Return the claim of each site that trains or whose data the global adapter holds. Empty if no site makes one."""
+    if not any(client.profile.privacy for client in state.clients.values()):
+        return []
+    names = {site.client_id for site in state.enrolled_to_train}.union(state.adapter_claims)
+    return [state.claim_of(state.clients[name]) for name in sorted(names)]
 
 
 def may_return_to(state: State, number: int) -> bool:

@@ -12,6 +12,7 @@ from raflora.coordinator.config import AggregationConfig
 from raflora.coordinator.federation.explain import explain_bases, explain_head
 from raflora.coordinator.federation.gains import gains_of
 from raflora.coordinator.federation.leaving import NO_NAME
+from raflora.coordinator.federation.provenance import site_claims
 from raflora.coordinator.federation.ranks import rare_rank_reason
 from raflora.coordinator.federation.rounds import Assignment, Best, Contribution, Evaluation, Kind, RoundRecord
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
@@ -22,7 +23,7 @@ from raflora.coordinator.membership.preprocessing_check import differing_setting
 from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports
-from raflora.coordinator.servicers.training_view import training_status
+from raflora.coordinator.servicers.training_view import summary_message, training_status
 from raflora.coordinator.watching.private_quality import size_warning
 from raflora.coordinator.watching.warnings import initialization_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
@@ -111,6 +112,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         status.gains.CopyFrom(pb.GainsSummary(**asdict(gains)))
     if service.context.manifest is not None:
         _add_rounds(status, service, service.context.manifest)
+    status.summary.CopyFrom(summary_message(state, config, status))
     return status
 
 
@@ -156,14 +158,12 @@ def _privacy_sentence(state: State, aggregation: AggregationConfig, organisation
             "the coordinator sees every site's update, although there are enough organizations to hide them with "
             "`raflora init --secure-aggregation`"
         )
-    if not any(client.profile.privacy for client in state.clients.values()):
-        return masked
-    names = {site.client_id for site in sites}.union(state.adapter_claims)
-    claimed = [claim.epsilon for name in names if (claim := state.claim_of(state.clients[name]))]
+    claims = site_claims(state)
+    claimed = [claim.epsilon for claim in claims if claim]
     if not claimed:
         return masked
     return (f"{masked}; " if masked else "") + (
-        f"{len(claimed)} of {len(names)} sites claim differential privacy, epsilon "
+        f"{len(claimed)} of {len(claims)} sites claim differential privacy, epsilon "
         f"{min(claimed):g}{f' to {max(claimed):g}' if max(claimed) > min(claimed) else ''}; this cannot be verified"
     )
 

@@ -1,14 +1,16 @@
-"""The parts of the status that describe training: its settings, their changes, the warm start and the verdict."""
+"""The parts of the status that describe training: its settings, their changes, the warm start, verdict and summary."""
 
 from dataclasses import asdict
 
 from raflora.coordinator.adjustments import kept_rounds
+from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
-from raflora.coordinator.watching.verdict import verdict_of
+from raflora.coordinator.watching.summary import summary_of
+from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
 from raflora.v1 import status_pb2 as pb
 
 MAX_CHANGES = 100
@@ -27,6 +29,29 @@ def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.Fe
         kept_rounds=kept,
         discarded_kept_rounds=[number for number in kept if number and state.history[number - 1].is_discarded],
         warm_start=_warm_start(manifest.warm_start) if manifest.warm_start else None,
+    )
+
+
+def summary_message(state: State, config: CoordinatorConfig, status: pb.FederationStatus) -> pb.Summary:
+    """Encode the three answers for a status that is otherwise complete."""
+    sent = status.verdict  # empty before the federation is initialized
+    verdict = Verdict(Trend(sent.trend or Trend.UNKNOWN), sent.sentence, sent.next_step, sent.never_evaluated)
+    summary = summary_of(state, config, verdict, is_insecure=status.security.startswith("INSECURE"))
+    figures = None
+    if (score := summary.score) is not None:
+        figures = pb.MainScore(
+            metric=score.rules.metric,
+            round=score.round,
+            estimate=asdict(score.estimate),
+            initial=asdict(score.initial) if score.initial else None,
+            chance=score.chance,
+        )
+    return pb.Summary(
+        quality=asdict(summary.quality),
+        protection=asdict(summary.protection),
+        next_step=asdict(summary.next_step),
+        mode=config.aggregation.protection,
+        score=figures,
     )
 
 

@@ -4,8 +4,9 @@ from statistics import fmean
 
 from raflora.common.modes import Protection
 from raflora.common.privacy.queries import gradient_size
-from raflora.common.privacy.scores import CHANCE, LOW, describe_score
+from raflora.common.privacy.scores import describe_score
 from raflora.common.recipe.rules import noisy_size, step_signal
+from raflora.common.telemetry.metric_names import CHANCE, LOW
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.noised_sums import announced, do_rounds_gain, expected_gain

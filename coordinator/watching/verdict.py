@@ -46,6 +46,11 @@ class Verdict:
     next_step: str = ""
     never_evaluated: bool = False
 
+    @property
+    def command(self) -> str:
+        """The first command in the next step, or an empty string."""
+        return self.next_step.partition("`")[2].partition("`")[0]
+
 
 @dataclass(frozen=True)
 class _Point:
@@ -65,9 +70,10 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
         return Verdict(Trend.UNKNOWN, f"round {scored.number if scored else 0}: {score}")
     rules = rules_in_force(state.known_rules.stopping, state.best)
     points = _points(state.kept_history, rules)
+    initial = _points([state.initial], rules) if state.initial else []
     # Round 0 can be the best adapter only in a warm start.
-    initial = _points([state.initial], rules) if state.initial and state.known_rules.is_warm else []
-    fallen = _fall(state, [*initial, *points], rules, lower) if points else None
+    candidates = [*initial, *points] if state.known_rules.is_warm else points
+    fallen = _fall(state, candidates, rules, lower) if points else None
     rollback = _recent_automatic_rollback(state)
     if rollback is not None and (fallen is None or points[-1].record.number <= rollback.after_round):
         advice = _more_rounds(state) if state.phase is Phase.FINISHED else "nothing, unless it diverges again"
@@ -75,6 +81,8 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     if fallen is not None:
         return fallen
     if len(points) < MIN_VALUES:
+        if initial and points and (early := _progress(state, [*initial, *points], rules)).trend is Trend.IMPROVING:
+            return early
         return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated")
     return _progress(state, points, rules)
 
@@ -119,7 +127,7 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
 
 
 def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> Verdict:
-    window = min(_MAX_WINDOW, max(2, len(points) // 4))
+    window = min(_MAX_WINDOW, len(points) - 1, max(2, len(points) // 4))
     is_over = state.phase is Phase.FINISHED
     last = points[-1]
     best = max(points, key=lambda point: point.merit)

@@ -73,6 +73,7 @@ def test_text_from_clients_is_never_rendered_as_html(browser: Browser) -> None:
     client.client_id = client.organisation = client.device = client.last_failure = client.rank_reason = HOSTILE
     status.assignments[0].client_id = status.assignments[0].last_failure = status.assignments[0].activity = HOSTILE
     status.federation = status.base_model = status.explanation = status.security = HOSTILE
+    status.summary.protection.CopyFrom(pb.Answer(headline=HOSTILE, details=[HOSTILE], command=HOSTILE))
     status.warnings.append(f"a worker could not join: {HOSTILE}")
     for summary in (*canned.rounds, status.last_round):
         summary.contributions[0].client_id = summary.evaluations[0].client_id = HOSTILE

@@ -9,19 +9,32 @@ const TOP = 10;
 const BOTTOM = 24;
 const TICKS = 4;
 const TICK_WIDTH = 40; // the least distance between two labels of rounds
+const MAX_DOTS = 12; // up to this many measurements are marked, which shows the rounds that have none
 
-// lines: [{name, colour, values: [[round, number or null], ...]}]
-export function lineChart({ id, title, lines, format, most = Infinity, width, picked, first, last }) {
+// lines: [{name, colour, values: [[round, number or null], ...]}]; intervals: [[round, low, high], ...] of the first line.
+// Without any value there is no chart.
+export function lineChart({ id, title, lines, intervals = [], chance = null, format, most = Infinity, width, picked, first, last }) {
   const drawn = lines.map((line) => ({ ...line, values: line.values.filter(([, value]) => value !== null) }));
   const values = drawn.flatMap((line) => line.values.map(([, value]) => value));
-  if (!values.length) return empty(title, "Not measured yet.");
+  if (!values.length) return null;
+  values.push(...intervals.flatMap(([, ...ends]) => ends), ...(chance === null ? [] : [chance]));
   const [low, high] = roomy(Math.min(...values), Math.max(...values), most);
   const scale = scaleOf({ width, first, last, low, high });
   const shapes = drawn.flatMap(({ values: points, colour }) => [
     svg("path", { class: `line ${colour}`, d: path(points.map(([x, y]) => [scale.x(x), scale.y(y)])) }),
-    points.length < 2 && points.map(([x, y]) => svg("circle", { class: `dot ${colour}`, cx: scale.x(x), cy: scale.y(y), r: 3.5 })),
+    points.length <= MAX_DOTS && points.map(([x, y]) => svg("circle", { class: `dot ${colour}`, cx: scale.x(x), cy: scale.y(y), r: 3.5 })),
   ]);
-  const legend = drawn.map((line) => ({ ...line, text: format(valueAt(line.values, picked ?? last)) }));
+  shapes.push(intervals.map(([round, ...ends]) =>
+    svg("path", { class: `line interval ${drawn[0].colour}`, d: path(ends.map((end) => [scale.x(round), scale.y(end)])) })));
+  const at = picked ?? last;
+  const legend = drawn.map((line) => {
+    const [round, value] = line.values.findLast(([number]) => number <= at) ?? [at, null];
+    return { ...line, text: format(value), note: round < at && `in round ${round}` };
+  });
+  if (chance !== null) {
+    shapes.push(svg("line", { class: "rule", x1: LEFT, x2: width - RIGHT, y1: scale.y(chance), y2: scale.y(chance) }));
+    legend.push({ name: "chance (dashed)", colour: "c7", text: format(chance) });
+  }
   return figure({ id, title, scale, shapes, legend, format, width, picked, first, last });
 }
 

@@ -3,20 +3,29 @@
 import { lineChart, shareChart } from "./chart.js";
 import { count, decimals, measure, percent, ranks } from "./words.js";
 
-export const CHOICES = [["all", "Overall"], ["ranks", "By rank"], ["sites", "By site"]];
+const CHOICES = [["all", "Overall"], ["ranks", "By rank"], ["sites", "By site"]];
 
 // Return the score and loss charts, shown side by side. `by` is a key from CHOICES.
 export function scoreCharts(rounds, by, look, whose = "all sites") {
   const scores = linesOf(rounds, by, 1, whose);
   const losses = linesOf(rounds, by, 2, whose);
   const name = measure(rounds.findLast((round) => round.measure)?.measure);
-  const charts = [lineChart({ id: "losses", title: "Loss", lines: losses, format: decimals, ...look })];
-  // A language model may report only a loss.
-  if (scores.some((line) => line.values.some(([, value]) => value !== null))) {
-    charts.unshift(lineChart({ id: "scores", title: name, lines: scores, format: percent, most: 1, ...look }));
-  }
-  return charts;
+  const noised = by === "all" ? rounds.filter((round) => round.interval && round.score !== null) : [];
+  const intervals = noised.map((round) => [round.round, ...round.interval]);
+  const title = intervals.length ? `${name} with 95 % intervals` : name;
+  // A word error rate can exceed 100 %.
+  const most = scores.some((line) => line.values.some(([, value]) => value > 1)) ? Infinity : 1;
+  return [
+    lineChart({ id: "scores", title, lines: scores, intervals, chance: noised.at(-1)?.chance, format: percent, most, ...look }),
+    lineChart({ id: "losses", title: "Loss", lines: losses, format: decimals, ...look }),
+  ].filter(Boolean);
 }
+
+// Return the choices that have something to draw. Under secure aggregation, no site or rank has a score of its own.
+export const choicesFor = (rounds) =>
+  CHOICES.filter(([by]) => [1, 2].some((field) => linesOf(rounds, by, field).some(hasValues)));
+
+const hasValues = (line) => line.values.some(([, value]) => value !== null);
 
 // `field` is an index into [label, score, loss]: 1 selects the score and 2 the loss.
 function linesOf(rounds, by, field, whose) {
@@ -24,10 +33,10 @@ function linesOf(rounds, by, field, whose) {
     const [own, central] = field === 1 ? ["score", "central"] : ["loss", "central_loss"];
     return [
       line(whose, "c0", rounds, (round) => round[own]),
-      field === 1 && line("balanced accuracy", "c2", rounds, (round) => round.balanced ?? null),
+      field === 1 && line("balanced accuracy", "c2", rounds, (round) => (round.measure === "balanced_accuracy" ? null : round.balanced ?? null)),
       line("operator's data", "c1", rounds, (round) => round[central]),
       field === 2 && line("training", "c2", rounds, (round) => round.train_loss),
-    ].filter((one) => one && one.values.some(([, value]) => value !== null));
+    ].filter((one) => one && hasValues(one));
   }
   const names = [...new Set(rounds.flatMap((round) => round[by].map(([name]) => name)))];
   const isOrdered = by === "ranks";

@@ -160,6 +160,6 @@ export function roundView({ rounds, parts, number, look, all }) {
         parts.map((part) => [siteLink(part.id), ...partCells(part)]),
         { all },
       )),
-    el("section", { class: "card", id: "round-energy" }, energyChart(rounds, { ...look(1), picked: number })),
+    round.energy.length > 1 && el("section", { class: "card", id: "round-energy" }, energyChart(rounds, { ...look(1), picked: number })),
   ];
 }

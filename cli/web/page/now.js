@@ -1,8 +1,9 @@
-// The overview page: overall health, client activity, the estimated time left and warnings.
+// The overview page: the three answers, overall health, client activity, the estimated time left and warnings.
 
-import { CHOICES, energyChart, scoreCharts } from "./curves.js";
+import { choicesFor, energyChart, scoreCharts } from "./curves.js";
 import { el, said } from "./dom.js";
 import { dataHint, resultCards } from "./reports.js";
+import { summaryCards } from "./summary.js";
 import { bytes, capital, count, counted, decimals, metric, seconds } from "./words.js";
 
 export function nowView(state) {
@@ -10,14 +11,17 @@ export function nowView(state) {
   // The charts end at the global adapter. The list of rounds also shows those that a rollback discarded.
   const rounds = state.rounds.filter(({ round }) => !glance.discarded.some(([first, last]) => first <= round && round <= last));
   return [
+    summaryCards(glance),
     verdict(glance, trouble),
     warnings(glance.warnings),
     changesCard(glance),
     dataHint(state.findings),
-    resultCards(glance.reports),
-    rounds.length > 0 && curves(state, rounds),
+    rounds.length > 0 && curves(state, glance.initial ? [glance.initial, ...rounds] : rounds),
     glance.sites.length > 0 && openRound(glance),
-    rounds.length > 0 && el("section", { class: "card", id: "energies" }, energyChart(rounds, state.look(1)), forecast(glance)),
+    resultCards(glance.reports),
+    // A single partition has all the energy.
+    rounds.at(-1)?.energy.length > 1 && el("details", { class: "card", id: "energies" },
+      el("summary", {}, "Use of the ranks"), energyChart(rounds, state.look(1)), forecast(glance)),
     about(glance),
   ];
 }
@@ -25,6 +29,8 @@ export function nowView(state) {
 function verdict(glance, isOld) {
   const { kind, words } = glance.verdict;
   const finished = glance.finished_rounds;
+  const hasSummary = glance.answers.length > 0; // a coordinator of an earlier release sends none
+  const nextStep = hasSummary ? "" : ` Next step: ${glance.trend.next_step}.`;
   const title = kind === "done" ? `${counted(finished, "round")} finished` : `Round ${glance.round} of ${glance.num_rounds}`;
   return el(
     "section",
@@ -32,14 +38,14 @@ function verdict(glance, isOld) {
     el("p", { class: isOld ? "badge" : `badge ${glance.never_evaluated ? "look" : kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
     el("h1", {}, title),
     el("p", { class: "lead" }, said(capital(glance.explanation))),
-    glance.trend.next_step && el("p", { id: "trend" }, said(`${capital(glance.trend.sentence)}. Next step: ${glance.trend.next_step}.`)),
-    el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
+    glance.trend.next_step && el("p", { id: "trend" }, said(`${capital(glance.trend.sentence)}.${nextStep}`)),
+    kind !== "done" && el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
     facts([
-      ["Time left", kind === "done" ? "none" : glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
+      kind !== "done" && ["Time left", glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
       glance.deadline_seconds > 0 && [glance.exchanges_statistics ? "This exchange ends within" : "This round ends within", seconds(glance.deadline_seconds)],
       kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
-      glance.learning_rate > 0 && ["Learning rate", String(Number(glance.learning_rate.toPrecision(3)))],
-      glance.best && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
+      kind !== "done" && glance.learning_rate > 0 && ["Learning rate", String(Number(glance.learning_rate.toPrecision(3)))],
+      glance.best && !hasSummary && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
       glance.gains && ["Gain over local-only training", `${glance.gains.mean < 0 ? "−" : "+"}${Math.abs(100 * glance.gains.mean).toFixed(1)} points${glance.gains.scope} on average; ${glance.gains.better} of ${counted(glance.gains.sites, "site")} better off, ${glance.gains.worse} worse off${glance.gains.silent ? `, ${glance.gains.silent} more did not report` : ""}`],
     ]),
   );
@@ -62,12 +68,17 @@ function warnings(found) {
 }
 
 function curves(state, rounds) {
+  const choices = choicesFor(rounds);
+  if (!choices.length) return null;
+  const by = choices.length > 1 ? state.by : "all";
+  const chartsIn = (columns) => scoreCharts(rounds, by, { ...state.look(columns), first: rounds[0].round });
+  const pair = chartsIn(2);
   return el(
     "section",
     { class: "card", id: "curves" },
-    el("div", { class: "choices", role: "group", "aria-label": "Curves" }, CHOICES.map(([by, name]) =>
+    choices.length > 1 && el("div", { class: "choices", role: "group", "aria-label": "Curves" }, choices.map(([by, name]) =>
       el("button", { type: "button", id: `by-${by}`, "data-by": by, "aria-pressed": String(state.by === by) }, name))),
-    el("div", { class: "pair" }, scoreCharts(rounds, state.by, state.look(2))),
+    el("div", { class: "pair" }, pair.length > 1 ? pair : chartsIn(1)),
   );
 }
 

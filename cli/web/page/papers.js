@@ -4,6 +4,7 @@ import { el, said } from "./dom.js";
 import { changesCard, facts } from "./now.js";
 import { table } from "./lists.js";
 import { resultCards } from "./reports.js";
+import { summaryCards } from "./summary.js";
 import { bytes, capital, count, counted, NOTHING } from "./words.js";
 
 // For a coordinator of an earlier release, which does not list what it asks for.
@@ -54,6 +55,7 @@ export function recordView({ glance, sites, adapters, today }) {
       el("p", { class: "aside" }, el("button", { type: "button", id: "print", "data-print": "1" }, "Print")),
       el("h1", {}, "Participation record"),
       el("p", {}, `Federation `, el("bdi", {}, glance.federation), `, rounds 1 to ${glance.finished_rounds}, as of ${today}.`),
+      summaryCards(glance),
       table(
         [["Site"], ["Organization"], ["Trained in rounds"], ["Updates", true], ["Evaluations", true], ["Rank", true], ["Examples", true], ["Sent", true], ["Current state"]],
         participants.map((site) => [

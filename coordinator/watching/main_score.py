@@ -1,0 +1,127 @@
+"""The score by which a federation is summarized: its round, its 95 % interval, round 0 and chance. Pure.
+
+Everything follows from the metrics that the sites reported, so a new task needs no entry here.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from math import exp, hypot, isnan, sqrt
+from typing import Any
+
+from raflora.common.reports.combined_metrics import TARGET_SD
+from raflora.common.reports.report import Estimate, beats_baseline, wilson
+from raflora.common.tasks import task_spec
+from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW, SCORES, SHARES
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.scores import counted_examples, counted_value
+from raflora.coordinator.federation.state import State, StoppingRules
+
+PERCENTAGES = SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", "preference_accuracy", "rouge_l", "wer"}
+_ONE_TRIAL_PER_RECORD = frozenset({"accuracy", "exact_match", "whole_answers", "preference_accuracy"})
+_BY_CHANCE = {"preference_accuracy": 0.5, "r2": 0.0}
+_Z = 1.96
+_ROUNDING = 1e-9
+
+
+@dataclass(frozen=True)
+class MainScore:
+    """One round's value of a metric, and what it is compared with."""
+
+    rules: StoppingRules  # the metric, its direction and its source
+    round: int
+    estimate: Estimate
+    num_examples: int = 0  # 0 for a noised score
+    chance: float | None = None  # of a model that ignores its input
+    is_noised: bool = False
+    is_approximate: bool = False  # its interval
+    initial: Estimate | None = None  # of round 0, if that is an earlier round and was evaluated
+
+    @property
+    def gain(self) -> float | None:
+        """The improvement on round 0, which is negative for a deterioration."""
+        if self.initial is None:
+            return None
+        return (self.estimate.value - self.initial.value) * (1 if self.rules.is_larger_better else -1)
+
+    @property
+    def has_not_improved(self) -> bool:
+        """Whether round 0 is known to score at least as well, up to rounding."""
+        return self.gain is not None and self.gain <= _ROUNDING
+
+    @property
+    def is_below_initial(self) -> bool:
+        """Whether round 0 is known to score better."""
+        return self.gain is not None and self.gain < -_ROUNDING
+
+    @property
+    def is_gain_uncertain(self) -> bool:
+        """Whether the two intervals could explain the difference from round 0."""
+        both = filter(None, (self.estimate, self.initial))
+        halves = [(one.high - one.low) / 2 for one in both if one.low is not None and one.high is not None]
+        return self.gain is not None and abs(self.gain) < hypot(*halves)
+
+    def reaches_chance(self, estimate: Estimate) -> bool:
+        """Return whether an estimate of this metric is not clearly better than chance."""
+        if self.chance is None:
+            return False
+        if self.rules.is_larger_better:
+            return not beats_baseline(estimate.value if estimate.low is None else estimate.low, self.chance)
+        return (estimate.value if estimate.high is None else estimate.high) >= self.chance
+
+
+def main_score(state: State, task: str) -> MainScore | None:
+    """Return the score of the best trained round, or else of the latest evaluated one, which may be round 0."""
+    if (best := state.best) is not None and best.round:
+        rules = StoppingRules(best.metric, best.is_larger_better, best.is_central)
+        if found := score_in(state, best.round, rules):
+            return found
+    minimized = (LOSS, *task_spec(task).minimized)
+    candidates = [state.known_rules.stopping]
+    for is_central in (False, True):
+        candidates += [StoppingRules(name, name not in minimized, is_central) for name in (*SCORES, *minimized)]
+    records = filter(None, (*reversed(state.kept_history), state.initial))
+    scored = (one for one in records if one.pooled or any(result.metrics for *_, result in one.evaluations))
+    if (latest := next(scored, None)) is None:
+        return None
+    return next(filter(None, (score_in(state, latest.number, rules) for rules in candidates)), None)
+
+
+def score_in(state: State, number: int, rules: StoppingRules) -> MainScore | None:
+    """Return a round's value of a metric beside that of round 0, or None if it was not measured."""
+    found = _measured(state.record_of(number), rules)
+    initial = _measured(state.initial, rules) if found and number else None
+    return replace(found, initial=initial.estimate) if found and initial else found
+
+
+def _measured(record: RoundRecord | None, rules: StoppingRules) -> MainScore | None:
+    if record is None or isnan(value := counted_value(record, rules)):
+        return None
+    name = rules.metric
+    pooled = record.pooled_of(is_central=rules.is_central)
+    metrics = pooled.metrics if pooled and name in pooled.metrics else {}
+    if {LOW, HIGH} <= metrics.keys():
+        estimate = Estimate(value, metrics[LOW], metrics[HIGH])
+        return MainScore(rules, record.number, estimate, chance=metrics.get(CHANCE), is_noised=True)
+    count = counted_examples(record, rules)
+    chance = metrics.get(TARGET_SD) if name == "rmse" else _BY_CHANCE.get(name)
+    score = MainScore(rules, record.number, Estimate(value), count, chance)
+    if pooled and pooled.report_json and name in (report := _parsed(pooled.report_json))["metrics"]:
+        score = replace(score, chance=report["baseline"].get(name))
+        if (counted := Estimate(**report["metrics"][name])).value == value:  # the counts may cover fewer records
+            return replace(score, estimate=counted, is_approximate=report["is_reduced"])
+    if count and name in PERCENTAGES and 0 <= value <= 1:
+        # A record's share of right tokens or words varies at most as much as one trial does.
+        estimate = replace(wilson(value * count, count), value=value)
+        return replace(score, estimate=estimate, is_approximate=name not in _ONE_TRIAL_PER_RECORD)
+    if count and name == "rmse":
+        factor = exp(_Z / sqrt(2 * count))  # for normally distributed errors
+        return replace(score, estimate=Estimate(value, value / factor, value * factor), is_approximate=True)
+    return score
+
+
+@lru_cache(maxsize=4)
+def _parsed(report_json: str) -> Mapping[str, Any]:
+    report = json.loads(report_json)
+    return {key: report[key] for key in ("metrics", "baseline", "is_reduced")}

@@ -1,0 +1,283 @@
+"""The three answers with which the status, the dashboard and the printed record open, as a pure function of the state.
+
+They come from the journal, so they outlast the workers and a restart. A command never holds a site's text.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+from raflora.common.modes import Protection
+from raflora.common.reports import leakage
+from raflora.common.reports.protection import unit_in_words
+from raflora.common.tasks import task_spec
+from raflora.common.telemetry.metric_names import LOSS, SCORES
+from raflora.common.text.disclosure import SHARED_NOISE
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.federation.claims import weakest
+from raflora.coordinator.federation.explain import has_paused_for_divergence
+from raflora.coordinator.federation.provenance import audit_of, site_claims
+from raflora.coordinator.federation.rounds import Audit
+from raflora.coordinator.federation.state import Membership, Phase, State
+from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, main_score, score_in
+from raflora.coordinator.watching.private_quality import REMEDIES
+from raflora.coordinator.watching.verdict import Trend, Verdict
+
+_TITLES = {
+    LOSS: "test loss",
+    "wer": "word error rate",
+    "mae": "mean absolute error",
+    "rmse": "RMSE",
+    "r2": "R²",
+    "f1": "F1",
+    "macro_f1": "macro-F1",
+    "rouge_l": "ROUGE-L",
+    "auroc": "AUROC",
+    "pr_auc": "PR-AUC",
+}
+_MEANINGS = {"win_rate": "This is the share of test records on which the model has a lower loss than the base model."}
+_ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
+
+_findings_from = lru_cache(maxsize=4)(leakage.findings_from)  # a status is built often
+
+
+@dataclass(frozen=True)
+class Answer:
+    """The answer to one question. In the details, backticks enclose code."""
+
+    headline: str
+    details: tuple[str, ...] = ()
+    command: str = ""
+    needs_attention: bool = False
+
+
+@dataclass(frozen=True)
+class Summary:
+    """How good the adapter is, what protects it, and what to do now."""
+
+    quality: Answer
+    protection: Answer
+    next_step: Answer
+    score: MainScore | None
+
+
+def summary_of(state: State, config: CoordinatorConfig, verdict: Verdict, *, is_insecure: bool = False) -> Summary:
+    """Summarize a federation in any phase. `is_insecure`: the coordinator warns about its connections."""
+    score = main_score(state, config.model.task) if state.rules else None
+    number = score.round if score else state.adapter_round
+    tests = _leakage_tests(state, number)
+    protection = _protection(state, config, tests, number)
+    if is_insecure:
+        details = ("The connections to the coordinator are insecure.", *protection.details)
+        protection = replace(protection, details=details, needs_attention=True)
+    return Summary(
+        quality=_quality(state, score) if score else _without_score(verdict),
+        protection=protection,
+        next_step=_after_alarm(tests) or _before_end(state, score, verdict) or _at_end(state, config, score, verdict),
+        score=score,
+    )
+
+
+def _without_score(verdict: Verdict) -> Answer:
+    if not verdict.never_evaluated:
+        return Answer("Not evaluated yet")
+    details = ("Nothing shows that the adapter works.", f"{_capital(verdict.next_step)}.")
+    return Answer("Never evaluated", details, needs_attention=True)
+
+
+def _quality(state: State, score: MainScore) -> Answer:
+    details = [_interval(score), *_comparisons(score), _MEANINGS.get(score.rules.metric, "")]
+    if score.rules.metric == LOSS:
+        others = (score_in(state, score.round, replace(score.rules, metric=n)) for n in (*SCORES, "token_accuracy"))
+        if other := next(filter(None, others), None):
+            initial = f" Round 0: {_figure(other, other.initial.value)}." if other.initial else ""
+            details.append(f"{_headline(other)}. {_interval(other)}{initial}")
+    details.append(_source(state, score))
+    is_settled = state.phase is Phase.FINISHED or not score.is_gain_uncertain
+    is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))
+    return Answer(_headline(score), tuple(filter(None, details)), needs_attention=is_poor)
+
+
+def _headline(score: MainScore) -> str:
+    title = _TITLES.get(score.rules.metric) or score.rules.metric.replace("_", " ")
+    return f"{_capital(title)} {_figure(score, score.estimate.value)}"
+
+
+def _interval(score: MainScore) -> str:
+    if score.estimate.low is None or score.estimate.high is None:
+        return "No interval, because the sites report only its mean."
+    name = "Approximate 95 % interval" if score.is_approximate else "95 % interval"
+    noise = " with the noise" if score.is_noised else ""
+    return f"{name}{noise}: {_figure(score, score.estimate.low)} to {_figure(score, score.estimate.high)}."
+
+
+def _comparisons(score: MainScore) -> Iterator[str]:
+    """Yield round 0 and chance, and then what follows from them."""
+    figures = []
+    if score.round:
+        initial = _figure(score, score.initial.value) if score.initial else "not measured"
+        figures.append(f"Round 0, before training: {initial}.")
+    if score.chance is not None:
+        figures.append(f"Chance: {_figure(score, score.chance)}.")
+    if not score.rules.is_larger_better:
+        figures.append("Lower is better.")
+    yield " ".join(figures)
+    if score.has_not_improved:
+        yield "Training has not improved on round 0."
+        if score.is_below_initial and score.is_gain_uncertain:
+            yield "The difference is within the uncertainty."
+    elif score.is_gain_uncertain:
+        yield "The gain over round 0 is within the uncertainty."
+    elif score.initial:
+        yield "Training has improved on round 0."
+    if score.round and score.reaches_chance(score.estimate):
+        yield "The model is not clearly better than chance."
+
+
+def _source(state: State, score: MainScore) -> str:
+    which = ", the best trained one," if state.best and state.best.round == score.round else ""
+    count = f"{score.num_examples:,} of " if score.num_examples else ""
+    owners = "evaluators'" if score.rules.is_central else "sites'"
+    when = f"in round {score.round}{which}" if score.round else "in round 0, before training,"
+    return f"Measured {when} on {count}the {owners} test records."
+
+
+def _figure(score: MainScore, value: float) -> str:
+    if score.rules.metric in PERCENTAGES and (0 <= value <= 1 or score.rules.metric == "wer"):
+        return f"{100 * value:.1f} %"
+    return f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"
+
+
+def _leakage_tests(state: State, number: int) -> dict[Audit, leakage.Verdict]:
+    """Return the test of this round's adapter, and the latest one of the global adapter or a round behind it."""
+    kept = state.lineage_of(state.adapter_round) if state.audits else frozenset()
+    latest = max((audit.round for audit in state.audits if audit.tested and audit.round in kept), default=number)
+    audits = filter(None, (audit_of(state, each) for each in (number, latest)))
+    return {audit: found.verdict for audit in audits if (found := _findings_from(audit.values))}
+
+
+def _protection(state: State, config: CoordinatorConfig, tests: dict[Audit, leakage.Verdict], number: int) -> Answer:
+    aggregation = config.aggregation
+    budget = _budget(state, config)
+    if aggregation.protection.is_masked:
+        headline = f"Secure aggregation, {budget.headline}"
+        seen = (
+            f"If it follows the protocol, the coordinator sees updates only as sums over "
+            f"{aggregation.min_organisations} or more organizations."
+        )
+        if not aggregation.secure_reports:
+            seen += " It sees each site's metrics."
+    else:
+        headline = f"No secure aggregation, {budget.headline}"
+        seen = (
+            "The coordinator sees each site's updates and statistics. Without noise, they can reveal training records."
+        )
+    details = [seen, *budget.details, *_leakage_sentences(state, config, tests, number)]
+    if state.rules and state.rules.is_warm:
+        details.append("None of this covers the training data of the warm start.")
+    withdrawn = [name for name, client in state.clients.items() if client.membership is Membership.WITHDRAWN]
+    if held := sum(name in state.adapter_claims for name in withdrawn):
+        details.append(f"The latest adapter holds data of {held} of the withdrawn sites.")
+    has_alarm = any(verdict in _ALARMS for verdict in tests.values())
+    return Answer(headline, tuple(details), needs_attention=budget.needs_attention or has_alarm or held > 0)
+
+
+def _budget(state: State, config: CoordinatorConfig) -> Answer:
+    """Describe the weakest privacy budget. The headline is a clause."""
+    is_private = config.aggregation.protection is Protection.PRIVATE
+    if is_private and not state.enrolled_to_train and not state.adapter_claims:
+        return Answer(f"epsilon {config.aggregation.epsilon:g} proposed", ("Each site sets its budget when it joins.",))
+    sites = site_claims(state)
+    claims = [claim for claim in sites if claim]
+    claim = claims[0] if claims else None
+    for other in claims:
+        claim = weakest(claim, other)
+    if claim is None:
+        return Answer("no differential privacy", needs_attention=is_private)
+    unit = unit_in_words(claim.unit, claim.group_by)
+    budget = f"epsilon {claim.epsilon:g} {unit if claim.unit else f'({unit})'}"
+    details = [
+        f"Epsilon and delta ({claim.delta:.2g}) are the weakest that a site claims. The coordinator cannot verify them."
+    ]
+    if not is_private:
+        details.append("A site with a budget may still choose to send metrics without noise.")
+    if claim.shares_noise:
+        details.append(f"With shared noise, it holds only if {SHARED_NOISE}.")
+    if len(claims) == len(sites):
+        return Answer(budget, tuple(details))
+    details.append("No budget covers the data of the other sites.")
+    return Answer(f"{budget} at only {len(claims)} of {len(sites)} sites", tuple(details), needs_attention=is_private)
+
+
+def _leakage_sentences(
+    state: State, config: CoordinatorConfig, tests: dict[Audit, leakage.Verdict], number: int
+) -> Iterator[str]:
+    for audit, verdict in tests.items():
+        sites = state.claims_in(audit.round).keys()
+        num_tested = len(sites & set(audit.tested))
+        yield f"Leakage test of round {audit.round} at {num_tested} of {len(sites)} sites: {verdict}."
+    if tests and all(audit.round != number for audit in tests):
+        yield f"Round {number} has not been tested."
+    if leakage.Verdict.PASSED in tests.values():
+        yield "A pass is evidence, not proof."
+    if not tests:
+        protection = config.aggregation.protection
+        is_joint = protection is Protection.PLAIN or (
+            protection is Protection.SECURE and config.aggregation.secure_reports
+        )
+        how = "`raflora audit --all-sites` requests it" if is_joint else "Each site can run `raflora audit` for itself"
+        yield f"Leakage test: no result. {how}."
+
+
+def _after_alarm(tests: dict[Audit, leakage.Verdict]) -> Answer | None:
+    if not any(verdict in _ALARMS for verdict in tests.values()):
+        return None
+    return Answer("Review the leakage test before sharing the adapter", (), "raflora audit --all-sites", True)
+
+
+def _before_end(state: State, score: MainScore | None, verdict: Verdict) -> Answer | None:
+    if state.phase is Phase.FINISHED:
+        return None
+    observed = f"{_capital(verdict.sentence)}."
+    if state.is_paused and has_paused_for_divergence(state):
+        return Answer("Lower the learning rate", (observed, "Then run `raflora resume`."), verdict.command, True)
+    if state.is_paused:
+        return Answer("Resume once the reason for the pause is resolved", (), "raflora resume", True)
+    if state.phase in (Phase.WAITING_FOR_SPEC, Phase.WAITING_FOR_CLIENTS):
+        return Answer("See which sites have joined", ("`raflora site add NAME` invites another.",), "raflora clients")
+    if verdict.trend in (Trend.UNSTABLE, Trend.OVERFITTING) and verdict.command:
+        headline = "Lower the learning rate" if verdict.trend is Trend.UNSTABLE else "Stop training"
+        return Answer(headline, (observed,), verdict.command, True)
+    details = ("Round 0 is kept in case no later round is better.",) if score and score.has_not_improved else ()
+    return Answer("Let it train", details, "raflora status --watch")
+
+
+def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, verdict: Verdict) -> Answer:
+    if score is None or not score.round:
+        return Answer(
+            "Export the adapter and test it", ("`raflora predict` scores labeled records.",), "raflora export FOLDER"
+        )
+    is_private = config.aggregation.protection is Protection.PRIVATE
+    remedies = (f"In a new federation, {REMEDIES}.",) if is_private else ()
+    export = "raflora export --best FOLDER" if state.best else "raflora export FOLDER"
+    # Any other round 0 is the base model, perhaps with a random head.
+    is_initial_trained = state.known_rules.is_warm or (task_spec(config.model.task).has_head and state.statistics_in(0))
+    if score.has_not_improved and is_initial_trained and score.initial and not score.reaches_chance(score.initial):
+        if not score.is_below_initial:
+            return Answer("Export the adapter", ("It scores the same as round 0.",), export)
+        return Answer("Export round 0 instead", remedies, "raflora export --initial FOLDER", True)
+    if score.has_not_improved or score.reaches_chance(score.estimate):
+        if is_private:
+            return Answer("Start again with more data or less noise", (), "raflora docs differential-privacy", True)
+        return Answer("Check the sites' data", ("If they are sound, try another learning rate.",), "raflora data", True)
+    if verdict.trend is Trend.IMPROVING and not any(site_claims(state)):  # a privacy budget is spent by now
+        details = (
+            "The score was still improving. The sites must start their workers again.",
+            f"Or keep it: `{export}`.",
+        )
+        return Answer("Train for more rounds", details, verdict.command)
+    return Answer("Export the adapter", (), export)
+
+
+def _capital(text: str) -> str:
+    return text[:1].upper() + text[1:]

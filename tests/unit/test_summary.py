@@ -1,0 +1,183 @@
+"""The three answers: the score beside round 0 and chance, the protection, and the next command."""
+
+from dataclasses import replace
+from math import nan
+from typing import Any
+
+import numpy as np
+import pytest
+from plans import config_of
+from rounds import EVERYBODY, after, claims, evaluates, one_round, started
+
+from raflora.common.privacy.scores import metric_name, noised_metrics, num_rows
+from raflora.common.reports.leakage import ATTACKS, counts_by_score, leakage_vector
+from raflora.common.tasks import TASKS, Target
+from raflora.coordinator.federation.claims import PrivacyClaim
+from raflora.coordinator.federation.rounds import Audit, Evaluation, Pooled
+from raflora.coordinator.federation.state import Membership, Phase, State, StoppingRules
+from raflora.coordinator.watching.main_score import main_score
+from raflora.coordinator.watching.summary import Summary, summary_of
+from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
+
+PLAIN = config_of()
+PRIVATE = PLAIN.model_copy(
+    update={"aggregation": PLAIN.aggregation.model_copy(update={"masked": True, "secure_reports": True, "epsilon": 8})}
+)
+PER_PERSON = PrivacyClaim(8, 1e-5, unit="person", group_by="patient_id")
+
+
+def finished(metric: str, *values: float, is_larger_better: bool = True, **others: float) -> State:
+    """A warm start whose rounds, from round 0 on, have these values on 100 records at each of three sites."""
+    rules = StoppingRules(metric, is_larger_better)
+    state = started(num_rounds=len(values) - 1, evaluate_every=1, stopping=rules, is_warm=True)
+    for number, value in enumerate(values):
+        state = after(*one_round(), start=state) if number else state
+        for name in EVERYBODY:
+            result = Evaluation(100, {metric: value, **others})
+            state = after(claims(name), evaluates(name, evaluation=result), start=state)
+    return state
+
+
+def noised(task: str, labels: tuple[str, ...], *rights: int) -> State:
+    """A federation whose rounds 0 and 1 have so many right answers of 100 in each row of noised counts."""
+    state = finished("", nan, nan)
+    records = []
+    for record, right in zip((state.initial, *state.history), rights, strict=True):
+        assert record is not None
+        metrics = noised_metrics([right, 100 - right] * num_rows(task, labels) + [4.0], task, labels)
+        records.append(replace(record, pooled=(Pooled(False, 1, metrics),)))
+    return replace(state, initial=records[0], history=(records[1],))
+
+
+def after_leaving(*made: PrivacyClaim | None) -> State:
+    """A finished federation whose sites trained under these claims, now claim a strong budget, and have left."""
+    state = finished("accuracy", 0.5, 0.9)
+    for client in state.clients.values():
+        profile = replace(client.profile, privacy=replace(PER_PERSON, epsilon=1))
+        state = state.with_client(replace(client, profile=profile, membership=Membership.LEFT))
+    by_name = {name: claim for name, claim in zip(EVERYBODY, made, strict=True) if claim}
+    return replace(state, history=(replace(state.history[0], claims=by_name),))
+
+
+def summary(state: State, config: Any = PLAIN) -> Summary:
+    return summary_of(state, config, verdict_of(state, 0.1))
+
+
+def test_a_halved_loss_is_an_improvement_after_one_round() -> None:
+    state = finished("eval_loss", 3.0, 1.5, is_larger_better=False)
+    found = summary(state)
+    assert found.quality.headline == "Test loss 1.5"
+    assert "Training has improved on round 0." in found.quality.details
+    assert verdict_of(state, 0.1).trend is Trend.IMPROVING
+    assert found.next_step.command == "raflora set rounds.num_rounds=3"
+
+
+@pytest.mark.parametrize("last", [0.6, nan])
+def test_the_score_is_that_of_the_best_round_which_the_command_exports(last: float) -> None:
+    found = summary(finished("accuracy", 0.5, 0.9, 0.8, last))
+    assert found.quality.headline == "Accuracy 90.0 %"
+    assert "86.1 % to 92.9 %" in found.quality.details[0]  # Wilson's interval for 270 of 300
+    assert found.next_step.command == "raflora export --best FOLDER"
+
+
+def test_a_private_score_below_round_0_says_so_and_exports_round_0() -> None:
+    found = summary(noised("sequence-classification", ("no", "yes"), 78, 66), PRIVATE)
+    assert found.quality.headline == "Balanced accuracy 66.0 %"
+    assert found.quality.details[1:3] == (
+        "Round 0, before training: 78.0 %. Chance: 50.0 %.",
+        "Training has not improved on round 0.",
+    )
+    assert found.next_step.command == "raflora export --initial FOLDER"
+
+
+def test_no_export_is_proposed_if_no_round_beats_chance() -> None:
+    found = summary(noised("sequence-classification", ("no", "yes"), 53, 52), PRIVATE)
+    assert found.quality.needs_attention
+    assert "export" not in found.next_step.command
+
+
+@pytest.mark.parametrize("task", [name for name, spec in TASKS.items() if spec.target is not Target.UNKNOWN])
+def test_more_right_answers_are_a_gain_in_every_task(task: str) -> None:
+    labels = ("age=0..100",) if TASKS[task].target is Target.NUMBER else ("no", "yes")
+    score = main_score(noised(task, labels, 60, 90), task)
+    assert score is not None
+    assert (score.rules.metric, score.is_noised) == (metric_name(task, labels), True)
+    assert score.initial
+    assert not score.has_not_improved
+    assert not score.is_gain_uncertain
+
+
+def test_a_tie_with_round_0_is_no_reason_to_export_that_round() -> None:
+    found = summary(finished("accuracy", 0.9, 0.9))
+    assert "Training has not improved on round 0." in found.quality.details
+    assert found.next_step.command == "raflora export --best FOLDER"
+
+
+def test_a_score_that_falls_during_training_gets_the_command_for_a_lower_rate() -> None:
+    running = replace(finished("accuracy", 0.5, 0.9, 0.6), phase=Phase.TRAINING)
+    assert summary(running).next_step.command == "raflora set training.learning_rate=0.05"
+    assert summary(replace(running, is_paused=True)).next_step.command == "raflora resume"
+
+
+def test_a_small_gain_is_not_called_an_improvement() -> None:
+    assert "within the uncertainty" in summary(finished("accuracy", 0.80, 0.81)).quality.details[2]
+
+
+def test_a_regression_is_compared_with_predicting_the_mean() -> None:
+    found = summary(finished("rmse", 30, 9.9, is_larger_better=False, target_mean=50, target_sd=10))
+    assert "Chance: 10." in found.quality.details[1]
+    assert found.next_step.command == "raflora data"
+
+
+@pytest.mark.parametrize(
+    ("metric", "value", "headline"),
+    [
+        ("accuracy", 0.0, "Accuracy 0.0 %"),
+        ("accuracy", 87.5, "Accuracy 87.5"),
+        ("wer", 1.3, "Word error rate 130.0 %"),
+        ("own_loss", 2e-7, "Own loss 2e-07"),
+    ],
+)
+def test_unusual_values_keep_their_size_and_a_missing_one_is_not_0(metric: str, value: float, headline: str) -> None:
+    quality = summary(finished(metric, nan, value)).quality
+    assert (quality.headline, quality.details[1]) == (headline, "Round 0, before training: not measured.")
+
+
+@pytest.mark.parametrize(
+    ("third", "budget"),
+    [
+        (PER_PERSON, "epsilon 8 per person (patient_id)"),
+        (PrivacyClaim(12, 1e-5, unit="record"), "epsilon 12 per record"),
+        (PrivacyClaim(8, 1e-5), "epsilon 8 (unit not disclosed)"),
+        (None, "epsilon 8 per person (patient_id) at only 2 of 3 sites"),
+    ],
+)
+def test_the_weakest_budget_in_the_adapter_stays_after_the_sites_have_left(
+    third: PrivacyClaim | None, budget: str
+) -> None:
+    protection = summary(after_leaving(PER_PERSON, PER_PERSON, third), PRIVATE).protection
+    assert protection.headline == f"Secure aggregation, {budget}"
+    assert protection.needs_attention == (third is None)
+
+
+def test_a_proposed_budget_is_not_shown_as_a_protection() -> None:
+    assert summary_of(State(), PRIVATE, Verdict(Trend.UNKNOWN, "")).protection.headline.endswith("proposed")
+    assert summary(after_leaving(None, None, None), PRIVATE).protection.headline.endswith("no differential privacy")
+
+
+def test_shared_noise_names_its_assumption() -> None:
+    state = after_leaving(PER_PERSON, PER_PERSON, replace(PER_PERSON, shares_noise=True))
+    assert any("collude" in sentence for sentence in summary(state, PRIVATE).protection.details)
+
+
+@pytest.mark.parametrize(
+    ("shift", "verdict", "command"), [(0, "no leakage found", "export"), (500, "leakage found", "audit")]
+)
+def test_a_leakage_test_counts_only_for_its_own_round_and_sites(shift: int, verdict: str, command: str) -> None:
+    scores = np.arange(1000.0)
+    values = leakage_vector(dict.fromkeys(ATTACKS, counts_by_score(scores + shift, scores)), None)
+    state = replace(finished("accuracy", 0.5, 0.9, 0.8), audits=(Audit(2, tuple(EVERYBODY)[:2], values),))
+    found = summary(state)
+    expected = (f"Leakage test of round 2 at 2 of 3 sites: {verdict}.", "Round 1 has not been tested.")
+    assert found.protection.details[1:3] == expected
+    assert found.next_step.command.split()[1] == command
