@@ -35,7 +35,7 @@ _TITLES = {
     "auroc": "AUROC",
     "pr_auc": "PR-AUC",
 }
-_MEANINGS = {"win_rate": "This is the share of test records on which the model has a lower loss than the base model."}
+_MEANINGS = {"win_rate": "The win rate is the share of test records with a lower loss than under the base model."}
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 
 _findings_from = lru_cache(maxsize=4)(leakage.findings_from)  # a status is built often

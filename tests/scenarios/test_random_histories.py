@@ -15,6 +15,7 @@ from best_model import BestModel, check_tasks
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from plans import config_of
 from rounds import REPORT, RULES
 
 from raflora.common.errors import RafloraError
@@ -68,8 +69,10 @@ from raflora.coordinator.federation.step import SumReports, pending, step
 from raflora.coordinator.federation.transitions.due import awaited, due
 from raflora.coordinator.stores.entry import Entry
 from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_of, state_of
+from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import verdict_of
 
+CONFIG = config_of()
 NAMES = ("ada", "bob", "cem", "dan", "eve")
 CLIENTS = st.sampled_from(NAMES)
 RANKS = st.sampled_from([2, 4, 8])
@@ -423,6 +426,7 @@ class Histories(RuleBasedStateMachine):
     def it_can_always_say_why(self) -> None:
         assert explain(self.state, self.now)
         assert verdict_of(self.state, 1.0).sentence
+        assert summary_of(self.state, CONFIG, verdict_of(self.state, 1.0)).next_step.command
         if self.state.open is not None:
             awaited(self.state, self.state.open)
 
