@@ -78,6 +78,15 @@ def test_the_estimated_shapes_are_those_of_the_built_model(case: str, tmp_path: 
     assert (base.layers, base.tokens) == (built.base["layers"], built.base["tokens"])
 
 
+def test_the_separate_output_layer_of_flan_t5_is_counted(tmp_path: Path) -> None:
+    save_checkpoint(tmp_path, "an encoder and a decoder")
+    config = ModelConfig(path=str(tmp_path), device="cpu")
+    order = ModelOrder("seq2seq", (), ("q",), (), 1, 0)
+    tied = int(shapes_of(config, order).base["parameters"])
+    change_json(tmp_path / "config.json", tie_word_embeddings=False)
+    assert shapes_of(config, order).base["parameters"] == tied + SIZES["vocab_size"] * SIZES["hidden_size"]
+
+
 def test_packed_weights_and_an_index_that_leaves_the_folder_are_refused(tmp_path: Path) -> None:
     config = save_checkpoint(tmp_path, "experts")
     change_json(tmp_path / "model.safetensors.index.json", weight_map={"a": "../other.safetensors"})

@@ -3,6 +3,7 @@
 import io
 import json
 from dataclasses import dataclass, replace
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,7 @@ from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.dry_run import longest_example
 from raflora.worker.trainer.measuring import evaluation
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
+from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.shapes import shapes_of
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.task import ModelError
@@ -163,6 +165,19 @@ def test_a_plan_finds_the_layers_without_torch_and_counts_image_tokens(
     assert main(["plan", "--model", "model", "--task", IMAGE_TEXT, "--sites", "4x3", "--format", "json"]) == 0
     count = {"gemma3": 10, "qwen3_vl": 16, "llava": 4}.get(site.family, "")
     assert f"{count} of an example's 2,048 tokens" in capsys.readouterr().out
+
+
+def test_a_plan_caches_no_index_that_would_pass_for_downloaded_weights(monkeypatch: pytest.MonkeyPatch) -> None:
+    fetched: list[str] = []
+
+    def download(*_: str, ignore_patterns: list[str], **__: Any) -> str:
+        files = ["config.json", "model.safetensors.index.json", "model-00001-of-00002.safetensors"]
+        fetched.extend(name for name in files if not any(fnmatch(name, pattern) for pattern in ignore_patterns))
+        return "."
+
+    monkeypatch.setattr("raflora.worker.trainer.model.base_model.snapshot_download", download)
+    resolve_folder(ModelConfig(path="some/model", offline=True), with_weights=False)
+    assert fetched == ["config.json"]
 
 
 def test_truncation_never_divides_an_image(site: Site) -> None:

@@ -128,7 +128,8 @@ def resolve_folder(config: ModelConfig, *, with_weights: bool = True) -> Path:
             revision=config.revision,
             local_files_only=config.offline,
             allow_patterns=_DOWNLOADED,
-            ignore_patterns=_NOT_INSIDE if with_weights else [*_NOT_INSIDE, "*.safetensors"],
+            # A cached index of the weight files would pass for a downloaded model.
+            ignore_patterns=_NOT_INSIDE if with_weights else [*_NOT_INSIDE, "*.safetensors*"],
         )
     except LocalEntryNotFoundError:
         why = "offline is set" if config.offline else "the hub was not reached"

@@ -92,18 +92,14 @@ def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
     path = Path(config.path).expanduser()
     labels = dict(enumerate(output_names(order.task, order.labels)))
     named = {"id2label": labels, "label2id": {v: k for k, v in labels.items()}} if labels else {}
+    source = path if path.is_dir() else config.path
+    where: dict[str, Any] = {"revision": config.revision, "local_files_only": config.offline or path.is_dir()}
     try:
-        settings = AutoConfig.from_pretrained(
-            path if path.is_dir() else config.path,
-            revision=config.revision,
-            local_files_only=config.offline or path.is_dir(),
-            trust_remote_code=False,
-            **named,
-        )
+        settings = AutoConfig.from_pretrained(source, trust_remote_code=False, **where, **named)
+        stored, _ = settings.get_config_dict(source, **where)
         with torch.device("meta"):
-            return model_class(order.task, settings, order.target_modules).from_config(
-                settings, trust_remote_code=False
-            )
+            auto_class = model_class(order.task, settings, order.target_modules)
+            model = auto_class.from_config(settings, trust_remote_code=False)
     except ImportError as error:
         message = " ".join(str(error).split())
         raise ModelError(
@@ -116,6 +112,10 @@ def _on_meta(config: ModelConfig, order: ModelOrder) -> Any:
         raise ModelError(
             f"{config.path}: no config.json that {order.task} can use, in a folder or on the hub: {nowhere}{error}"
         ) from None
+    # transformers ties the output layer of every T5, and unties that of Flan-T5 or mT5 only when it loads the weights.
+    if stored.get("tie_word_embeddings") is False and isinstance(output := model.get_output_embeddings(), nn.Linear):
+        output.weight = nn.Parameter(torch.empty_like(output.weight))
+    return model
 
 
 def _sides_of(layer: nn.Module) -> tuple[int, int]:
