@@ -81,7 +81,9 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     if fallen is not None:
         return fallen
     if len(points) < MIN_VALUES:
-        if initial and points and (early := _progress(state, [*initial, *points], rules)).trend is Trend.IMPROVING:
+        # Nearly every round beats round 0, so the latest must also beat the round before it.
+        before = max([*initial, *points[:-1]], key=lambda point: point.merit) if initial and points else None
+        if before and (early := _progress(state, [before, points[-1]], rules)).trend is Trend.IMPROVING:
             return early
         return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated")
     return _progress(state, points, rules)
@@ -100,8 +102,8 @@ def _advice_without_scores(state: State) -> str:
     if all(record.evaluated_at is None for record in state.history):
         return ""
     if state.known_rules.protection is Protection.PRIVATE:
-        return 'too few sites have test records and policy.privacy.metrics = "noised"; run `raflora evaluate`'
-    return "no site has test records and a policy that lets it report on them; run `raflora evaluate` on other records"
+        return 'too few sites have test records and policy.privacy.metrics = "noised"; run `raflora predict`'
+    return "no site has test records and a policy that lets it report on them; run `raflora predict` on other records"
 
 
 def _recent_automatic_rollback(state: State) -> Change | None:

@@ -72,6 +72,17 @@ def test_a_halved_loss_is_an_improvement_after_one_round() -> None:
     assert found.next_step.command == "raflora set rounds.num_rounds=3"
 
 
+def test_a_gain_in_only_the_first_of_two_rounds_is_no_reason_for_more_rounds() -> None:
+    assert summary(finished("accuracy", 0.5, 0.9, 0.89)).next_step.command == "raflora export --best FOLDER"
+    assert summary(finished("accuracy", 0.5, 0.8, 0.9)).next_step.headline == "Train for more rounds"
+
+
+def test_without_scores_the_advice_names_a_command_that_takes_every_task() -> None:
+    state = finished("accuracy", 0.5, 0.9)
+    silent = replace(state.history[0], evaluations=(), pooled=())
+    assert verdict_of(replace(state, history=(silent,)), 0.1).command == "raflora predict"
+
+
 @pytest.mark.parametrize("last", [0.6, nan])
 def test_the_score_is_that_of_the_best_round_which_the_command_exports(last: float) -> None:
     found = summary(finished("accuracy", 0.5, 0.9, 0.8, last))
