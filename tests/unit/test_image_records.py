@@ -17,6 +17,7 @@ from raflora.worker.trainer.tasks.columns.checks import Table
 from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.language.turns import IMAGE_MARK
 from raflora.worker.trainer.tasks.site_data.groups import check_one_group_each, groups_of
+from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
 from raflora.worker.trainer.tasks.site_data.record_keys import keyed_rows
 from raflora.worker.trainer.tasks.site_data.stable_split import hold_out
 from raflora.worker.trainer.tasks.vision.records import image_file, read_conversation
@@ -50,7 +51,11 @@ def read(values: dict[str, Any], **settings: Any) -> tuple[list[str], list[Any]]
             "conversations": [{"from": "human", "value": "<image>\nWhat?"}, {"from": "gpt", "value": "2"}],
         },
         {"images": ["a.png"], "messages": json.dumps(chat("<image>What?"))},
+        {"image": "a.png", "question": "What?", "choices": ["1", "2"], "label": 1},
         {"images": ["a.png"], "messages": chat("What?")},
+        {"images": ["a.png"], "messages": chat(WHAT)},
+        {"messages": chat("<img>a.png</img>\nWhat?")},
+        {"messages": chat([{"image": "a.png", "text": "What?"}])},
         {"images": ["a.png"], "messages": chat([IMAGE, WHAT], [{"type": "text", "text": "2"}])},
         {"images": ["a.png"], "messages": chat([{**IMAGE, "text": None, "index": 0}, {**WHAT, "image": None}])},
         {"images": ["a.png"], "prompt": chat([IMAGE, WHAT])[:1], "completion": chat("")[1:]},
@@ -68,6 +73,7 @@ def test_images_keep_their_places() -> None:
     both = {"images": ["a.png", "b.png"]}
     expected = (["Old @", "2", "New @?", "2"], ["a.png", "b.png"])
     assert read({**both, "messages": chat("Old <image>") + chat("New <image>?")}) == expected
+    assert read({"images": ["b.png"], "messages": chat("Old <img>a.png</img>") + chat("New <image>?")}) == expected
     assert read({**both, "history": [["Old <image>", "2"]], "query": "New <image>?", "response": "2"}) == expected
     assert read({**both, "messages": chat([{**IMAGE, "index": 1}, {**IMAGE, "index": 0}])})[1] == ["b.png", "a.png"]
 
@@ -77,6 +83,7 @@ def test_the_question_and_the_image_are_each_optional() -> None:
     assert read(caption)[0] == ["@", "A dog."]
     assert read(caption, prompt_template="Describe.")[0][0] == "@Describe."
     assert read({**caption, "question": "Who?"}, prompt_template="Describe.")[0][0] == "@Who?"
+    assert read({"image": "a.png", "choices": ["cat", "dog"], "answer": 1})[0] == ["@", "dog"]
     assert read({"image": "", "question": "What?", "answer": "2"}) == (["What?", "2"], [])
 
 
@@ -88,10 +95,13 @@ def test_the_question_and_the_image_are_each_optional() -> None:
         ({"images": ["b.png"], "messages": chat([{**IMAGE, "path": "a.png"}])}, "0 place.* 1 image"),
         ({"images": ["a.png"], "messages": chat("What?", "<image>")}, "an answer holds an image"),
         ({"messages": chat([{"type": "video", "video": "a.mp4"}])}, "only a text or an image"),
+        ({"image": "a.png", "messages": chat([{"video": "a.mp4"}, {"text": "What?"}])}, "only a text or an image"),
         ({"videos": ["a.mp4"], "images": [], "messages": chat("<video>")}, "'videos' holds images, sound or video"),
         ({"image": "", "caption": "A dog."}, "'image' is empty"),
         ({"image": "", "question": "", "answer": "2"}, "neither an image nor a question"),
         ({"frontal": "a.png", "lateral": "b.png", "report": "Clear."}, "'lateral' holds images"),
+        ({"image": b"1", "file_name": "a.png", "lateral": "b.png", "report": "Clear."}, "column 'lateral' holds"),
+        ({"image": "a.png", "text": "Is it broken?", "label": "yes"}, "data.prompt_column=text"),
         ({"image": "a.png", "frage": "Was ist das hier?", "answer": "2"}, "data.prompt_column=frage"),
         ({"image": "a.png", "befund": "Nichts."}, "data.response_column=NAME"),
     ],
@@ -123,6 +133,40 @@ def test_questions_about_one_image_stay_on_one_side_of_the_split(tmp_path: Path)
     train, test = ({one.row["image"] for one in side} for side in hold_out(keyed, config, SplitRule()))
     assert len({one.given for one in keyed}) == len(rows)
     assert 0 < len(test) == len(names) - len(train) < len(names)
+
+
+def test_the_order_of_a_records_images_does_not_decide_its_side(tmp_path: Path) -> None:
+    names = [save_picture(tmp_path / f"{number}.png", number) for number in range(2)]
+    rows = [Row("", tmp_path, {"images": each, "response": "2"}) for each in (names, names[::-1])]
+    one, other = keyed_rows(Table(IMAGE_TEXT, (), rows, DataConfig()))
+    assert one.images == other.images
+    assert one.given != other.given
+
+
+@pytest.mark.parametrize(
+    ("values", "ignored"),
+    [
+        ({"image": "NULL", "images": ["patient7/a.png"]}, ()),
+        ({"image": "patient9/thumbnail.png", "images": ["patient7/a.png"]}, ("image",)),
+        ({"audio": "[ward] patient7/a.wav"}, ()),
+    ],
+)
+def test_a_group_comes_from_the_file_that_the_model_reads(values: dict[str, Any], ignored: tuple[str, ...]) -> None:
+    assert groups_of([Row("", Path(), values)], DataConfig(group_by="path", ignore_columns=ignored)) == ["patient7"]
+
+
+def test_two_patients_in_a_record_are_found_beside_an_ignored_column() -> None:
+    row = Row("", Path(), {"image": "logo.png", "images": ["patient7/a.png", "patient8/a.png"]})
+    with pytest.raises(DataError, match="different persons"):
+        check_one_group_each([row], DataConfig(group_by="path", ignore_columns=("image",)))
+
+
+def test_opt_outs_count_the_records_that_they_cannot_reach(tmp_path: Path) -> None:
+    (tmp_path / "out.txt").write_text("patient7\n")
+    rows = [Row("", tmp_path, {"image": name, "prompt": "What?"}) for name in ("patient7/a.png", "patient8/a.png", "")]
+    kept, _, counted = without_opt_outs(rows, [], DataConfig(group_by="path", opt_out=tmp_path / "out.txt"))
+    assert kept == rows[1:]
+    assert counted.endswith("records without an ID, which stay in: 1")
 
 
 def test_a_patient_is_found_wherever_the_record_names_its_scans(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from raflora.worker.trainer.tasks.columns.contents import (
     holds_input,
     holds_media,
     holds_strings,
+    name_words,
     strings_in,
 )
 from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
@@ -48,6 +49,7 @@ IMAGES = "image-classification"
 CAUSAL_LM = "causal-lm"
 ENTITIES = "token-classification"
 FEATURES = "feature-classification"
+_ORIGIN_WORDS = {"image", "img", "file", "filename", "filepath", "name", "path", "id", "url", "source", "original"}
 _SAMPLE = 1000  # records from which the format is inferred
 
 
@@ -273,7 +275,8 @@ def _names_the_image(table: Table, name: str) -> bool:
     is_name = isinstance(first.get(name), str)
     if table.spec.is_vision_language:
         cells = [unwrapped(first.get(column)) for column in image_columns(table.config)]
-        return is_name and any(isinstance(cell, bytes | Mapping) for cell in cells)
+        is_origin = name_words(name) <= _ORIGIN_WORDS | name_words(table.config.image_column)  # unlike "lateral_path"
+        return is_name and is_origin and any(isinstance(cell, bytes | Mapping) for cell in cells)
     return table.spec.reads_files and is_name and not isinstance(first.get(table.required[0]), str)
 
 

@@ -12,7 +12,7 @@ from raflora.worker.readers.rows import Row, is_null, unwrapped
 PROMPT_NAMES = ("prompt", "instruction", "question", "input", "query", "problem")
 CONTEXT_NAMES = ("input", "context", "passage", "document", "article", "dialogue")
 RESPONSE_NAMES = ("response", "output", "answer", "completion", "target", "solution", "summary", "highlights")
-DESCRIPTION_NAMES = ("caption", "report", "findings", "impression", "description", "text", "label")  # of an image
+DESCRIPTION_NAMES = ("caption", "report", "findings", "impression", "description", "label", "text")  # of an image
 MESSAGES_NAMES = ("messages", "conversations", "conversation")
 TEXT_PAIRS = (
     *(("text", "text_pair"), ("premise", "hypothesis"), ("text_a", "text_b"), ("question", "sentence")),

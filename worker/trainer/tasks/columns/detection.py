@@ -334,7 +334,9 @@ def _image_text_columns(
                 f"{setting('response_column', 'NAME')}, and any question with {setting('prompt_column', 'NAME')}"
             )
         context = chosen.get("context_column") or _first_named(contents.CONTEXT_NAMES, set(free) - {prompt})
-        columns = {"prompt_column": prompt, "context_column": context, "response_column": response}
+        is_choice = config.choices_column in table.names and normalize_name(response) in ("answer", "label")
+        key = "answer_column" if is_choice and "response_column" not in chosen else "response_column"
+        columns = {"prompt_column": prompt, "context_column": context, key: response}
     image = next((name for name in image_columns(config) if name in table.names), "")
     if not image and "image_column" not in chosen:
         media = (name for name in free if name not in columns.values() and contents.holds_media(table.rows, name))

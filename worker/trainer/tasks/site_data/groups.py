@@ -11,7 +11,7 @@ from pathlib import PureWindowsPath
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.person_ids import Subject, canonical_id, distinct_ids, subject_of, written_id
-from raflora.worker.readers.rows import ClassName, DataError, Row
+from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
 from raflora.worker.trainer.tasks.images.dicom_signature import patient_in
 from raflora.worker.trainer.tasks.vision.records import image_names
 
@@ -128,8 +128,9 @@ def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, 
 
 def _file_name(row: Row, config: DataConfig) -> str:
     cell = row.values.get(config.image_column, row.values.get(config.audio_column))
-    if not isinstance(cell, str) or cell.lstrip().startswith(("[", "file://")) or not cell.strip():
-        cell = next(iter(image_names(row, config)), "")
+    is_name = isinstance(cell, str) and not cell.lstrip().startswith(("[", "file://"))
+    if not is_name or is_null(cell, may_lack=True) or config.image_column in config.ignore_columns:
+        cell = next(iter(image_names(row, config)), cell)
     return cell.strip() if isinstance(cell, str) and len(cell) < _LONGEST_PATH else ""
 
 

@@ -65,7 +65,10 @@ def without_opt_outs(
     in_train = {canonical_id(person) for person in gone[0]}
     num_persons = len(gone[0]) + sum(canonical_id(person) not in in_train for person in gone[1])
     num_records = len(train) + len(test) - len(kept) - len(tested)
-    return kept, tested, _COUNTED.format(num_persons, num_records, len(unknown))
+    counted = _COUNTED.format(num_persons, num_records, len(unknown))
+    if listed and (num_unnamed := sum(not name for ids in written for name in ids)):
+        counted += f"; records without an ID, which stay in: {num_unnamed}"
+    return kept, tested, counted
 
 
 def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:

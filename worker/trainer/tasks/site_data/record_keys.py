@@ -60,10 +60,10 @@ def image_text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, byte
     from raflora.worker.trainer.tasks.images.reading import image_fingerprint  # noqa: PLC0415 # needs Pillow
 
     marked = mark_images(row, config)
-    images = b"".join(image_fingerprint(*cell) for cell in marked.images)
+    images = [image_fingerprint(*cell) for cell in marked.images]
     settings = config.model_copy(update={"format": record_format(row, config)})
     asked, answered = _text_digests(marked.row, settings)
-    return blake2b(images + asked, digest_size=16).digest(), answered, images
+    return blake2b(b"".join(images) + asked, digest_size=16).digest(), answered, b"".join(sorted(set(images)))
 
 
 def _likely_task(row: Row, config: DataConfig) -> str:

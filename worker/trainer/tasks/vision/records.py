@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.tasks.images.sets import ImageCell
 
 _PLACE = "{prompt}"
-_PLACEHOLDER = re.compile(r"(?:\r?\n)?<image>(?:\r?\n)?")  # the chat template writes the line breaks that it needs
+# Qwen-VL and ms-swift also write <img>path</img>. The chat template writes the line breaks that it needs.
+_PLACEHOLDER = re.compile(r"(?:\r?\n)?(?:<image>|<img>([^<>\n]+)</img>)(?:\r?\n)?")
 _IMAGE_PARTS = ("image", "image_url", "input_image")
 _TEXT_PARTS = ("text", "input_text", "output_text")
 _SOURCES = ("image", "image_url", "url", "path", "base64")  # the keys under which a part holds its image
@@ -142,9 +143,8 @@ class _Places:
         return [self._in_turn(dict(in_standard_form(turn))) for turn in turns]
 
     def in_text(self, text: str) -> str:
-        marked, count = _PLACEHOLDER.subn(IMAGE_MARK, text)
-        self.found += [None] * count
-        return marked
+        self.found += [name.strip() or None for name in _PLACEHOLDER.findall(text)]
+        return _PLACEHOLDER.sub(IMAGE_MARK, text)
 
     def filled_from(self, listed: Sequence[Any]) -> list[Any]:
         """Return the image of each place. Raises DataError unless every place and every image is used."""
@@ -165,7 +165,10 @@ class _Places:
         before = len(self.found)
         attached = [image for key in ("image", "images") for image in _images_in(turn.pop(key, None))]  # as in Ollama
         self.found += attached
-        if isinstance(content, list | tuple) and all(isinstance(each, str) or _kind(each) for each in content):
+        is_question = turn.get("role") == USER  # a tool's result may be any JSON
+        if is_question and isinstance(content, Mapping):
+            content = [content]
+        if isinstance(content, list | tuple) and (is_question or all(isinstance(p, str) or _kind(p) for p in content)):
             content = ("" if is_answer else PART_MARK).join(filter(None, map(self._in_part, content)))
             content = re.sub(f"{PART_MARK}?{IMAGE_MARK}{PART_MARK}?", IMAGE_MARK, content)
         elif isinstance(content, str):
@@ -184,7 +187,8 @@ class _Places:
             raise DataError(f"{self._where}: a content part is {part!r:.80}; only a text or an image can be read")
         sources = [image for key in _SOURCES for image in _images_in(part.get(key))]
         self.found += sources or [part.get("index")]
-        return IMAGE_MARK * max(1, len(sources))
+        has_text = not part.get("type") and isinstance(part.get("text"), str)
+        return IMAGE_MARK * max(1, len(sources)) + (self.in_text(part["text"]) if has_text else "")
 
 
 def _kind(part: Any) -> str:
