@@ -2,7 +2,7 @@
 
 import difflib
 from collections.abc import Mapping
-from typing import Any, TypeVar, get_args
+from typing import TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
 
@@ -44,17 +44,26 @@ def format_errors(
 
 
 def _known_keys(model: type[BaseModel], keys: list[str]) -> str:
-    """Suggest the closest match for an unknown key, or list the keys of its section."""
-    section: Any = model
+    """Suggest the subsections that have an unknown key and its closest match, or list the keys of its section."""
+    section: type[BaseModel] | None = model
     for key in keys[:-1]:
         if key.isdigit():  # an index into a list of sections; `section` is already the item type
             continue
-        field = getattr(section, "model_fields", {}).get(key)
-        options = [field.annotation, *get_args(field.annotation)] if field is not None else []
-        section = next((o for o in options if isinstance(o, type) and issubclass(o, BaseModel)), None)
-    known = sorted(field.alias or name for name, field in getattr(section, "model_fields", {}).items())
-    close = difflib.get_close_matches(keys[-1], known, n=1)
-    return f"did you mean {close[0]}?" if close else f"known: {', '.join(known) or 'none'}"
+        section = _subsection(section, key)
+    known = _keys_of(section)
+    nested = [f"{name}.{keys[-1]}" for name in known if keys[-1] in _keys_of(_subsection(section, name))]
+    close = nested + difflib.get_close_matches(keys[-1], known, n=1)
+    return f"did you mean {' or '.join(close)}?" if close else f"known: {', '.join(known) or 'none'}"
+
+
+def _subsection(section: type[BaseModel] | None, key: str) -> type[BaseModel] | None:
+    field = section.model_fields.get(key) if section else None
+    options = [field.annotation, *get_args(field.annotation)] if field is not None else []
+    return next((o for o in options if isinstance(o, type) and issubclass(o, BaseModel)), None)
+
+
+def _keys_of(section: type[BaseModel] | None) -> list[str]:
+    return sorted(field.alias or name for name, field in section.model_fields.items()) if section else []
 
 
 def _source_of(keys: list[str], sources: Mapping[str, str]) -> str:

@@ -68,7 +68,8 @@ def test_set_reads_toml_values_and_takes_the_rest_as_text(file: Path, override: 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ('name = "a"\nquorum = 3', "quorum: there is no such key; known: "),
+        ('name = "a"\nquorum = 3', "quorum: there is no such key; did you mean rounds.quorum?"),
+        ('name = "a"\ncolor = 3', "color: there is no such key; known: "),
         ('name = "a"\n[rounds]\nqorum = 3', "rounds.qorum: there is no such key; did you mean quorum?"),
         ("", "name: is required and not given"),
         ("name = 3", "name: Input should be a valid string, found 3"),
