@@ -11,7 +11,7 @@ from raflora.common.modes import Protection
 from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.tasks import task_spec
-from raflora.common.telemetry.metric_names import LOSS, SCORES
+from raflora.common.telemetry.metric_names import LOSS, SCORES, WHOLE_ANSWERS
 from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
@@ -25,6 +25,7 @@ from raflora.coordinator.watching.verdict import Trend, Verdict
 
 _TITLES = {
     LOSS: "test loss",
+    WHOLE_ANSWERS: "answers identical to the reference",
     "wer": "word error rate",
     "mae": "mean absolute error",
     "rmse": "RMSE",
@@ -89,7 +90,9 @@ def _quality(state: State, score: MainScore) -> Answer:
     details = [_interval(score), *_comparisons(score), _MEANINGS.get(score.rules.metric, "")]
     if score.rules.metric == LOSS:
         others = (score_in(state, score.round, replace(score.rules, metric=n)) for n in (*SCORES, "token_accuracy"))
-        if other := next(filter(None, others), None):
+        # Token accuracy can be high although every answer is wrong in its one important word.
+        whole = score_in(state, score.round, replace(score.rules, metric=WHOLE_ANSWERS))
+        for other in filter(None, (next(filter(None, others), None), whole)):
             initial = f" Round 0: {_figure(other, other.initial.value)}." if other.initial else ""
             details.append(f"{_headline(other)}. {_interval(other)}{initial}")
     details.append(_source(state, score))

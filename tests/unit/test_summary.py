@@ -72,6 +72,13 @@ def test_a_halved_loss_is_an_improvement_after_one_round() -> None:
     assert found.next_step.command == "raflora set rounds.num_rounds=3"
 
 
+def test_a_high_token_accuracy_does_not_hide_that_no_answer_matches() -> None:
+    state = finished("eval_loss", 6.0, 0.6, is_larger_better=False, token_accuracy=0.8, whole_answers=0.0)
+    tokens, answers = summary(state).quality.details[-3:-1]
+    assert tokens.startswith("Token accuracy 80.0 %.")
+    assert answers.startswith("Answers identical to the reference 0.0 %.")
+
+
 def test_a_gain_in_only_the_first_of_two_rounds_is_no_reason_for_more_rounds() -> None:
     assert summary(finished("accuracy", 0.5, 0.9, 0.89)).next_step.command == "raflora export --best FOLDER"
     assert summary(finished("accuracy", 0.5, 0.8, 0.9)).next_step.headline == "Train for more rounds"
