@@ -44,7 +44,10 @@ class Failed(RafloraError):
 
 
 _ADVICE: Mapping[type[RafloraError], str] = {
-    Unavailable: "is the coordinator running there? Name it with --coordinator HOST:PORT or RAFLORA_COORDINATOR",
+    Unavailable: (
+        "is the coordinator running there? Name it with --identity FOLDER, --coordinator HOST:PORT or "
+        "RAFLORA_COORDINATOR"
+    ),
     OnStandby: (
         "pass the other coordinator, or all of them separated by commas: --coordinator HOST:PORT. If you did, "
         "the leader is not responding: try again in 15 s, when this standby may have taken over"

@@ -40,6 +40,7 @@ def test_an_error_message_says_what_to_do_next() -> None:
         "no round is done; `raflora status` shows what the federation is waiting for"
     )
     assert error_message(Failed("no")) == "no"
+    assert "--identity FOLDER" in error_message(Unavailable("connection refused"))
 
 
 def test_the_address_comes_from_the_flag_then_the_environment_then_this_machine(
