@@ -89,7 +89,7 @@ def compare(
 
     `raflora compare real` runs the built-in real-* experiments, on real sources, and summarizes the gap to pooled
     training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits,
-    `raflora compare language` for the language-* experiments, on all blocks of a language model,
+    `raflora compare classifiers` and `raflora compare language` for the experiments on all blocks of a model,
     and `raflora compare epsilon` for the epsilon-* experiments, on private federations.
     """
     if not experiments:

@@ -21,6 +21,7 @@ RESULTS = Path("runs")
 POOLED_BENCHMARK = "pooled"
 BENCHMARKS = (
     "real",
+    "classifiers",
     "language",
     "epsilon",
     POOLED_BENCHMARK,
