@@ -68,7 +68,7 @@ class TaskSpec:
     @property
     def muon_batch_size(self) -> int:
         """The batch size that `raflora init` writes. A written text has many targets, so fewer records suffice."""
-        if self.merges_by_moments:  # whitened steps are longer, and need less noise
+        if self.merges_by_moments:  # whitened steps are longer, so fewer of them suffice
             return 8
         return 4 if self.target in (Target.TEXT, Target.PREFERENCE) else 8
 

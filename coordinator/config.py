@@ -316,7 +316,7 @@ class MethodConfig(Section):
     """An aggregation method and its options. Options that belong to another method are rejected."""
 
     method: str = "raflora"
-    """Aggregation method: `raflora`, or a baseline such as `flexlora` or `fedit`. `raflora docs method` lists them
+    """Aggregation method: `raflora`, or a baseline such as `flexlora` or `fedit`. `raflora docs aggregation` lists them
     all."""
     shrinkage: Shrinkage = "weight-floor"
     """Shrinkage rule of raFLoRA: how far each rank index moves toward the mean of the clients that train it. The

@@ -427,9 +427,7 @@ class Manifest:
             freezes_lora_A=self.freezes_lora_A,
         )
         step = muon_step(self.recipe, rate, corrected_sites=num_sites if self.corrects_drift else 0)
-        if self.uses_moments:
-            step *= self.recipe.whitened_step
-        elif self.adapter.has_data_bases and head.counted:
+        if self.uses_moments or (self.adapter.has_data_bases and head.counted):
             step *= self.recipe.data_bases_step
         return replace(
             plan,

@@ -24,7 +24,13 @@ class TrainingPlan:
     skew_factor: float = 0.0  # the factor by which label skew has lowered the two step sizes above; 0: none
     corrects_drift: bool = False  # Muon's steps follow the global adapter's last change (drift.py)
     recipe_name: str = ""  # see `name_for_sites`
-    uses_moments: bool = False  # Muon whitens the cores' inputs by their moments, and no step weights apply
+    uses_moments: bool = False  # a site that sends input moments whitens Muon's steps; no step weights apply
+
+    @property
+    def longest_muon_step(self) -> float:
+        """Muon's step at a site that whitens it, if the plan allows that. All other sites take `muon_step`."""
+        recipe = self.recipe
+        return self.muon_step * (recipe.whitened_step / recipe.data_bases_step if self.uses_moments else 1.0)
 
     @property
     def recipe(self) -> Recipe:

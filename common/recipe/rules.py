@@ -39,7 +39,8 @@ def length_factor(steps: int, recipe: Recipe = FIRST, *, corrects_drift: bool = 
 def max_slope(recipe: Recipe, num_cores: int, *, is_whitened: bool) -> float:
     """Return the slope above which Muon's steps shrink.
 
-    Whitened steps of different layers are nearly unrelated, so their joint effect grows with the root of their number.
+    Whitened steps of different layers are taken to be unrelated, so their joint effect grows with the root of their
+    number. That was tried with up to 210 cores.
     """
     return recipe.whitened_slope * sqrt(num_cores) if is_whitened else recipe.max_slope
 
@@ -129,7 +130,10 @@ def step_signal(records: float, size: float, variance: float) -> float:
 
 
 def private_step(recipe: Recipe, learning_rate: float, signal: float, slope: float, *, directions: int) -> float:
-    """Return the Frobenius norm of a private federation's step, for cores with so many singular values in all."""
+    """Return the Frobenius norm of a private federation's step, for cores with so many singular values in all.
+
+    The noise beyond `noisy_size` comes on top of it.
+    """
     without_noise = learning_rate * min(
         recipe.private_step / slope**recipe.slope_power, recipe.max_private_step * sqrt(directions)
     )

@@ -20,9 +20,11 @@ def training_roster(
     roster = Roster(attempt, tuple(members), limit_of(plan.learning_rate, max(steps)), min_organisations)
     if not has_cores:
         return roster
+    if not all(member.knows_moments for member in members):  # 0.5.0 must derive the same roster
+        plan = replace(plan, uses_moments=False)
     divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
-    if plan.uses_moments and all(member.knows_moments for member in members):  # 0.5.0 always weights by steps
+    if plan.uses_moments:
         roster = replace(roster, core_limit=limit, core_divisors=(1.0,) * len(members))
         # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
         return replace(roster, core_limit=limit / sqrt(LARGEST)) if roster.sums_moments else roster
@@ -49,4 +51,4 @@ def steps_in(plan: TrainingPlan, num_examples: int) -> int:
 
 def muon_reach(plan: TrainingPlan, steps: int) -> float:
     """Return the plan's `core_reach` after so many steps, which is 0 without Muon."""
-    return core_reach(plan.recipe, plan.muon_step, steps, corrects_drift=plan.corrects_drift)
+    return core_reach(plan.recipe, plan.longest_muon_step, steps, corrects_drift=plan.corrects_drift)

@@ -28,8 +28,9 @@ from numpy.typing import NDArray
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.rules import core_reach, slice_rate
+from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.versions import Recipe
+from raflora.common.secure_aggregation.training_roster import muon_reach
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 
@@ -48,9 +49,8 @@ class MuonReach:
 
     def of_cores(self, steps: Iterable[int]) -> Matrix:
         """Return the largest root mean square of a core after so many steps, in the unit of `ChangeRule.scale_of`."""
-        plan = self.plan
         unit = sqrt(self.rank) * Recipe.core_step * self.plan.learning_rate
-        reach = (core_reach(plan.recipe, plan.muon_step, each, corrects_drift=plan.corrects_drift) for each in steps)
+        reach = (muon_reach(self.plan, each) for each in steps)
         return np.fromiter(reach, np.float64) / unit
 
     @property

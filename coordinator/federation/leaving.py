@@ -4,7 +4,7 @@ from dataclasses import dataclass, replace
 
 from raflora.coordinator.federation.head import Head, Retraining
 from raflora.coordinator.federation.rounds import RoundRecord
-from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State
+from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, Rules, State
 
 NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
 SECOND_SUM = "a second secure sum of head statistics would reveal those of the removed site"
@@ -90,3 +90,14 @@ def _without_assignment(state: State, client_id: str) -> State:
     if state.open is None or state.phase is Phase.AGGREGATING:
         return state
     return replace(state, open=state.open.without(client_id))
+
+
+def describe_dropped_head(rules: Rules) -> str:
+    """Say what replaces a head, or bases from the data, that held a removed site's data."""
+    if rules.has_data_bases:
+        if rules.masks_updates:
+            return f"the bases start at random, because {_SECOND_SKETCH_SUM}"
+        return "the bases are estimated again from the other sites' sketches"
+    if rules.masks_updates:
+        return f"the head is trained with the adapter, because {SECOND_SUM}"
+    return "the head is computed again from the other sites' statistics"

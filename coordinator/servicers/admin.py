@@ -14,7 +14,7 @@ from raflora.common.text.formatting import plain
 from raflora.coordinator.actions import ActionLog
 from raflora.coordinator.adjustments import budget_warning, change_request, retraining_without, roll_back
 from raflora.coordinator.federation.events import RolledBack, TrainingChanged
-from raflora.coordinator.federation.leaving import SECOND_SUM
+from raflora.coordinator.federation.leaving import describe_dropped_head
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.requests import (
     AbortRound,
@@ -167,10 +167,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
             return "the global adapter and its head hold nothing of this site"
         sentences = [found[0].change.sentence]
         if found[0].retraining and found[0].retraining.dropped_head:
-            is_secure = engine.state.known_rules.masks_updates
-            again = "computed again from the other sites' statistics"
-            trained = f"trained with the adapter, because {SECOND_SUM}"
-            sentences.append(f"the head is {trained if is_secure else again}")
+            sentences.append(describe_dropped_head(engine.state.known_rules))
         return "\n".join(sentences if request.preview else [*sentences, service.explanation()])
 
     async def _execute(self, request: Request) -> str:

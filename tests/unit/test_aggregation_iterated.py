@@ -34,7 +34,7 @@ from raflora.coordinator.aggregation.svd.subspace import leading_triplets
 from raflora.coordinator.aggregation.updates import InMemoryPart
 
 few = settings(max_examples=4, deadline=None)
-PROMISED = 1e-6  # relative excess over the error of the optimal truncation; see docs/method.md
+PROMISED = 1e-6  # relative excess over the optimal truncation's error; see docs/reference/aggregation.md
 
 SHRINKAGES: tuple[tuple[MethodOptions, dict[str, object]], ...] = (
     (RAFLORA, {}),

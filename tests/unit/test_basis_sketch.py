@@ -6,6 +6,7 @@ import json
 import numpy as np
 import pytest
 from tiny_models import LLAMA_ORDER, PLAN, remainder_above, same, tiny_llama, word_problems
+from transformers import GPT2Config, GPT2LMHeadModel, set_seed
 
 from raflora.common.lora.adapter import Adapter, Factors, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.basis_sketch import initial_factors
@@ -115,3 +116,36 @@ def test_a_sketch_leaves_out_padding_and_changes_nothing(site):
         np.testing.assert_allclose(padded.modules[name].lora_A, factors.lora_A, atol=1e-4)
         assert np.abs(factors.lora_A).max(axis=1) == pytest.approx(1)
         assert np.abs(factors.lora_B).max(axis=0) == pytest.approx(1)
+
+
+def sketch_and_moments(site, model, memory_batch=8):
+    """Return both as vectors. The moments are those of a whitened step, which must end finite."""
+    _, examples, options = site
+    write_adapter(model, initial_adapter(model.spec, 2, seed=0), scaling=1.0)
+    sketch = collect_sketch(model, examples, ONE_STEP, 6, memory_batch=memory_batch, **options)
+    moments = moments_after((model, examples, options), memory_batch, muon_step=0.05, uses_moments=True)
+    return (
+        np.concatenate([factors.lora_A.ravel() for _, factors in without_queries(sketch.modules)]),
+        np.concatenate([factor.ravel() for _, factor in without_queries(moments)]),
+    )
+
+
+@pytest.mark.parametrize(
+    ("settings", "tolerance"), [({"gradient_checkpointing": True}, 1e-4), ({"quantization": "4bit"}, 0.25)], ids=str
+)
+def test_saving_memory_keeps_the_sketch_and_the_moments(site, settings, tolerance):
+    model = site[0]
+    saving = load_model(ModelConfig(path=str(model.folder), device="cpu", offline=True, **settings), LLAMA_ORDER)
+    for found, expected in zip(sketch_and_moments(site, saving), sketch_and_moments(site, model), strict=True):
+        assert np.linalg.norm(found - expected) < tolerance * np.linalg.norm(expected)
+
+
+def test_the_transposed_layers_of_gpt2_have_a_sketch_and_moments_without_padding(site, tmp_path):
+    set_seed(0)
+    no_dropout = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
+    config = GPT2Config(vocab_size=site[0].base.config.vocab_size, n_embd=16, n_layer=1, n_head=2, **no_dropout)
+    GPT2LMHeadModel(config).save_pretrained(tiny_llama(tmp_path))
+    order = dataclasses.replace(LLAMA_ORDER, target_modules=("c_attn", "c_fc"))
+    model = load_model(ModelConfig(path=str(tmp_path), device="cpu", offline=True), order)
+    for padded, unpadded in zip(sketch_and_moments(site, model), sketch_and_moments(site, model, 1), strict=True):
+        np.testing.assert_allclose(padded, unpadded, atol=2e-3)

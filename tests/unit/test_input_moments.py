@@ -144,7 +144,8 @@ def test_whitened_cores_are_summed_more_precisely(tmp_path):
         found, roster = secure_core(tmp_path, [True] * 5, plan=plan)
         return error_on(inputs_of(2), found, plain_core(roster, [True] * 5))
 
-    assert error_with(replace(PLAN, uses_moments=True)) < error_with(PLAN) / 2
+    whitened = replace(PLAN, uses_moments=True)
+    assert error_with(whitened) < error_with(replace(PLAN, muon_step=whitened.longest_muon_step)) / 2
 
 
 def test_step_weights_apply_only_if_a_member_runs_an_earlier_release():

@@ -105,10 +105,11 @@ def test_the_plan_counts_head_statistics_once(changes: dict[str, Any], size_byte
 @pytest.mark.torch
 @pytest.mark.search
 @pytest.mark.timeout(600)
-def test_the_plan_agrees_with_a_measured_round(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("variant", "own_figure"), [("default", "sketch, once"), ("drift correction", "drift, disk")])
+def test_the_plan_agrees_with_a_measured_round(variant, own_figure, tmp_path: Path) -> None:
     benchmark = pytest.importorskip("benchmarks.large_model")
     given = argparse.Namespace(batch=4, tokens=256, dtype="bfloat16", gradient_checkpointing=False)
-    found = benchmark.measure(tmp_path, "wide-768", benchmark.VARIANTS["default"], given)
-    for figure in ("download", "upload", "drift, disk"):
+    found = benchmark.measure(tmp_path, "wide-768", benchmark.VARIANTS[variant], given)
+    for figure in ("download", "upload", own_figure):
         assert found[f"{figure}, planned"] == found[figure]
     assert found["memory, planned"] == pytest.approx(found["memory"], rel=0.1)

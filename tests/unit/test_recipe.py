@@ -48,6 +48,8 @@ def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_
     assert (manifest.recipe_name, plan.recipe_name) == ("4", "3"), "workers of 0.5.0 know only the latter"
     assert (plan.uses_moments, manifest.rules.has_data_bases) == (True, True)
     assert (plan.corrects_drift, manifest.rules.has_momentum, manifest.core_steps(800)) == (False, False, 1)
+    assert (plan.muon_step, plan.longest_muon_step) == pytest.approx((0.18, 0.48)), "0.5.0 cannot whiten"
+    assert plan.recipe == replace(manifest.recipe, uses_moments=0.0, size_power=1.0, min_step_signal=0.0)
 
 
 def test_a_stored_federation_with_moments_keeps_its_steps_and_weights(tmp_path):

@@ -33,7 +33,7 @@ from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
-from raflora.worker.trainer.model.core_with_slice import collect_moments, fused_cores
+from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sums
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_cores
@@ -144,8 +144,9 @@ def train(
     adjusts = plan.freezes_head and not decays
     adjusted = adjusted_logits(model, examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
     is_squared_error = task_spec(model.task.name).is_squared_error
-    whitens = plan.uses_moments and plan.muon_step
-    whitening = InputWhitening(collect_moments(model.remainder), group) if whitens else None
+    # A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten.
+    sums = moment_sums(model.remainder)
+    whitening = InputWhitening(sums, group) if plan.uses_moments and sums else None
     with (
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules

@@ -1,4 +1,4 @@
-"""The registry of aggregation methods, one per file. docs/explanation/method.md compares them."""
+"""The registry of aggregation methods, one per file. docs/reference/aggregation.md compares them."""
 
 import math
 from collections.abc import Callable, Mapping

@@ -17,7 +17,7 @@ with q_i = N_i / N and n_eff = N_i^2 / sum of the owners' n_k^2.
 - Known weakness: an index with a single noisy owner takes on all of its noise, and a high constant learning rate
   diverges earlier than with FlexLoRA. Shrinkage addresses both. With equal ranks, raFLoRA equals FlexLoRA.
 - The paper's code was not available. A public reimplementation omits the scaling and zeroes indices without an owner.
-  docs/explanation/method.md explains what we do instead and why.
+  docs/reference/aggregation.md explains what we do instead and why.
 """
 
 from collections.abc import Sequence

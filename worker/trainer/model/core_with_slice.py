@@ -180,14 +180,17 @@ def trained_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
     return {name_of_core(each.name): each.effective_core for each in added if isinstance(each, CoreBeside)}
 
 
-def collect_moments(added: Iterable[Removable]) -> dict[torch.Tensor, torch.Tensor]:
-    """Make the core matrices add up their inputs in every backward pass from now on. Return the sums by parameter."""
-    sums = {}
+def collect_moments(added: Iterable[Removable]) -> None:
+    """Make the core matrices add up their inputs in every backward pass from now on."""
     for each in added:
         if isinstance(each, CoreBeside):
             each.products = torch.zeros_like(each.parameter.detach(), dtype=torch.float32)
-            sums[each.parameter] = each.products
-    return sums
+
+
+def moment_sums(added: Iterable[Removable]) -> dict[torch.Tensor, torch.Tensor]:
+    """Return the sums that are being collected, by the core's parameter."""
+    cores = (each for each in added if isinstance(each, CoreBeside))
+    return {core.parameter: core.products for core in cores if core.products is not None}
 
 
 def collected_moments(added: Iterable[Removable], add_up: Callable[[torch.Tensor], None]) -> dict[str, Array]:

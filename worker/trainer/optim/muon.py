@@ -74,7 +74,7 @@ class Muon(torch.optim.Optimizer):
         is_finite = gradients.isfinite().all()  # in float16, a step that overflowed is skipped
         gradients = torch.where(is_finite, gradients, 0.0)
         self._velocity.mul_(recipe.muon_momentum).add_(gradients)
-        directions = self._directions(gradients.add(self._velocity, alpha=recipe.muon_momentum))
+        directions = self._directions(gradients.add(self._velocity, alpha=recipe.muon_momentum), is_finite)
         self._slope = slope = torch.maximum(recipe.slope_decay * self._slope, (gradients * directions).sum())
         if damping.needs_loss:
             self._loss = max(recipe.slope_decay * self._loss, closure())
@@ -88,10 +88,10 @@ class Muon(torch.optim.Optimizer):
         cores = [core.detach() for core in group["params"]]
         torch._foreach_sub_(cores, [step.to(core.device) for core, step in zip(cores, directions, strict=True)])
 
-    def _directions(self, momentum: torch.Tensor) -> torch.Tensor:
+    def _directions(self, momentum: torch.Tensor, is_finite: torch.Tensor) -> torch.Tensor:
         if self._whitening is None:
             return orthogonalized(momentum)
-        whitening = self._whitening.for_next_step(self.param_groups[0]["params"])
+        whitening = self._whitening.for_next_step(self.param_groups[0]["params"], is_finite)
         return orthogonalized(momentum @ whitening.mT) @ whitening
 
 

@@ -34,7 +34,7 @@ def muon_for_cores(
         yield
         return
     damping = Damping(full_loss, is_squared_error)
-    muon = Muon(cores, plan.muon_step, plan.recipe, damping, whitening)
+    muon = Muon(cores, plan.longest_muon_step if whitening else plan.muon_step, plan.recipe, damping, whitening)
     correction = DriftCorrection(cores.values(), core_drifts(model))
     with ExitStack() as stack:
         for callback in (_MuonStep(muon, trainer, plan), correction):
@@ -79,7 +79,7 @@ class _MuonStep(TrainerCallback):
         trainer = self._trainer
         warmed_up = min(1.0, state.global_step / args.warmup_steps) if args.warmup_steps else 1.0
         factor = length_factor(state.max_steps, plan.recipe, corrects_drift=plan.corrects_drift)
-        self._muon.param_groups[0]["lr"] = plan.muon_step * warmed_up * factor
+        self._muon.param_groups[0]["lr"] = self._muon.defaults["lr"] * warmed_up * factor
         self._muon.step(lambda: float(torch.stack(trainer.step_losses).sum()))
         if plan.max_grad_norm > 0:
             torch.nn.utils.clip_grad_norm_(trainer.model.parameters(), plan.max_grad_norm)

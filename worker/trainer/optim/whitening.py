@@ -25,7 +25,7 @@ class InputWhitening:
         self._steps = 0
         self._matrices = torch.empty(0)
 
-    def for_next_step(self, cores: Sequence[torch.Tensor]) -> torch.Tensor:
+    def for_next_step(self, cores: Sequence[torch.Tensor], is_finite: torch.Tensor) -> torch.Tensor:
         """Return [cores, rank, rank]. The moments settle quickly, so they are read only in steps 1, 2, 4 and so on."""
         self._steps += 1
         if self._steps.bit_count() == 1:
@@ -33,13 +33,15 @@ class InputWhitening:
             self._group.agree()
             self._group.add_up(products)
             self._matrices = whitening_matrices(products)
+            if not is_finite:  # in float16, a step that overflows has counted no tokens
+                self._steps -= 1
         return self._matrices
 
 
 def whitening_matrices(products: torch.Tensor) -> torch.Tensor:
     """Return L^-1 for each sum of z z^T. A sum that is zero or not finite gives the identity."""
     variances = products.diagonal(dim1=1, dim2=2).mean(dim=1)[:, None, None]
-    moments = torch.where(variances > 0, products / variances, 0.0)
+    moments = torch.where(variances.isfinite() & (variances > 0), products / variances, 0.0)
     identity = torch.eye(products.shape[1], device=products.device)
     lower = torch.linalg.cholesky(identity + moments)
     inverse: torch.Tensor = torch.linalg.solve_triangular(lower, identity, upper=False)

@@ -22,7 +22,7 @@ from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.model.base_model import emulates_bfloat16
-from raflora.worker.trainer.model.core_with_slice import named_cores
+from raflora.worker.trainer.model.core_with_slice import collect_moments, moment_sums, named_cores
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, drift_for, write_start
 from raflora.worker.trainer.self_test.references import first_muon_step, gradient_sum
@@ -56,6 +56,7 @@ class Case:
     runs_out_of_memory: bool = False
     uses_muon: bool = False
     corrects_drift: bool = False
+    whitens: bool = False
 
 
 @dataclass(frozen=True)
@@ -73,6 +74,7 @@ class _Measured:
     gradients: dict[str, torch.Tensor] = field(default_factory=dict)  # of the first step
     micro_batch: int = BATCH_SIZE
     cores: dict[int, torch.Tensor] = field(default_factory=dict)  # stacked, after each step
+    products: list[torch.Tensor] = field(default_factory=list)  # the sums for the input moments, after the first step
 
 
 def cases_for(device: torch.device) -> list[Case]:
@@ -87,6 +89,7 @@ def cases_for(device: torch.device) -> list[Case]:
         *(Case(quantization, {"quantization": quantization}, has_core=True) for quantization in bits),
         Case("core matrix", has_core=True),
         Case("Muon", has_core=True, uses_muon=True),
+        Case("whitening", has_core=True, uses_muon=True, whitens=True),
         Case("drift correction", has_core=True, uses_muon=True, corrects_drift=True),
         Case("checkpointing", {"gradient_checkpointing": True}, has_core=True),
         Case("DP language model", noise=0.0),
@@ -133,7 +136,9 @@ def _private_step(case: Case, folder: Path, device: str) -> CaseResult:
 
 def _plan_for(case: Case) -> TrainingPlan:
     plan = TrainingPlan(1e-3, _STEPS, 0.0, BATCH_SIZE, 0.0, _NEVER_CLIPPED, warmup_steps=0, seed=0)
-    return replace(plan, muon_step=_MUON_STEP * case.uses_muon, corrects_drift=case.corrects_drift)
+    return replace(
+        plan, muon_step=_MUON_STEP * case.uses_muon, corrects_drift=case.corrects_drift, uses_moments=case.whitens
+    )
 
 
 def _cores_of(model: AdaptedModel) -> torch.Tensor:
@@ -142,7 +147,8 @@ def _cores_of(model: AdaptedModel) -> torch.Tensor:
 
 def _step_error(case: Case, found: _Measured, model: AdaptedModel) -> float:
     """Return the cores' error after the first step, and after the drift is taken out again, relative to that step."""
-    step = first_muon_step({name: found.gradients[name] for name in named_cores(model.live)}, _plan_for(case))
+    gradients = {name: found.gradients[name] for name in named_cores(model.live)}
+    step = first_muon_step(gradients, _plan_for(case), found.products)
     drifts = drift_for(model)
     drift = case.corrects_drift * torch.stack([torch.from_numpy(drifts[name_of_core(name)]) for name in model.layers])
     errors = found.cores[1] - (step + drift / _STEPS), _cores_of(model) - (found.cores[_STEPS] - drift)
@@ -176,6 +182,8 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
         gradients = {name: p.grad.cpu().clone() for name, p in model.live.named_parameters() if p.grad is not None}
         if not found.gradients and all(gradient.isfinite().all() for gradient in gradients.values()):
             found.gradients = gradients
+            sums = moment_sums(model.remainder)
+            found.products = [sums[core].cpu().clone() for core in named_cores(model.live).values() if core in sums]
 
     def report(step: int, _total_steps: int, train_loss: float) -> None:
         found.losses.setdefault(step, train_loss)
@@ -194,6 +202,8 @@ def _trained(case: Case, model: AdaptedModel, collator: Collator) -> _Measured:
             privacy = Privacy(noise=case.noise, clip=_CLIP, sampling_rate=1.0, steps=_STEPS)
             train_with_dp_sgd(model, examples, plan, privacy=privacy, **how)
 
+    if case.whitens:
+        collect_moments(model.remainder)
     model.base.get_input_embeddings().register_forward_pre_hook(exhaust_memory)
     with register_optimizer_step_pre_hook(record_gradients):
         _, found.micro_batch = MicroBatch().fit(work, batch_size=BATCH_SIZE, doing=case.name, device=str(model.device))

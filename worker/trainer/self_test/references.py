@@ -8,25 +8,37 @@ import torch
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SLOPE_WEIGHT
-from raflora.common.recipe.rules import length_factor
+from raflora.common.recipe.rules import length_factor, max_slope
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 
 
-def first_muon_step(gradients: Mapping[str, torch.Tensor], plan: TrainingPlan) -> torch.Tensor:
+def first_muon_step(
+    gradients: Mapping[str, torch.Tensor], plan: TrainingPlan, products: Sequence[torch.Tensor] = ()
+) -> torch.Tensor:
     """Return the stacked core matrices after one step. Newton-Schulz is applied to the singular values, in float64."""
     recipe = plan.recipe
     of_cores = torch.stack(list(gradients.values())).double() / recipe.core_step
-    left, values, right = torch.linalg.svd(of_cores)
+    identity = torch.eye(of_cores.shape[1], dtype=torch.float64)
+    roots = [_inverse_root(identity + each / each.diagonal().mean()) for each in products]
+    whitening = torch.stack(roots) if roots else identity
+    left, values, right = torch.linalg.svd(of_cores @ whitening)
     values = values / values.norm(dim=1, keepdim=True)
     for _ in range(5):
         values = 3.4445 * values - 4.7750 * values**3 + 2.0315 * values**5
-    directions: torch.Tensor = left * values[:, None] @ right
+    directions: torch.Tensor = left * values[:, None] @ right @ whitening
     slope = float((of_cores * directions).sum())
-    step = plan.muon_step * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
-    return -step * min(1.0, recipe.max_slope / slope, slope / recipe.min_slope) * directions
+    step = plan.longest_muon_step * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
+    steepest = max_slope(recipe, len(of_cores), is_whitened=bool(products))
+    return -step * min(1.0, steepest / slope, slope / recipe.min_slope) * directions
+
+
+def _inverse_root(matrix: torch.Tensor) -> torch.Tensor:
+    values, vectors = torch.linalg.eigh(matrix)
+    root: torch.Tensor = vectors / values.sqrt() @ vectors.T
+    return root
 
 
 def gradient_sum(model: AdaptedModel, examples: Sequence[Example], collator: Collator) -> torch.Tensor:
