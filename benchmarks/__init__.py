@@ -19,7 +19,7 @@
     leakage.py         what the default leaks on the real sources
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem
     *_picture.py       plots for the documentation                                   make picture
-    page_tables.py     the layout of the generated tables on the performance page
+    page_tables.py     the layout of the generated tables on benchmarks/README.md
 
 Shared code is in common/: `stand_in.py` (workers without a model), `processes.py` (coordinators and other
 subprocesses), `turns.py` (interleaved timing), `usage.py` (memory, file descriptors, CPU) and `report.py` (output).

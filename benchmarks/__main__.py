@@ -81,7 +81,7 @@ def cases_of(part: str) -> Cases:
 
 
 def write_docs(report: BenchReport, docs: Path) -> None:
-    """Update the performance page and the CSV file of every measured part."""
+    """Update benchmarks/README.md and the CSV file of every measured part."""
     for part in report.parts:
         write_part(docs, part, markdown=markdown_of(report, part), csv_content=csv_of(report, part))
 
@@ -104,7 +104,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--out", type=Path, default=Path("runs/bench.json"), help="path of the JSON report (default: runs/bench.json)"
     )
-    parser.add_argument("--docs", action="store_true", help="also update the performance page and its CSV files")
+    parser.add_argument("--docs", action="store_true", help="also update benchmarks/README.md and its CSV files")
     parser.add_argument("--record", action="store_true", help="also record the results as the baseline for later runs")
     return parser
 

@@ -1,4 +1,4 @@
-"""The tables that `make bench` writes into docs/explanation/performance.md: which figures appear, and where.
+"""The tables that `make bench` writes into benchmarks/README.md: which figures appear, and where.
 
 A cell holds one median. Spreads, targets and all other figures stay in the CSV files under docs/performance.
 """
@@ -11,7 +11,7 @@ from benchmarks.common.report import BenchReport, machine_of, markdown_table
 
 @dataclass(frozen=True)
 class PageTable:
-    """One table of the performance page."""
+    """One table of benchmarks/README.md."""
 
     columns: Sequence[str]
     rows: Mapping[str, Sequence[str]]  # by row label: the name of the figure in each further column

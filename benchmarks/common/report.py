@@ -59,7 +59,7 @@ class Figure:
     """One row of a report: a measured ratio or quantity, and its target."""
 
     part: str  # the benchmark part, which selects the table
-    name: str  # a stable key, which the baseline and the performance page refer to
+    name: str  # a stable key, which the baseline and benchmarks/README.md refer to
     value: Median
     unit: str  # "x", "of raw TCP", "MB", "s", ...
     goal: Goal | None = None
@@ -201,8 +201,8 @@ def csv_text(
 
 
 def write_part(docs: Path, part: str, *, markdown: str, csv_content: str) -> None:
-    """Update one part's section of the performance page, and its CSV file."""
-    page = docs / "explanation" / "performance.md"
+    """Update one part's section of benchmarks/README.md, and its CSV file."""
+    page = docs.parent / "benchmarks" / "README.md"
     page.write_text(with_tables(page.read_text(encoding="utf-8"), {part: markdown}), encoding="utf-8")
     (docs / "performance").mkdir(exist_ok=True)
     (docs / "performance" / f"{part}.csv").write_text(csv_content, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Load tests of a real coordinator: memory, file descriptors, CPU and latency. See docs/explanation/performance.md."""
+"""Load tests of a real coordinator: memory, file descriptors, CPU and latency. See benchmarks/README.md."""
 
 import argparse
 import asyncio

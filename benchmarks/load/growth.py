@@ -36,7 +36,7 @@ _COLUMNS: Mapping[str, Callable[[SizeCost], str]] = {
     "without mapped files": lambda cost: f"{cost.own_mib:,.0f}",
     "clients' own CPU s": lambda cost: f"{cost.clients_cpu_seconds:,.2f}",
 }
-# The columns that the performance page shows, with their headings there. The CSV file has all columns.
+# The columns that benchmarks/README.md shows, with their headings there. The CSV file has all columns.
 PAGE_COLUMNS = {
     "clients": "Clients",
     "global rank": "Global rank",
@@ -79,7 +79,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def markdown_of(asked: Sweeps, costs: Mapping[FederationSize, SizeCost]) -> str:
-    """Render the table of the performance page, with one row per size."""
+    """Render the table of benchmarks/README.md, with one row per size."""
     rows = [[_COLUMNS[name](cost) for name in PAGE_COLUMNS] for cost in costs.values()]
     return "\n\n".join([markdown_table(tuple(PAGE_COLUMNS.values()), rows), *left_out(asked, costs)])
 
@@ -135,7 +135,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--rounds", type=int, default=3, help="measured rounds per size (default: 3)")
     parser.add_argument("--seconds", type=float, default=900.0, help="time limit for starting a size (default: 900)")
     parser.add_argument("--format", choices=("text", "json"), default="text", help="output format (default: text)")
-    parser.add_argument("--docs", action="store_true", help="also update the performance page and its CSV file")
+    parser.add_argument("--docs", action="store_true", help="also update benchmarks/README.md and its CSV file")
     return parser
 
 

@@ -1,4 +1,4 @@
-"""The reports of `make bench`: targets, regressions, and the generated tables of the performance page."""
+"""The reports of `make bench`: targets, regressions, and the generated tables of benchmarks/README.md."""
 
 import csv
 import json
@@ -30,7 +30,7 @@ FASTER = Figure("rounds", "round", Median(90, 80, 100), "x", Goal(50, 80), "thei
 FLAT = Figure("rounds", "memory", Median(120, 120, 120), "KB", Goal(100, 80, at_least=False))
 ABSENT = Figure("rivals", "theirs", NOT_MEASURED, "x", Goal(2, 3), "flwr could not be installed")
 SECONDS = Figure("rounds", "seconds", Median(0.5, 0.4, 0.6), "s")
-PAGE = (DOCS / "explanation" / "performance.md").read_text(encoding="utf-8")
+PAGE = (DOCS.parent / "benchmarks" / "README.md").read_text(encoding="utf-8")
 
 
 def report(*figures: Figure) -> BenchReport:
@@ -60,21 +60,22 @@ def test_an_unmeasured_figure_is_null_in_json() -> None:
 
 
 def test_docs_get_one_median_per_cell_between_the_markers_and_no_targets(tmp_path: Path) -> None:
-    page = tmp_path / "explanation" / "performance.md"
+    page = tmp_path / "benchmarks" / "README.md"
     page.parent.mkdir()
+    (tmp_path / "docs").mkdir()
     page.write_text(
         "# Title\n<!-- bench:rounds: begin; measured, not written by hand -->old<!-- bench:rounds: end -->\nend\n"
     )
     ours = Figure("rounds", "empty round of 2 workers, ours", Median(0.5, 0.4, 0.6), "s", Goal(7, 9))
     flower = Figure("rounds", "empty round of 2 workers, Flower's", NOT_MEASURED, "s")
-    bench.write_docs(report(ours, flower, FLAT), tmp_path)
+    bench.write_docs(report(ours, flower, FLAT), tmp_path / "docs")
     written = page.read_text()
     assert "| Empty | 0.5 s | not measured | not measured | not measured |" in written
     assert not any(text in written for text in ("old", "below", "0.4", "120"))
     assert written.startswith("# Title\n")
     assert written.endswith("\nend\n")
     assert with_tables(written, {"rounds": "new"}).count("bench:rounds") == 2
-    assert "memory,120," in (tmp_path / "performance" / "rounds.csv").read_text()
+    assert "memory,120," in (tmp_path / "docs" / "performance" / "rounds.csv").read_text()
 
 
 def test_the_csv_file_lists_every_figure_with_its_targets_and_note() -> None:
