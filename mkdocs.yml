@@ -119,6 +119,7 @@ nav:
       - reference/privacy-accounting.md
       - Python API: reference/python-api.md
       - gRPC API: reference/grpc.md
+      - reference/aggregation.md
       - reference/protocol.md
       - Status and dashboard: reference/status.md
       - Estimates of a plan: reference/plan.md

@@ -17,9 +17,11 @@
     masked_sums.py     the cost of secure aggregation
     broken_site.py     the effect of update clipping on honest and faulty sites
     leakage.py         what the default leaks on the real sources
+    bleu.py            BLEU of a simulated federation on E2E
+    large_model.py     what a rank-4 site needs for a 3B or 8B model
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem
     *_picture.py       plots for the documentation                                   make picture
-    page_tables.py     the layout of the generated tables on benchmarks/README.md
+    page_tables.py     the layout of the generated tables in README.md
 
 Shared code is in common/: `stand_in.py` (workers without a model), `processes.py` (coordinators and other
 subprocesses), `turns.py` (interleaved timing), `usage.py` (memory, file descriptors, CPU) and `report.py` (output).

@@ -105,7 +105,7 @@ def test_other_words_find_the_sections_that_contain_them(docs):
 
 
 def test_words_after_a_page_name_are_searched_in_that_page(docs):
-    assert docs("method", "scaffold").startswith("## Drift correction")
+    assert docs("aggregation", "scaffold").startswith("## Drift correction")
 
 
 def test_a_subcommand_leads_to_its_reference(docs):

@@ -140,13 +140,10 @@ def train(
     prunes = pruning is not None and shrunk_rank(model.rank, pruning.share) > 0
     trainer.extra_loss = (lambda: _pruning_loss(model, pruning)) if pruning and prunes else None
     started = time.monotonic()
-    # A run with its own decay is personalization, which should learn the site's class mix.
-    adjusts = plan.freezes_head and not decays
+    adjusts = plan.freezes_head and not decays  # only personalization decays, and it should learn the class mix
     adjusted = adjusted_logits(model, examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
     is_squared_error = task_spec(model.task.name).is_squared_error
-    # A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten.
-    sums = moment_sums(model.remainder)
-    whitening = InputWhitening(sums, group) if plan.uses_moments and sums else None
+    whitening = _whitening_for(model, plan, group)
     with (
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
@@ -159,6 +156,12 @@ def train(
     if last and isinstance(trainer, ExactTrainer):
         last.put(trainer, settings)
     return WorkOutcome({"train_loss": float(result.training_loss)}, seconds)
+
+
+def _whitening_for(model: AdaptedModel, plan: TrainingPlan, group: Group) -> InputWhitening | None:
+    """A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten."""
+    sums = moment_sums(model.remainder)
+    return InputWhitening(sums, group) if plan.uses_moments and sums else None
 
 
 def check_finite(model: nn.Module) -> None:
