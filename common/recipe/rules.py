@@ -39,10 +39,9 @@ def length_factor(steps: int, recipe: Recipe = FIRST, *, corrects_drift: bool = 
 def max_slope(recipe: Recipe, num_cores: int, *, is_whitened: bool) -> float:
     """Return the slope above which Muon's steps shrink.
 
-    Whitened steps of different layers are taken to be unrelated, so their joint effect grows with the root of their
-    number. That was tried with up to 210 cores.
+    Whitened steps of a few layers are nearly unrelated, so their joint effect grows with the root of their number.
     """
-    return recipe.whitened_slope * sqrt(num_cores) if is_whitened else recipe.max_slope
+    return recipe.whitened_slope * sqrt(min(num_cores, recipe.unrelated_cores)) if is_whitened else recipe.max_slope
 
 
 def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:
