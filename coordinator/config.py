@@ -495,8 +495,8 @@ class LimitsConfig(Section):
     only the built-in bounds apply."""
 
     max_examples: int | None = Field(default=None, ge=1)
-    """Maximum number of examples (`num_examples`) that a client may report, which caps the aggregation weight of its
-    update. Unset: no limit."""
+    """Maximum number of examples (`num_examples`) that a client may report, which bounds the aggregation weight of its
+    update. A client that reports more is rejected. Unset: no limit."""
     max_partition_norm: float | None = Field(default=None, gt=0)
     """Maximum Frobenius norm of an update within one rank partition, over all layers. Larger updates are rejected.
     Unset: no limit."""

@@ -81,7 +81,7 @@ class Recipe:
     # Input moments (common/lora/moments.py) and bases from the data
     uses_moments: float = 0.0  # 1: with a merge by moments, Muon whitens by them, and cores are not weighted by steps
     whitened_slope: float = 1.3  # takes the place of `max_slope`, over the root of the number of cores
-    unrelated_cores: float = 24.0  # more cores do not raise that bound, since a deep model would then oscillate
+    unrelated_cores: float = 72.0  # more cores do not raise that bound, since a deep model would then oscillate
     whitened_step: float = 1.6  # the factor on Muon's step, which whitening shortens where it would do harm
     data_bases_step: float = 0.6  # the factor without whitening between bases from the data, where a step does more
 
