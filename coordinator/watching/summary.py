@@ -178,11 +178,15 @@ def _protection(state: State, config: CoordinatorConfig, tests: dict[Audit, leak
     details = [seen, *budget.details, *_leakage_sentences(state, config, tests, number)]
     if state.rules and state.rules.is_warm:
         details.append("None of this covers the training data of the warm start.")
-    withdrawn = [name for name, client in state.clients.items() if client.membership is Membership.WITHDRAWN]
-    if held := sum(name in state.adapter_claims for name in withdrawn):
+    if held := _num_withdrawn_in_adapter(state):
         details.append(f"The latest adapter holds data of {held} of the withdrawn sites.")
     has_alarm = any(verdict in _ALARMS for verdict in tests.values())
     return Answer(headline, tuple(details), needs_attention=budget.needs_attention or has_alarm or held > 0)
+
+
+def _num_withdrawn_in_adapter(state: State) -> int:
+    withdrawn = (name for name, client in state.clients.items() if client.membership is Membership.WITHDRAWN)
+    return sum(name in state.adapter_claims for name in withdrawn)
 
 
 def _budget(state: State, config: CoordinatorConfig) -> Answer:
@@ -256,11 +260,14 @@ def _before_end(state: State, score: MainScore | None, verdict: Verdict) -> Answ
 
 
 def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, verdict: Verdict) -> Answer:
+    is_private = config.aggregation.protection is Protection.PRIVATE
+    if _num_withdrawn_in_adapter(state) and not is_private:  # a spent budget allows no retraining
+        options = ("Skip this if the site agrees that its data stays in the adapter.",)
+        return Answer("Retrain without the withdrawn site", options, "raflora site remove NAME --retrain", True)
     if score is None or not score.round:
         return Answer(
             "Export the adapter and test it", ("`raflora predict` scores labeled records.",), "raflora export FOLDER"
         )
-    is_private = config.aggregation.protection is Protection.PRIVATE
     remedies = (f"In a new federation, {REMEDIES}.",) if is_private else ()
     export = "raflora export --best FOLDER" if state.best else "raflora export FOLDER"
     # Any other round 0 is the base model, perhaps with a random head.

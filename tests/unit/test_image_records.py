@@ -90,6 +90,7 @@ def test_the_question_and_the_image_are_each_optional() -> None:
 @pytest.mark.parametrize(
     ("values", "message"),
     [
+        ({"image": "a.png", "question": "What?", "A": "1", "B": "2", "answer": "B"}, "would not see the options"),
         ({"images": [], "messages": chat("<image>What?")}, "1 place.* 0 image"),
         ({"images": ["a.png", "b.png"], "messages": chat("<image>What?")}, "1 place.* 2 image"),
         ({"images": ["b.png"], "messages": chat([{**IMAGE, "path": "a.png"}])}, "0 place.* 1 image"),

@@ -296,6 +296,8 @@ def test_chat_and_python_and_a_comparison_take_images(
     model = load(export, max_new_tokens=6)
     asked = model.predict({"image": site.images(RECORDS[0])[0], "question": "How many?"}).text
     assert model.predict({"image": "a.png", "text": "How many?"}).text == asked
+    with pytest.raises(DataError, match="would not see .context."):
+        model.predict({"image": "a.png", "question": "How many?", "context": "A field."})
     with pytest.raises(DataError, match="cannot be read"):
         model.predict("missing.png")
     described = model.predict("b.png").text

@@ -199,3 +199,10 @@ def test_a_leakage_test_counts_only_for_its_own_round_and_sites(shift: int, verd
     expected = (f"Leakage test of round 2 at 2 of 3 sites: {verdict}.", "Round 1 has not been tested.")
     assert found.protection.details[1:3] == expected
     assert found.next_step.command.split()[1] == command
+
+
+def test_an_adapter_with_a_withdrawn_site_s_data_is_not_recommended_for_export() -> None:
+    state = finished("accuracy", 0.5, 0.9, 0.9)
+    withdrawn = state.with_client(replace(state.clients[EVERYBODY[0]], membership=Membership.WITHDRAWN))
+    assert summary(state).next_step.command.startswith("raflora export")
+    assert summary(withdrawn).next_step.command.endswith("--retrain")

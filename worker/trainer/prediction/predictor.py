@@ -332,6 +332,8 @@ class Predictor:
 def _with_usual_columns(values: Mapping[str, Any], config: DataConfig) -> Mapping[str, Any]:
     """Also accept a key such as "question". An image and a question are optional, so neither would be missed."""
     found = dict(usual_settings(Table(IMAGE_TEXT, (), [Row("", Path(), values)], config)))
-    if "text" in values:  # the question's name in a pipeline of transformers
+    if "text" in values and config.response_column != "text":  # the question's name in a pipeline of transformers
         found.setdefault("prompt_column", "text")
+    if (context := found.get("context_column")) and not config.context_column:
+        raise DataError(f"the model would not see {context!r}; add it to the question")
     return {**{getattr(config, key): values[name] for key, name in found.items() if getattr(config, key)}, **values}

@@ -211,6 +211,12 @@ def _turns(row: Row, column: str) -> list[Any]:
 
 def _question(row: Row, config: DataConfig) -> str:
     """Return a table's question and its context. A template without {prompt} is the question of those without one."""
+    read = (config.image_column, config.prompt_column, config.response_column, config.context_column)
+    if {"A", "B"} <= row.values.keys() - {*read, *config.ignore_columns}:  # as in MMBench
+        raise DataError(
+            f"{row.where}: the model would not see the options in the columns A and B; write all options into the "
+            "question, and add their columns to data.ignore_columns"
+        )
     question, context = (
         "" if column is None or is_null(row.values.get(column), may_lack=True) else row.text(column)
         for column in (config.prompt_column, config.context_column)
