@@ -10,7 +10,7 @@ from pathlib import Path
 from raflora.simulation.report.plotting import FAINT, Plot, new_figure, styles_for, write_png
 
 RESULTS = Path(__file__).resolve().parent.parent / "docs/results"
-FILES = ("classifiers.csv", "language.csv", "vision.csv")
+FILES = ("real.csv", "language.csv", "vision.csv")
 PANELS = {
     "score_over_pooled": "Test score / pooled (higher is better)",
     "loss_over_pooled": "Test loss / pooled (lower is better)",

@@ -10,7 +10,6 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
 BENCHMARKS = "benchmarks/README.md"
 ARMS = ("pooled", "default", "FlexLoRA", "local-only")
-SOURCES = ("real-reviews", "real-genes", "real-pacs")
 
 
 def measured(name):
@@ -36,13 +35,6 @@ def figure_of(row):
     return f"{100 * float(row['score']):.1f}" if row["score"] else f"{float(row['loss']):.2f}"
 
 
-def real_row(source):
-    arms = {row["arm"]: row for row in measured("real.csv") if row["experiment"] == source}
-    figures = [figure_of(arms[arm]) for arm in ("pooled", "default", "secure", "flexlora")]
-    ratios = [arms["default"][f"{key}_over_pooled"] for key in ("score", "loss")]
-    return [*figures, *(f"{float(ratio):.2f}" for ratio in ratios)]
-
-
 def test_the_dirichlet_table_has_every_setting_of_its_csv_file():
     settings = {}
     for row in measured("pooled.csv"):
@@ -53,13 +45,9 @@ def test_the_dirichlet_table_has_every_setting_of_its_csv_file():
     ]
 
 
-def test_the_table_of_real_sources_has_every_source_of_its_csv_file():
-    assert [row[1:] for row in table_rows(BENCHMARKS, "Model, sites and metric")] == list(map(real_row, SOURCES))
-
-
 @pytest.mark.parametrize("page", ["README.md", RESULTS])
 def test_the_headline_table_has_every_experiment_with_a_pooled_reference(page):
-    files = ("classifiers.csv", "language.csv", "vision.csv")
+    files = ("real.csv", "language.csv", "vision.csv")
     rows = {(row["experiment"], row["arm"]): row for name in files for row in measured(name)}
     assert [row[1:] for row in table_rows(page, "Model, sites and metric")] == [
         [
