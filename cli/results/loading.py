@@ -107,9 +107,14 @@ def _merged_lines(origin: Origin, place: ModelLocation) -> list[str]:
     where = repr(plain(place.where))
     return [
         f"from transformers import {auto_class}, {processor}",
-        f"model = {auto_class}.from_pretrained({where})",
+        f"model = {auto_class}.from_pretrained({where}{_dtype_argument(origin)})",
         f"{name} = {processor}.from_pretrained({where})",
     ]
+
+
+def _dtype_argument(origin: Origin) -> str:
+    """The snippet loads on the CPU, where `raflora predict` uses float32. Rounding changes answers about images."""
+    return ", dtype='float32'" if task_spec(origin.task).is_vision_language else ""
 
 
 def _auto_class(origin: Origin) -> str:
@@ -137,7 +142,7 @@ def _adapter_lines(origin: Origin, place: ModelLocation) -> list[str]:
     trained = outputs and origin.modules_to_save
     labels = f", num_labels={len(origin.labels)}, ignore_mismatched_sizes=True" if trained else ""
     lines += [
-        f"base = {loader}.from_pretrained({base}{labels})",
+        f"base = {loader}.from_pretrained({base}{labels}{_dtype_argument(origin)})",
         *_stop_token_lines(origin),
         f"model = PeftModel.from_pretrained(base, {plain(place.where)!r})",
     ]

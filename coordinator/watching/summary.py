@@ -37,6 +37,7 @@ _TITLES = {
     "pr_auc": "PR-AUC",
 }
 _MEANINGS = {"win_rate": "The win rate is the share of test records with a lower loss than under the base model."}
+_FEW_TEST_RECORDS = 30
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 
 _findings_from = lru_cache(maxsize=4)(leakage.findings_from)  # a status is built often
@@ -96,6 +97,8 @@ def _quality(state: State, score: MainScore) -> Answer:
             initial = f" Round 0: {_figure(other, other.initial.value)}." if other.initial else ""
             details.append(f"{_headline(other)}. {_interval(other)}{initial}")
     details.append(_source(state, score))
+    if score.num_examples and score.num_examples < _FEW_TEST_RECORDS:
+        details.append("These are too few to judge the model; the sites need more test records.")
     is_settled = state.phase is Phase.FINISHED or not score.is_gain_uncertain
     is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))
     return Answer(_headline(score), tuple(filter(None, details)), needs_attention=is_poor)

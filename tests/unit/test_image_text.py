@@ -275,7 +275,12 @@ def test_an_export_answers_in_stock_transformers_as_in_predict(
     if site.family == "qwen3_vl":  # its AutoProcessor needs torchvision, for videos
         code = code.replace("AutoProcessor.from_pretrained", "without_video")
     stock: dict[str, Any] = {"without_video": lambda folder, **options: _without_video(folder, options)}
+    config = Path("out/config.json" if flags else "model/config.json")  # published checkpoints have half precision
+    saved = config.read_text()
+    config.write_text(saved.replace('"float32"', '"bfloat16"'))
     exec(code, stock)  # noqa: S102
+    config.write_text(saved)
+    assert stock["model"].dtype == torch.float32
     expected = []
     for record in RECORDS:
         inputs = stock["encode"](record["prompt"], *site.images(record))
@@ -296,7 +301,7 @@ def test_chat_and_python_and_a_comparison_take_images(
     model = load(export, max_new_tokens=6)
     asked = model.predict({"image": site.images(RECORDS[0])[0], "question": "How many?"}).text
     assert model.predict({"image": "a.png", "text": "How many?"}).text == asked
-    with pytest.raises(DataError, match="would not see .context."):
+    with pytest.raises(DataError, match="would not see 'context'"):
         model.predict({"image": "a.png", "question": "How many?", "context": "A field."})
     with pytest.raises(DataError, match="cannot be read"):
         model.predict("missing.png")

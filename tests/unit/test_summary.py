@@ -26,14 +26,14 @@ PRIVATE = PLAIN.model_copy(
 PER_PERSON = PrivacyClaim(8, 1e-5, unit="person", group_by="patient_id")
 
 
-def finished(metric: str, *values: float, is_larger_better: bool = True, **others: float) -> State:
-    """A warm start whose rounds, from round 0 on, have these values on 100 records at each of three sites."""
+def finished(metric: str, *values: float, is_larger_better: bool = True, records: int = 100, **others: float) -> State:
+    """A warm start whose rounds, from round 0 on, have these values on the records at each of three sites."""
     rules = StoppingRules(metric, is_larger_better)
     state = started(num_rounds=len(values) - 1, evaluate_every=1, stopping=rules, is_warm=True)
     for number, value in enumerate(values):
         state = after(*one_round(), start=state) if number else state
         for name in EVERYBODY:
-            result = Evaluation(100, {metric: value, **others})
+            result = Evaluation(records, {metric: value, **others})
             state = after(claims(name), evaluates(name, evaluation=result), start=state)
     return state
 
@@ -206,3 +206,9 @@ def test_an_adapter_with_a_withdrawn_site_s_data_is_not_recommended_for_export()
     withdrawn = state.with_client(replace(state.clients[EVERYBODY[0]], membership=Membership.WITHDRAWN))
     assert summary(state).next_step.command.startswith("raflora export")
     assert summary(withdrawn).next_step.command.endswith("--retrain")
+
+
+@pytest.mark.parametrize(("records", "warns"), [(2, True), (100, False)])
+def test_a_score_on_few_records_has_a_warning(records: int, warns: bool) -> None:
+    details = summary(finished("eval_loss", 3.0, 1.5, is_larger_better=False, records=records)).quality.details
+    assert ("too few" in details[-1]) == warns
