@@ -48,7 +48,7 @@ async def federate(capsys, flags, sites, start=None):
     async with serving(config):
         for place, (name, settings) in enumerate(sites.items()):
             token = await run(capsys, "site", "add", name, "--folder", "fed")
-            data = CASE.write(Path.cwd() / f"data/{name}.jsonl", range(16 * place, 16 * place + 16))
+            data = CASE.write(Path.cwd() / f"data/{name}.jsonl", range(32 * place, 32 * place + 32))
             joining = JoinOptions(token, data, model, rank=1, yes=True)
             file = await ensure_settings(joining, (*settings, 'home="off"', f"data.test={json.dumps(str(data))}"))
             consents[name] = " ".join(capsys.readouterr().out.split())

@@ -96,7 +96,7 @@ def test_an_ordinary_model_keeps_its_batches_and_its_adapter(task: str, dtype: A
     model = load_model(config, CASES[task].order(task))
     before = {name: values.clone() for name, values in model.live.state_dict().items()}
     random_state = torch.get_rng_state()
-    assert not needs_single_examples(model)
+    assert needs_single_examples(model) == (task == "image-text-to-text")  # its projector gets all images together
     torch.testing.assert_close(model.live.state_dict(), before, rtol=0, atol=0)
     assert torch.equal(torch.get_rng_state(), random_state)
 

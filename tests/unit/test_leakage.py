@@ -151,7 +151,7 @@ def test_every_task_is_measured_record_by_record(task, tmp_path):
     config = config.model_copy(update=usual_settings(Table(task, case.labels, list(read_rows(file, ())), config)))
     model = load_model(ModelConfig(path=str(case.save(tmp_path / "model"))), case.order(task))
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
-    data = load_data(config, preparation, seed=0, offline=True)
+    data = load_data(config, preparation, seed=0, offline=True, task=task, labels=case.labels)
     untrained = measure_leakage(model, data, preparation.collator, 8, lambda *_: None)
     assert len({one.where for one in (*untrained.train, *untrained.test)}) == 20
     assert untrained.has_texts == (TASKS[task].target is Target.TEXT)

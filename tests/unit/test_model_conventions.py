@@ -239,7 +239,7 @@ def test_the_usual_forms_of_a_preference_give_the_same_tokens(tmp_path: Path) ->
     )
     with capture_logs() as logs:
         prepared(model, hh, {**hh, "rejected": hh["chosen"]}, {**hh, "rejected": hh["chosen"][:-17]}, chat=True)
-    assert [(one["left_out"], one["of"]) for one in logs if one["log_level"] == "warning"] == [(2, 3)]
+    assert [(one["records"], one["of"]) for one in logs if one["log_level"] == "warning"] == [(2, 3)]
     with pytest.raises(DataError, match="same prompt"):
         prepared(model, {"chosen": "Yes it is so", "rejected": "No it is not"})
 
