@@ -150,8 +150,8 @@ class AdapterConfig(Section):
     adapter, with the ranks above its slice frozen and quantized. `raflora init` writes `whole`."""
     remainder: Precision = "coarse"
     """Precision of the frozen ranks with `download = "whole"`. `coarse`: 2.7 bits per value. `fine`: 5.3 bits, with
-    which low-rank sites train and score better. `ternary`: 1.6 bits. `raflora init` writes `fine`, and for a
-    large model `ternary` or `coarse`."""
+    which low-rank sites train and score better. `ternary`: 1.6 bits. `rotated`: 1.6 bits, with less error for
+    `bases = "data"`. `raflora init` writes `fine`, and one of the others for a large model."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""

@@ -17,6 +17,7 @@ from raflora.common.telemetry.metric_names import POOLED
 # about 100 MB. docs/decisions/0040 has the alternatives.
 LARGE_MODEL = 1_000_000
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
+_ROTATED_RANK = 112  # the same over a language model's rounds and its basis sketch
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
 
 _RANKS = """\
@@ -27,6 +28,7 @@ core = true                       # each site also trains a small core matrix th
 """
 _FINE = 'remainder = "fine"                # the ranks above the slice take 5.3 bits per value; "coarse" halves that'
 _TERNARY = 'remainder = "ternary"             # 1.6 bits per value above the slice, for a large model; "fine" has 5.3'
+_ROTATED = 'remainder = "rotated"             # 1.6 bits per value above the slice, for a large model; "fine" has 5.3'
 _COARSE = (
     'remainder = "coarse"              # 2.7 bits per value above the slice, for a large model; "fine" doubles that'
 )
@@ -133,8 +135,8 @@ def default_sections(
     rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
     remainder = _COARSE if is_large else _FINE
     if is_large and method != "core" and rank > _TERNARY_RANK:
-        rank = _TERNARY_RANK
-        remainder = _TERNARY
+        has_data_bases = task_spec(task).merges_by_moments
+        rank, remainder = (_ROTATED_RANK, _ROTATED) if has_data_bases else (_TERNARY_RANK, _TERNARY)
     return {
         "adapter": ranks.format(rank=rank, remainder=remainder) + head + _WIRE_DTYPE,
         "aggregation": aggregation + _CLIPPING,

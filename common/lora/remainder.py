@@ -5,11 +5,16 @@ plus one scale per block of a few hundred values. It decodes as `(code - 2) * sc
 three to a byte. This loses 7 to 9 % of the energy. A fine remainder also holds the error of those codes, quantized in
 the same way, and loses under 1 % at twice the size. A ternary one has the values -1, 0 and 1, five to a byte. Its scale
 keeps each direction's component along the true one, so its error is unbiased noise of about a quarter of the energy.
+
+That holds for normally distributed values. Directions that come from a language model's activations have outliers, which
+triple the noise. A rotated remainder is therefore ternary after a fixed rotation that spreads each outlier over all
+values of its direction, as in QuIP (arXiv 2307.13304).
 """
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from hashlib import shake_128
 from math import ceil
 from types import MappingProxyType
 from typing import Literal, TypeAlias, get_args
@@ -26,7 +31,7 @@ from raflora.common.lora.tensor_file import TensorFile, check_header, start_byte
 Codes: TypeAlias = NDArray[np.uint8]
 Remainder: TypeAlias = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank
 NO_REMAINDER: Remainder = MappingProxyType({})
-Precision: TypeAlias = Literal["coarse", "fine", "ternary"]
+Precision: TypeAlias = Literal["coarse", "fine", "ternary", "rotated"]
 
 _LONGEST_BLOCK = 384  # values that share a scale; an outlier reduces the precision of its own block only
 _SCALE = np.dtype(ml_dtypes.bfloat16)
@@ -38,6 +43,7 @@ _STEPS_TO_FARTHEST = 3.75
 _NUMBERS_AT_ONCE = 1 << 15  # approximate number of values quantized at a time, so that they stay in the CPU cache
 _TERNARY_THRESHOLD = 0.75  # of a block's mean magnitude; the best for normally distributed values
 _NARROWEST_TERNARY = 16  # narrower rows are coarse, or the two kinds of file could have the same size
+_ROTATION_SEED = b"raflora rotated remainder"
 
 
 @dataclass(frozen=True)
@@ -69,11 +75,12 @@ class _Blocks:
 
     @property
     def code(self) -> _Code:
-        return _THREE_LEVELS if self.precision == "ternary" and self.width >= _NARROWEST_TERNARY else _SIX_LEVELS
+        is_ternary = self.precision in ("ternary", "rotated")
+        return _THREE_LEVELS if is_ternary and self.width >= _NARROWEST_TERNARY else _SIX_LEVELS
 
     @property
     def count(self) -> int:
-        return ceil(self.width / _LONGEST_BLOCK)
+        return 1 if self.precision == "rotated" else ceil(self.width / _LONGEST_BLOCK)
 
     @property
     def codes_bytes(self) -> int:
@@ -100,9 +107,18 @@ class RemainderLayout(TensorFile):
     precision: Precision = "coarse"  # if fine, each row of codes is followed by the codes of its error
 
     def with_size(self, size_bytes: int) -> "RemainderLayout":
-        """Return the layout that has this size, or else this one. Only the size tells a client the precision."""
+        """Return the layout of the first precision that has this size, or else this one."""
+        return self.candidates(size_bytes)[0]
+
+    def candidates(self, size_bytes: int) -> list["RemainderLayout"]:
+        """Return the layouts of all precisions that have this size, or else this one. No message names a precision."""
         layouts = (replace(self, precision=precision) for precision in get_args(Precision))
-        return next((layout for layout in layouts if layout.size_bytes == size_bytes), self)
+        return [layout for layout in layouts if layout.size_bytes == size_bytes] or [self]
+
+    @property
+    def suffix(self) -> str:
+        """What follows a factor's wire name in the file. A rotated file may have the size of another kind."""
+        return ".rotated" if self.precision == "rotated" else ""
 
     @property
     def is_fine(self) -> bool:
@@ -111,10 +127,10 @@ class RemainderLayout(TensorFile):
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:
-        """The shapes of the packed codes and scales by wire name, in file order."""
+        """The shapes of the packed codes and scales by tensor name, in file order."""
         above = self.global_rank - self.rank
         parts = 2 if self.is_fine else 1
-        widths = sorted(_widths(self.spec))
+        widths = sorted((name + self.suffix, width) for name, width in _widths(self.spec))
         return {name: (above, parts * _Blocks(width, self.precision).size_bytes) for name, width in widths}
 
     @property
@@ -150,7 +166,8 @@ class QuantizedAdapter:
         """Return the remainder file for a slice of this rank, as a list of its header and tensors."""
         global_rank = len(next(iter(self.codes.values())))
         layout = RemainderLayout(self.spec, rank, global_rank, self.precision)
-        return [layout.header, *(self.codes[name][rank:].reshape(-1).data for name in layout.shapes)]
+        names = (name.removesuffix(layout.suffix) for name in layout.shapes)
+        return [layout.header, *(self.codes[name][rank:].reshape(-1).data for name in names)]
 
 
 def quantize_adapter(adapter: Adapter, precision: Precision = "coarse") -> QuantizedAdapter:
@@ -180,10 +197,12 @@ def lazy_remainder(
 
     The whole file is checked before this returns. In float32, a remainder is 6 to 20 times as large as its file.
     """
-    layout = layout.with_size(size_bytes)
+    candidates = layout.candidates(size_bytes)
+    layout = next((each for each in candidates if read(0, len(each.header)) == each.header), candidates[0])
     check_header(bytes(read(0, start_bytes(layout))), size_bytes, layout, whose)
 
     def parts_of(name: str) -> list[Codes]:
+        name += layout.suffix
         rows, row_bytes = layout.shapes[name]
         codes = np.frombuffer(read(layout.offsets[name], rows * row_bytes), np.uint8).reshape(rows, row_bytes)
         return np.hsplit(codes, 1 + layout.is_fine)
@@ -219,7 +238,7 @@ def _quantize(matrix: Array, precision: Precision = "coarse") -> Codes:
     numbers = np.zeros((min(step, rows), blocks.count * blocks.numbers), np.float32)
     for start in range(0, rows, step):
         part = matrix[start : start + step]
-        numbers[: len(part), :width] = part
+        numbers[: len(part), :width] = _rotate(part) if precision == "rotated" else part
         numbers[:, width:] = 0.0
         _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), blocks.code, quantized[start : start + step])
     return quantized.reshape(rows, -1)
@@ -282,4 +301,27 @@ def _dequantize(codes: Codes, blocks: _Blocks) -> Array:
     scales, packed = _unpack(codes, blocks)
     numbers = np.concatenate([steps[packed] for steps in blocks.code.steps], axis=2)
     numbers *= scales
-    return numbers.reshape(len(codes), -1)[:, : blocks.width]
+    rows = numbers.reshape(len(codes), -1)[:, : blocks.width]
+    return _rotate_back(rows) if blocks.precision == "rotated" else rows
+
+
+def _rotate(rows: Array) -> Array:
+    """Rotate each row. The result is clipped, so that its scale is valid whenever the row is."""
+    return np.clip(_hartley(rows * _signs(rows.shape[1])), -MAX_MAGNITUDE, MAX_MAGNITUDE)
+
+
+def _rotate_back(rows: Array) -> Array:
+    return _hartley(rows) * _signs(rows.shape[1])
+
+
+def _signs(width: int) -> Array:
+    """Return pseudorandom signs, without which a constant or periodic row would turn into an outlier."""
+    is_odd = np.frombuffer(shake_128(_ROTATION_SEED).digest(width), np.uint8) % 2
+    return np.where(is_odd, np.float32(-1), np.float32(1))
+
+
+def _hartley(rows: Array) -> Array:
+    """Return each row's Hartley transform, which is orthogonal, is its own inverse, and exists for every width."""
+    half = np.fft.rfft(rows, norm="ortho")
+    mirrored = half[:, (rows.shape[1] - 1) // 2 : 0 : -1]
+    return np.hstack([half.real - half.imag, mirrored.real + mirrored.imag], dtype=np.float32)

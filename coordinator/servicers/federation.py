@@ -354,8 +354,12 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     def _takes_configured(self, request: pb.PollTaskRequest) -> bool:
         """Return whether the worker decodes a remainder of the federation's precision."""
-        is_ternary = self._service.config.adapter.remainder == "ternary"
-        return request.takes_ternary_remainder if is_ternary else request.takes_fine_remainder
+        return {
+            "coarse": True,
+            "fine": request.takes_fine_remainder,
+            "ternary": request.takes_ternary_remainder,
+            "rotated": request.takes_rotated_remainder,
+        }[self._service.config.adapter.remainder]
 
     async def _add_reference(self, task: pb.Task, *, takes_configured: bool) -> None:
         """Add DPO's reference: the initial adapter, exactly as a client of this rank computes with it."""

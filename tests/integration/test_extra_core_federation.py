@@ -143,11 +143,12 @@ async def test_a_core_that_is_not_finite_is_refused(tmp_path: Path) -> None:
             await sent(ada, task, encode(Adapter(update.modules, broken)))
 
 
-@pytest.mark.parametrize("precision", ["fine", "ternary"])
+@pytest.mark.parametrize("precision", ["fine", "ternary", "rotated"])
 async def test_an_older_worker_gets_a_coarse_remainder_in_place_of_another(tmp_path: Path, precision: str) -> None:
     config = federation(tmp_path, adapter__remainder=precision)
     async with serving(config) as address, two_clients(address) as (ada, bob):
-        poll = pb.PollTaskRequest(**ada.rpc._me, wait_seconds=30, takes_fine_remainder=precision == "ternary")
+        earlier = {"takes_fine_remainder": precision != "fine", "takes_ternary_remainder": precision == "rotated"}
+        poll = pb.PollTaskRequest(**ada.rpc._me, wait_seconds=30, **earlier)
         older = await ada.rpc._connection.federation.PollTask(poll)
         for client, task, kind in ((ada, task_of(older.task), "coarse"), (bob, await bob.fetch_task(), precision)):
             content = b"".join([chunk async for chunk in client.rpc.download(task.remainder, 0)])

@@ -177,7 +177,7 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({"preset": "init"}, 3, 3, ("classifier",)),
         pytest.param({"preset": "init-secure"}, 3, 3, ("classifier",), marks=pytest.mark.search),
         ({"preset": "init", "set": MOMENTS}, 3, 2, ("classifier",)),
-        ({"preset": "init-secure", "set": MOMENTS}, 3, 2, ()),
+        ({"preset": "init-secure", "set": {**MOMENTS, "adapter.remainder": "rotated"}}, 3, 2, ()),
         pytest.param(TERNARY, 3, 3, (), marks=pytest.mark.nightly),
         pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.nightly),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.nightly),

@@ -36,7 +36,7 @@ LLAMAS = {
     ("size", "options", "rank", "remainder"),
     [
         ("1B", (), 128, "fine"),
-        ("8B", (), 120, "ternary"),
+        ("8B", (), 112, "rotated"),
         ("70B", ("--secure-aggregation",), 64, "coarse"),
         ("70B", ("--method", "core"), 64, None),
         ("405B", ("--epsilon", "8"), 16, None),
@@ -49,14 +49,16 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     config = {"model_type": "llama", **dict(zip(_KEYS, LLAMAS[size], strict=True))}
     (tmp_path / "config.json").write_text(json.dumps(config))
     assert main(["init", str(tmp_path / "fed"), "--model", str(tmp_path), "--task", "causal-lm", *options]) == 0
-    adapter = tomllib.loads((tmp_path / "fed/federation.toml").read_text())["adapter"]
+    settings = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
+    adapter = settings["adapter"]
     assert (adapter["global_rank"], adapter.get("remainder")) == (rank, remainder)
     order = ModelOrder("causal-lm", (), ("all-linear",), (), 1, 0)
     spec = shapes.shapes_of(ModelConfig(path=str(tmp_path), offline=True), order).spec
     check_rank(spec, rank)
-    if remainder in ("ternary", "coarse"):
+    if remainder in ("rotated", "coarse"):
         own = Layout(spec, 4, WireDtype.BFLOAT16).size_bytes
-        assert own + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
+        for_sketch = own / settings["rounds"]["num_rounds"]
+        assert own + for_sketch + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)
 
 

@@ -1,5 +1,7 @@
 """The remainder: the quantized directions above a client's rank, and the validation of their file format."""
 
+from hashlib import shake_128
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -8,7 +10,7 @@ from tiny_models import same
 
 from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds, RafloraError, WrongSize
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, count_parameters
-from raflora.common.lora.codec import digest_of
+from raflora.common.lora.codec import MAX_MAGNITUDE, digest_of
 from raflora.common.lora.remainder import RemainderLayout, decode_remainder, quantize_adapter
 
 SPEC = AdapterSpec((ModuleShape("q", 768, 384), ModuleShape("v", 10, 500)), (TensorShape("head", (3, 4)),))
@@ -152,3 +154,44 @@ def test_a_ternary_file_has_the_size_of_a_coarse_one_only_if_it_is_one(width: in
     assert ternary == coarse or len(ternary) < len(coarse)
     found = decode_remainder(ternary, layout_of(4, spec), "ada")["q"].lora_A
     assert (found * adapter.modules["q"].lora_A[4:] >= 0).all()
+
+
+def decoded(rows, precision):
+    """Return the rows above rank 4 as a client receives them."""
+    adapter = Adapter({"q": Factors(rows, rows.T)}, {})
+    content = b"".join(quantize_adapter(adapter, precision).remainder(4))
+    return decode_remainder(content, layout_of(4, adapter.spec), "ada")["q"].lora_A
+
+
+def test_outliers_do_not_raise_the_error_of_a_rotated_remainder():
+    rows = np.random.default_rng(0).standard_t(2, (GLOBAL_RANK, 1536)).astype(np.float32)
+    assert lost(decoded(rows, "ternary"), rows[4:]) > 0.6
+    assert lost(decoded(rows, "rotated"), rows[4:]) < 0.26
+
+
+@pytest.mark.parametrize("value", [0.0, 1e-30, MAX_MAGNITUDE])
+def test_a_rotated_remainder_of_any_valid_magnitude_is_accepted(value):
+    rows = np.full((GLOBAL_RANK, 500), value, np.float32)
+    assert decoded(rows, "rotated").mean() == pytest.approx(value, rel=0.4, abs=0)
+
+
+def test_a_rotated_remainder_is_not_mistaken_for_another_of_its_size():
+    num_ambiguous = 0
+    for width in range(1, 70):
+        rows = np.random.default_rng(width).standard_normal((GLOBAL_RANK, width), np.float32)
+        assert lost(decoded(rows, "rotated"), rows[4:]) < 0.35, width
+        layout = RemainderLayout(AdapterSpec((ModuleShape("q", width, width),)), 4, GLOBAL_RANK, "rotated")
+        num_ambiguous += len(layout.candidates(layout.size_bytes)) > 1
+    assert num_ambiguous
+
+
+@pytest.mark.parametrize("width", [400, 405])
+def test_a_rotated_row_decodes_as_the_protocol_reference_says(width):
+    layout = RemainderLayout(AdapterSpec((ModuleShape("q", width, width),)), 1, 2, "rotated")
+    codes = np.random.default_rng(0).integers(0, 3, width)
+    row = b"\x00\x40" + bytes((3 ** np.arange(5) @ codes.reshape(5, -1)).tolist())  # the scale is 2
+    angles = 2 * np.pi * np.outer(range(width), range(width)) / width
+    signs = [(-1) ** byte for byte in shake_128(b"raflora rotated remainder").digest(width)]
+    expected = 2 * (codes - 1) @ (np.cos(angles) + np.sin(angles)) / width**0.5 * signs
+    found = decode_remainder(layout.header + 2 * row, layout, "ada")["q"]
+    assert found.lora_A[0] == pytest.approx(expected, abs=1e-5)

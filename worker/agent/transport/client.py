@@ -185,6 +185,7 @@ class CoordinatorClient:
             wants_result=wants_result,
             takes_fine_remainder=True,
             takes_ternary_remainder=True,
+            takes_rotated_remainder=True,
         )
         answer = await self._answer(
             self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
