@@ -6,7 +6,7 @@ three to a byte. This loses 7 to 9 % of the energy. A fine remainder also holds 
 the same way, and loses under 1 % at twice the size. A ternary one has the values -1, 0 and 1, five to a byte. Its scale
 keeps each direction's component along the true one, so its error is unbiased noise of about a quarter of the energy.
 
-That holds for normally distributed values. Directions that come from a language model's activations have outliers, which
+That holds for normally distributed values. Directions from a language model's activations have outliers, which can
 triple the noise. A rotated remainder is therefore ternary after a fixed rotation that spreads each outlier over all
 values of its direction, as in QuIP (arXiv 2307.13304).
 """
