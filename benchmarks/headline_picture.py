@@ -11,6 +11,17 @@ from raflora.simulation.report.plotting import FAINT, Plot, new_figure, styles_f
 
 RESULTS = Path(__file__).resolve().parent.parent / "docs/results"
 FILES = ("real.csv", "language.csv", "vision.csv")
+TITLES = {
+    "real-reviews": "MiniLM, reviews",
+    "real-genes": "MiniLM, gene NER",
+    "real-pacs": "DINOv2, PACS",
+    "language-medquad-400": "DistilGPT2, 400 MedQuAD",
+    "language-medquad-2000": "DistilGPT2, 2,000 MedQuAD",
+    "language-e2e-400": "DistilGPT2, 400 E2E",
+    "language-e2e-2000": "DistilGPT2, 2,000 E2E",
+    "language-snips": "SmolLM2, SNIPS",
+    "vision-pacs": "SmolVLM, PACS",
+}
 PANELS = {
     "score_over_pooled": "Test score / pooled (higher is better)",
     "loss_over_pooled": "Test loss / pooled (lower is better)",
@@ -37,10 +48,11 @@ def main(picture: str) -> None:
             if row[column]:
                 ratio = float(row[column])
                 axis.plot([1.0, ratio], [height, height], color=colour, marker="o", markevery=[1])
-                axis.annotate(f"{ratio:.2f}", (ratio, height), xytext=(4, 4), textcoords="offset points", fontsize=8)
+                side = "right" if ratio < 1 else "left"
+                axis.text(ratio, height, f"  {ratio:.2f}  ", ha=side, va="center", fontsize=8)
         axis.margins(x=0.15)
         axis.set(title=title, ylim=(len(rows) - 0.5, -0.7))
-        axis.set_yticks(range(len(rows)), [row["experiment"] for row in rows])
+        axis.set_yticks(range(len(rows)), [TITLES[row["experiment"]] for row in rows])
         axis.label_outer()
     write_png(Plot("headline", "The default beside pooled training", "", figure), Path(picture))
 

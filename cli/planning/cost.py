@@ -329,10 +329,11 @@ def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Tr
     everybody = sum(len(level.sites) * level.download_bytes for level in levels)
     down = drawn * everybody
     up = drawn * sum(len(level.sites) * level.update_bytes for level in levels)
+    for_sketches = sum(len(level.sites) * level.slice_bytes for level in levels if level.sketch_bytes)
     return Traffic(
         down_round=round(down),
         up_round=round(up),
-        down_total=round(down * only_trained + everybody * evaluated),
+        down_total=round(down * only_trained + everybody * evaluated) + for_sketches,
         up_total=round(up * last)
         + sum(len(each.sites) * (each.statistics_bytes + each.sketch_bytes) for each in levels),
         is_exact=cohort == number,

@@ -166,6 +166,8 @@ def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]
     """Yield what a consortium must know first: the GPU, the traffic, the time and the cost of privacy."""
     levels = plan.levels
     num_rounds = assumed.inputs.config.rounds.num_rounds
+    ranks = _span([level.rank for level in levels], str)
+    yield f"This plan is for {counted(len(assumed.inputs.sites), 'site')} at rank {ranks}."
     if all(level.least_bytes for level in levels):
         yield (
             f"A site needs about {_span([level.least_bytes for level in levels], _gibibytes)} of GPU memory, or "

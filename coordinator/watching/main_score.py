@@ -23,6 +23,7 @@ _ONE_TRIAL_PER_RECORD = frozenset({"accuracy", "exact_match", "whole_answers", "
 _BY_CHANCE = {"preference_accuracy": 0.5, "r2": 0.0}
 _Z = 1.96
 _ROUNDING = 1e-9
+_LEAST_UNCERTAINTY = 0.01  # relative, of a metric without an interval
 
 
 @dataclass(frozen=True)
@@ -60,7 +61,8 @@ class MainScore:
         """Whether the two intervals could explain the difference from round 0."""
         both = filter(None, (self.estimate, self.initial))
         halves = [(one.high - one.low) / 2 for one in both if one.low is not None and one.high is not None]
-        return self.gain is not None and abs(self.gain) < hypot(*halves)
+        margin = hypot(*halves) if halves else _LEAST_UNCERTAINTY * abs(self.estimate.value)
+        return self.gain is not None and abs(self.gain) < margin
 
     def reaches_chance(self, estimate: Estimate) -> bool:
         """Return whether an estimate of this metric is not clearly better than chance."""

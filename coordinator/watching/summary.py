@@ -213,10 +213,18 @@ def _budget(state: State, config: CoordinatorConfig) -> Answer:
         details.append("A site with a budget may still choose to send metrics without noise.")
     if claim.shares_noise:
         details.append(f"With shared noise, it holds only if {SHARED_NOISE}.")
+    if was_exceeded := _discarded_rounds_exceed(state, claim.epsilon):
+        details.append("The coordinator also received discarded rounds that this budget does not cover.")
     if len(claims) == len(sites):
-        return Answer(budget, tuple(details))
+        return Answer(budget, tuple(details), needs_attention=was_exceeded)
     details.append("No budget covers the data of the other sites.")
     return Answer(f"{budget} at only {len(claims)} of {len(sites)} sites", tuple(details), needs_attention=is_private)
+
+
+def _discarded_rounds_exceed(state: State, epsilon: float) -> bool:
+    discarded = (record for record in state.history if record.is_discarded)
+    claims = (record.claims.get(each.client_id) for record in discarded for each in record.contributions)
+    return any(claim is None or claim.epsilon > epsilon for claim in claims)
 
 
 def _leakage_sentences(
@@ -235,6 +243,8 @@ def _leakage_sentences(
         is_joint = protection is Protection.PLAIN or (
             protection is Protection.SECURE and config.aggregation.secure_reports
         )
+        if (claims := site_claims(state)) and all(claims):  # a site with a budget refuses the request
+            is_joint = False
         how = "`raflora audit --all-sites` requests it" if is_joint else "Each site can run `raflora audit` for itself"
         yield f"Leakage test: no result. {how}."
 
@@ -264,7 +274,10 @@ def _before_end(state: State, score: MainScore | None, verdict: Verdict) -> Answ
 
 def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, verdict: Verdict) -> Answer:
     is_private = config.aggregation.protection is Protection.PRIVATE
-    if _num_withdrawn_in_adapter(state) and not is_private:  # a spent budget allows no retraining
+    if _num_withdrawn_in_adapter(state):
+        if is_private:
+            reason = ("The adapter holds its data, and a spent budget allows no retraining.",)
+            return Answer("Ask the withdrawn site before sharing the adapter", reason, "raflora clients", True)
         options = ("Skip this if the site agrees that its data stays in the adapter.",)
         return Answer("Retrain without the withdrawn site", options, "raflora site remove NAME --retrain", True)
     if score is None or not score.round:

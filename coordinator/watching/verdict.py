@@ -135,6 +135,8 @@ def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> V
     best = max(points, key=lambda point: point.merit)
     before = max(points[:-window], key=lambda point: point.merit)
     gain, _ = _thresholds(best, rules)
+    if is_over and best is not last:
+        before = best
     if last.merit > before.merit + gain:
         sentence = f"still improving{' at the last round' * is_over}: {_course(rules.metric, before, last)}"
         return Verdict(Trend.IMPROVING, sentence, _more_rounds(state) if is_over else "let it run")

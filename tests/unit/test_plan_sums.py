@@ -57,3 +57,11 @@ def test_more_records_of_the_same_persons_raise_only_the_upper_end() -> None:
     low, high = expected(replace(more_persons, records_per_person=4))
     assert low == one_each[0] < expected(more_persons)[0]
     assert one_each[1] < high < expected(more_persons)[1]
+
+
+def test_the_range_holds_the_measured_result_of_entity_recognition():
+    rows = [row for row in rows_in(RESULTS / "epsilon.csv") if row["experiment"] == "epsilon-genes"]
+    scores = {row["arm"]: float(row["score"]) for row in rows}
+    config = config_of(model__task="token-classification", model__labels=["O", "B-gene", "I-gene"])
+    low, high = expected(replace(inputs_of(9, 2400, 3, 384), config=config))
+    assert low <= scores["own-8"] / scores["default"] <= high

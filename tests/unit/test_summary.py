@@ -206,6 +206,33 @@ def test_an_adapter_with_a_withdrawn_site_s_data_is_not_recommended_for_export()
     withdrawn = state.with_client(replace(state.clients[EVERYBODY[0]], membership=Membership.WITHDRAWN))
     assert summary(state).next_step.command.startswith("raflora export")
     assert summary(withdrawn).next_step.command.endswith("--retrain")
+    assert summary(withdrawn, PRIVATE).next_step.headline.startswith("Ask the withdrawn site")
+
+
+def test_a_last_round_below_the_best_is_no_reason_for_more_rounds():
+    losses = finished("eval_loss", 3.0, 2.5, 2.3, 2.15, 2.22, is_larger_better=False)
+    for state in (losses, finished("accuracy", 0.5, 0.7, 0.8, 0.9, 0.87)):
+        assert summary(state).next_step.command == "raflora export --best FOLDER"
+
+
+def test_a_tiny_fall_of_the_loss_is_not_called_an_improvement():
+    details = summary(finished("eval_loss", 3.0, 2.999, is_larger_better=False)).quality.details
+    assert "The gain over round 0 is within the uncertainty." in details
+
+
+@pytest.mark.parametrize("earlier", [None, replace(PER_PERSON, epsilon=20), PER_PERSON])
+def test_a_discarded_round_with_less_noise_is_named(earlier):
+    state = after_leaving(*[PER_PERSON] * 3)
+    made = dict.fromkeys(EVERYBODY, earlier) if earlier else {}
+    discarded = replace(state.history[0], number=2, claims=made, is_discarded=True)
+    protection = summary(replace(state, history=(*state.history, discarded))).protection
+    assert "epsilon 8 per person" in protection.headline
+    assert any("discarded rounds" in each for each in protection.details) == (earlier != PER_PERSON)
+
+
+def test_a_joint_leakage_test_is_not_proposed_if_every_site_would_refuse_it():
+    assert "--all-sites" in str(summary(after_leaving(PER_PERSON, None, None)).protection)
+    assert "--all-sites" not in str(summary(after_leaving(*[PER_PERSON] * 3)).protection)
 
 
 @pytest.mark.parametrize(("records", "warns"), [(2, True), (100, False)])
