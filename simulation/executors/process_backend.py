@@ -8,7 +8,13 @@ from raflora.common.system.processes import describe_exit
 from raflora.simulation.data.feature_files import EncodingCallback
 from raflora.simulation.executors.pool import Device, TrainerLost
 from raflora.simulation.executors.resources import ExperimentPaths
-from raflora.simulation.executors.run_processes import SILENCE_SECONDS, EncodingProgress, RunProcess, start_process
+from raflora.simulation.executors.run_processes import (
+    SILENCE_SECONDS,
+    EncodingProgress,
+    Heartbeat,
+    RunProcess,
+    start_process,
+)
 from raflora.simulation.executors.trainer import Trainer, TrainerRequest
 
 HERE = "this machine"
@@ -56,9 +62,10 @@ class LocalTrainer:
             connection.send(order)
             while connection.poll(SILENCE_SECONDS):
                 response = connection.recv()
-                if not isinstance(response, EncodingProgress):
+                if isinstance(response, EncodingProgress):
+                    encoded(response.done, response.total)
+                elif not isinstance(response, Heartbeat):
                     return response
-                encoded(response.done, response.total)
         except (EOFError, OSError):
             process.join(_END_SECONDS)
             ended = describe_exit(process.exitcode or 0)

@@ -36,9 +36,10 @@ from raflora.worker.hardware import has_gpu_device
 POLL_SECONDS = 0.5  # how long one poll waits for an event
 LOAD_SECONDS = 180.0  # timeout for importing torch on a busy machine
 END_SECONDS = 5.0  # grace period before a process is killed
-# How long a process may send no event before its request fails. A process reports every client and every batch of
-# records, so the longest gaps are a model download and an evaluation on a large test set.
+# How long a process may send no event before its request fails. A process reports every client, every batch of
+# records and its training steps, so the longest gaps are a model download and an evaluation on a large test set.
 SILENCE_SECONDS = 1800.0
+_HEARTBEAT_SECONDS = 10.0  # between two reports of a training step
 # Imported once, by the fork server. None of them starts a thread or initializes a GPU, which would not survive a fork.
 _LOADED = tuple(
     f"raflora.simulation.{name}" for name in ("executors.preload", "engine.play", "data.prepare", "clients.torch_work")
@@ -61,6 +62,11 @@ class EncodingProgress:
 
     done: int
     total: int
+
+
+@dataclass(frozen=True)
+class Heartbeat:
+    """A message that only shows that training goes on. Pooled training is one task, which can take hours."""
 
 
 @dataclass(frozen=True)
@@ -152,10 +158,12 @@ class ProcessExecutor:
             assert order is not None, "only processes with a request are polled"  # noqa: S101
             member.heard = time.monotonic()
             try:
-                event: Event = member.connection.recv()
+                event: Event | Heartbeat = member.connection.recv()
             except (EOFError, OSError):
                 self._remove(member)
                 event = RequestFailed(f"its process {describe_exit(member.process.exitcode or 0)}; see {member.log}")
+            if isinstance(event, Heartbeat):
+                continue
             if not isinstance(event, EncodingProgress | RunProgress):
                 member.order = None
             yield order, event
@@ -229,11 +237,27 @@ def _serve_requests(
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     handler = performer(connection, place)
+    _send_heartbeats(connection)
     try:
         while True:
             connection.send(handler.carry_out(connection.recv()))
     except (EOFError, OSError):
         return  # the parent has exited; the next call resumes from what the run has written
+
+
+def _send_heartbeats(connection: Connection) -> None:
+    """Report optimizer steps from now on. A timer would go on reporting when the training hangs."""
+    from torch.optim.optimizer import register_optimizer_step_post_hook  # noqa: PLC0415 - the fork server has loaded it
+
+    due = time.monotonic()
+
+    def after_step(*_: object) -> None:
+        nonlocal due
+        if time.monotonic() >= due:
+            due = time.monotonic() + _HEARTBEAT_SECONDS
+            connection.send(Heartbeat())
+
+    register_optimizer_step_post_hook(after_step)
 
 
 class _RunHandler:

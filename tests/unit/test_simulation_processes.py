@@ -12,7 +12,7 @@ from raflora.common.errors import ConfigError
 from raflora.coordinator.stores.lock import lock_state_folder
 from raflora.simulation.engine.run import RunProgress, settings_of
 from raflora.simulation.executors.resources import ExperimentPaths, resource_key
-from raflora.simulation.executors.run_processes import Prepare, ProcessExecutor, RequestFailed
+from raflora.simulation.executors.run_processes import Heartbeat, Prepare, ProcessExecutor, RequestFailed
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import RunRow
 from raflora.simulation.runner import name_of, read_outcome, run_experiment
@@ -104,6 +104,17 @@ def test_an_unresponsive_process_is_killed(tmp_path: Path) -> None:
         assert "did not respond for" in news.sentence
         assert not member.process.is_alive()
         assert executor.members == []
+
+
+@pytest.mark.torch
+def test_a_process_reports_its_steps_during_pooled_training(tmp_path):
+    changes = {"arms": [{"name": "pooled", "pooled": True}], "tuning": {}}
+    (plan,) = first_plans(ExperimentConfig.model_validate(EXPERIMENT.model_dump(exclude_unset=True) | changes))
+    with ProcessExecutor(place(tmp_path), size=1) as executor:
+        member = executor.idle()
+        member.give(plan)
+        while (message := member.connection.recv()) != Heartbeat():
+            assert not isinstance(message, RunRow | RequestFailed)
 
 
 def test_every_process_including_a_replacement_has_its_own_log(tmp_path: Path) -> None:
