@@ -381,6 +381,7 @@ def _warnings(inputs: PlanInputs, partitions: Sequence[PlannedPartition], round_
                 f"no site will train above rank {rare[0].low}, because secure aggregation needs {fewest} organizations "
                 "at a rank; the larger sites will need less than is listed, and the cores train all directions"
             )
+    if inputs.config.aggregation.protection is Protection.SECURE:
         warnings += [why for site in inputs.sites for why in _too_few_batches(site, inputs.config.training)]
     # A core matrix still trains ranks that no slice covers. Secure aggregation has its own warning for few sites above.
     seen = [p for p in partitions if not (masked if p.sites else inputs.config.adapter.core)]

@@ -224,12 +224,14 @@ def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy
         private = forecast_private(inputs, budget, answer.cohort, curve)
         notes += () if private is None else (*caveats, _DESIGN_NOTE)
         notes += (_RECORDS_NOTE,) if inputs.records_per_person > 1 else ()
-    if budget is not None and private is None and sums is None:
-        notes += (_NEEDS_RECORDS,)
+    lacking = _NEEDS_RECORDS if budget is not None and private is None and sums is None else ""
+    notes += (lacking,) if lacking else ()
     if budget is not None and inputs.config.rounds.evaluate_every and not has_noised_sums:
         notes += (_NO_EVALUATION_NOTE,)
     cost = sums.sentence if sums else private_sentence(private) if private else ""
-    assumed = PlanAssumptions(inputs, census.named, notes, says_what_privacy_costs=bool(cost), privacy_cost=cost)
+    assumed = PlanAssumptions(
+        inputs, census.named, notes, says_what_privacy_costs=bool(cost), privacy_cost=cost or lacking
+    )
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}
         report |= {"noised_sums": sums.to_json()} if sums else {}

@@ -17,6 +17,7 @@ from raflora.cli.support.formatting import human_seconds, plain
 from raflora.cli.support.output import Format, print_json, print_screen, stdout_console
 from raflora.cli.watching.evaluation_screen import best_line, evaluation_lines
 from raflora.cli.watching.screens import round_line, state_line, status_screen, summary_table
+from raflora.cli.watching.summary import with_identity
 from raflora.cli.watching.training_screen import change_line, verdict_line
 from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import fetch_status, messages_of, reach
@@ -46,7 +47,7 @@ async def status(
     if format == "json":
         print_json(found)
     else:
-        print_screen(status_screen(found))
+        print_screen(status_screen(with_identity(found, connection.identity)))
 
 
 class View(Protocol):

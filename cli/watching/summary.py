@@ -1,5 +1,9 @@
 """The coordinator's three answers, and which panels have something to say, for the terminal and the dashboard."""
 
+import shlex
+from copy import deepcopy
+from pathlib import Path
+
 from raflora.v1 import status_pb2 as pb
 
 
@@ -9,6 +13,16 @@ def answers_in(status: pb.FederationStatus) -> dict[str, pb.Answer]:
         return {}
     summary = status.summary
     return {"How good is it?": summary.quality, "What protects it?": summary.protection, "What now?": summary.next_step}
+
+
+def with_identity(status: pb.FederationStatus, identity: Path | None) -> pb.FederationStatus:
+    """Return the status with the user's `--identity` in the next command, so that it can be pasted."""
+    command = status.summary.next_step.command
+    if identity is None or not command or command.startswith("raflora docs "):
+        return status
+    changed = deepcopy(status)
+    changed.summary.next_step.command = f"{command} --identity {shlex.quote(str(identity))}"
+    return changed
 
 
 def shown_reports(status: pb.FederationStatus) -> list[pb.MetricsReport]:

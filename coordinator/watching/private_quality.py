@@ -28,8 +28,7 @@ def chance_shortfall(record: RoundRecord) -> str:
     pooled = record.pooled_of(is_central=False)
     if pooled is None or not {LOW, CHANCE} <= pooled.metrics.keys() or pooled.metrics[LOW] > pooled.metrics[CHANCE]:
         return ""
-    initial = "; if round 0 scored better, `raflora export --initial` exports it" * bool(record.number)
-    return f"{noised_score(record)}; {REMEDIES}{initial}"
+    return f"{noised_score(record)}; {REMEDIES}"
 
 
 def size_warning(manifest: Manifest | None, state: State) -> str:

@@ -72,8 +72,9 @@ def summary_of(state: State, config: CoordinatorConfig, verdict: Verdict, *, is_
     if is_insecure:
         details = ("The connections to the coordinator are insecure.", *protection.details)
         protection = replace(protection, details=details, needs_attention=True)
+    has_head = task_spec(config.model.task).has_head
     return Summary(
-        quality=_quality(state, score) if score else _without_score(verdict),
+        quality=_quality(state, score, has_head=has_head) if score else _without_score(verdict),
         protection=protection,
         next_step=_after_alarm(tests) or _before_end(state, score, verdict) or _at_end(state, config, score, verdict),
         score=score,
@@ -87,7 +88,7 @@ def _without_score(verdict: Verdict) -> Answer:
     return Answer("Never evaluated", details, needs_attention=True)
 
 
-def _quality(state: State, score: MainScore) -> Answer:
+def _quality(state: State, score: MainScore, *, has_head: bool) -> Answer:
     details = [_interval(score), *_comparisons(score), _MEANINGS.get(score.rules.metric, "")]
     if score.rules.metric == LOSS:
         others = (score_in(state, score.round, replace(score.rules, metric=n)) for n in (*SCORES, "token_accuracy"))
@@ -96,6 +97,8 @@ def _quality(state: State, score: MainScore) -> Answer:
         for other in filter(None, (next(filter(None, others), None), whole)):
             initial = f" Round 0: {_figure(other, other.initial.value)}." if other.initial else ""
             details.append(f"{_headline(other)}. {_interval(other)}{initial}")
+    if state.statistics_in(0) and has_head:
+        details.append("Round 0 already has a head that was computed from the sites' records.")
     details.append(_source(state, score))
     if score.num_examples and score.num_examples < _FEW_TEST_RECORDS:
         details.append("These are too few to judge the model; the sites need more test records.")
@@ -207,8 +210,11 @@ def _budget(state: State, config: CoordinatorConfig) -> Answer:
     unit = unit_in_words(claim.unit, claim.group_by)
     budget = f"epsilon {claim.epsilon:g} {unit if claim.unit else f'({unit})'}"
     details = [
-        f"Epsilon and delta ({claim.delta:.2g}) are the weakest that a site claims. The coordinator cannot verify them."
+        f"Epsilon and delta ({claim.delta:.2g}) are the weakest that sites claim. The coordinator cannot verify them.",
+        "Differential privacy adds noise; a smaller epsilon protects more.",
     ]
+    if claim.unit == "record":
+        details.append("A person with several records has less protection.")
     if not is_private:
         details.append("A site with a budget may still choose to send metrics without noise.")
     if claim.shares_noise:
@@ -245,7 +251,8 @@ def _leakage_sentences(
         )
         if (claims := site_claims(state)) and all(claims):  # a site with a budget refuses the request
             is_joint = False
-        how = "`raflora audit --all-sites` requests it" if is_joint else "Each site can run `raflora audit` for itself"
+        alone = "Each site can run `raflora audit --config FILE`"
+        how = "`raflora audit --all-sites` requests it" if is_joint else alone
         yield f"Leakage test: no result. {how}."
 
 
@@ -294,7 +301,10 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
         return Answer("Export round 0 instead", remedies, "raflora export --initial FOLDER", True)
     if score.has_not_improved or score.reaches_chance(score.estimate):
         if is_private:
-            return Answer("Start again with more data or less noise", (), "raflora docs differential-privacy", True)
+            advice = (
+                "Shared noise also helps. Using the same records again adds to the epsilon that they have spent.",
+            )
+            return Answer("Start again with more data", advice, "raflora docs differential-privacy", True)
         return Answer("Check the sites' data", ("If they are sound, try another learning rate.",), "raflora data", True)
     if verdict.trend is Trend.IMPROVING and not any(site_claims(state)):  # a privacy budget is spent by now
         details = (

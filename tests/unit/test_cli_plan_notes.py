@@ -1,9 +1,12 @@
 """`raflora plan` asks only for input that neither the command line nor the settings provide."""
 
+import json
 from pathlib import Path
 
 import pytest
 from plans import told_plan
+
+from raflora.cli.main import main
 
 PROBE = "--probe with the sites' `raflora probe` results"
 EXAMPLES = "their number of examples with --examples or --site NAME=RANK:EXAMPLES"
@@ -34,6 +37,21 @@ def test_a_plan_names_sites_too_small_for_secure_aggregation(
     told = told_plan(tmp_path, capsys, "--site a=8:80 --site b=8:97 --site c=8:900 --site d=8:900", **changes)
     assert "a: cannot join: its records fill 3 batches of 32, but secure aggregation needs 4" in told
     assert "b: cannot join" not in told
+
+
+def test_a_private_federation_takes_small_sites(tmp_path, capsys):
+    config = {
+        "model_type": "llama",
+        "hidden_size": 64,
+        "intermediate_size": 64,
+        "num_hidden_layers": 1,
+        "num_attention_heads": 2,
+        "vocab_size": 99,
+    }
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    census = ("--sites", "8x3", "--examples", "20")
+    assert main(["plan", "--model", str(tmp_path), "--task", "causal-lm", "--epsilon", "8", *census]) == 0
+    assert "cannot join" not in capsys.readouterr().out
 
 
 def test_a_plan_says_which_ranks_are_lowered(tmp_path, capsys):

@@ -35,8 +35,13 @@ export function sitesView({ sites, filter, all }) {
       found.map((site) => [siteLink(site.id), ...scores.map(([, of]) => of(site)), membership(site), site.rank, count(site.examples), count(site.updates ?? 0), site.device, el("span", { class: "failure" }, site.failure)]),
       { all },
     ),
+    inexactCounts(sites),
   );
 }
+
+export const inexactCounts = (sites) =>
+  sites.some((site) => site.claimed_epsilon > 0) &&
+  el("p", { class: "faint" }, "A site with a privacy budget may report a noised or rounded number of examples.");
 
 // Return the column for the sites' last evaluations as [[heading, site => text]]. It shows the loss if there is no
 // score, as may happen with a language model, and is omitted if there is no loss either.

@@ -2,7 +2,7 @@
 
 import { el, said } from "./dom.js";
 import { changesCard, facts } from "./now.js";
-import { table } from "./lists.js";
+import { inexactCounts, table } from "./lists.js";
 import { resultCards } from "./reports.js";
 import { summaryCards } from "./summary.js";
 import { bytes, capital, count, counted, NOTHING } from "./words.js";
@@ -50,9 +50,10 @@ const copied = (lines) =>
 
 export function recordView({ glance, sites, adapters, today }) {
   const participants = (sites ?? []).filter((site) => site.updates || site.evaluations);
+  const isComplete = !glance.finished_rounds || adapters.newest; // the privacy section arrives last
   return [
     el("section", { class: "card", id: "record" },
-      el("p", { class: "aside" }, el("button", { type: "button", id: "print", "data-print": "1" }, "Print")),
+      el("p", { class: "aside" }, isComplete ? el("button", { type: "button", id: "print", "data-print": "1" }, "Print") : "Preparing …"),
       el("h1", {}, "Participation record"),
       el("p", {}, `Federation `, el("bdi", {}, glance.federation), `, rounds 1 to ${glance.finished_rounds}, as of ${today}.`),
       summaryCards(glance),
@@ -61,7 +62,9 @@ export function recordView({ glance, sites, adapters, today }) {
         participants.map((site) => [
           el("bdi", {}, site.id), el("bdi", {}, site.organisation || NOTHING), trained(site), count(site.updates), count(site.evaluations),
           site.updates ? site.rank : NOTHING, count(site.examples), bytes(site.bytes), site.membership]),
-      )),
+      ),
+      el("p", { class: "faint" }, "The table leaves out what was sent before round 1. Each site's egress log is complete."),
+      inexactCounts(participants)),
     resultCards(glance.reports, { unfolds: true }),
     changesCard(glance),
     glance.finished_rounds > 0 && privacyCard(adapters.newest),
