@@ -70,8 +70,9 @@ echo "== finished after $((SECONDS - begun)) s"
 in_coordinator raflora rounds
 in_coordinator raflora clients
 
+# After the last round, each worker still trains its local-only baseline, which is slow on a busy machine.
 for id in $("${compose[@]}" ps --quiet worker); do
-  code=$(timeout 60 docker wait "$id") || fail "worker $id does not end"
+  code=$(timeout "$TIMEOUT_SECONDS" docker wait "$id") || fail "worker $id does not end"
   [[ $code == 0 ]] || fail "worker $id ended with $code"
 done
 echo "== all workers ended with 0"
