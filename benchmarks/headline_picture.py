@@ -10,11 +10,11 @@ from pathlib import Path
 from raflora.simulation.report.plotting import FAINT, Plot, new_figure, styles_for, write_png
 
 RESULTS = Path(__file__).resolve().parent.parent / "docs/results"
-FILES = ("real.csv", "language.csv", "vision.csv")
+FILES = ("classifiers.csv", "language.csv", "vision.csv")
 TITLES = {
-    "real-reviews": "MiniLM, reviews",
-    "real-genes": "MiniLM, gene NER",
-    "real-pacs": "DINOv2, PACS",
+    "classifiers-reviews": "MiniLM, reviews",
+    "classifiers-genes": "MiniLM, gene NER",
+    "classifiers-pacs": "DINOv2, PACS",
     "language-medquad-400": "DistilGPT2, 400 MedQuAD",
     "language-medquad-2000": "DistilGPT2, 2,000 MedQuAD",
     "language-e2e-400": "DistilGPT2, 400 E2E",

@@ -9,6 +9,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
 BENCHMARKS = "benchmarks/README.md"
+HEADLINE = ("classifiers.csv", "language.csv", "vision.csv")
 ARMS = ("pooled", "default", "FlexLoRA", "local-only")
 
 
@@ -45,9 +46,8 @@ def test_the_dirichlet_table_has_every_setting_of_its_csv_file():
     ]
 
 
-@pytest.mark.parametrize("page", ["README.md", RESULTS])
-def test_the_headline_table_has_every_experiment_with_a_pooled_reference(page):
-    files = ("real.csv", "language.csv", "vision.csv")
+@pytest.mark.parametrize(("page", "files"), [("README.md", HEADLINE), (RESULTS, HEADLINE), (BENCHMARKS, ["real.csv"])])
+def test_a_table_of_results_has_every_experiment_with_a_pooled_reference(page, files):
     rows = {(row["experiment"], row["arm"]): row for name in files for row in measured(name)}
     assert [row[1:] for row in table_rows(page, "Model, sites and metric")] == [
         [
