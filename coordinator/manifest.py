@@ -28,7 +28,7 @@ from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
-from raflora.common.recipe.rules import core_weight_divisor, muon_step
+from raflora.common.recipe.rules import core_weight_divisor, muon_step, rate_below_head
 from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
@@ -419,14 +419,17 @@ class Manifest:
         seed = hashlib.sha256(f"{self.rounds.seed}/{round_number}/{client_id}{again}".encode()).digest()
         head = head or Head()
         training = training or training_of(self.training)
-        rate = head.skew_factor * self.learning_rate(round_number, num_rounds=num_rounds, training=training)
+        rate = self.learning_rate(round_number, num_rounds=num_rounds, training=training)
+        factor = head.skew_factor
+        if head.statistics_digest and self.muon_ratio:
+            factor = rate_below_head(self.recipe, factor, len(self.spec.modules))
         plan = build_plan(
             self.training,
-            learning_rate=rate,
+            learning_rate=factor * rate,
             seed=int.from_bytes(seed[:4], "big") >> 1,  # 31 bits: every random generator accepts them
             freezes_lora_A=self.freezes_lora_A,
         )
-        step = muon_step(self.recipe, rate, corrected_sites=num_sites if self.corrects_drift else 0)
+        step = muon_step(self.recipe, head.skew_factor * rate, corrected_sites=num_sites if self.corrects_drift else 0)
         if self.uses_moments or (self.adapter.has_data_bases and head.counted):
             step *= self.recipe.data_bases_step
         return replace(
@@ -436,7 +439,7 @@ class Manifest:
             batch_size=training.batch_size,
             freezes_head=bool(head.statistics_digest),
             muon_step=step if self.muon_ratio else 0.0,
-            skew_factor=head.skew_factor if head.skew_factor < 1 else 0.0,
+            skew_factor=factor if factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
             recipe_name=name_for_sites(self.recipe_name),
             uses_moments=self.uses_moments,

@@ -21,7 +21,7 @@ class TrainingPlan:
     lora_dropout: float = 0.0
     freezes_head: bool = False  # the head is computed in closed form: modules_to_save are not trained
     muon_step: float = 0.0  # Muon's step size for the core matrices trained with a slice; 0: AdamW trains them
-    skew_factor: float = 0.0  # the factor by which label skew has lowered the two step sizes above; 0: none
+    skew_factor: float = 0.0  # the factor by which label skew or many layers have lowered learning_rate; 0: none
     corrects_drift: bool = False  # Muon's steps follow the global adapter's last change (drift.py)
     recipe_name: str = ""  # see `name_for_sites`
     uses_moments: bool = False  # a site that sends input moments whitens Muon's steps; no step weights apply

@@ -87,6 +87,14 @@ def rate_under_skew(recipe: Recipe, mix: float) -> float:
     return float(np.interp(mix, (recipe.skewed_mix, recipe.even_mix), (recipe.min_skew_factor, 1.0)))
 
 
+def rate_below_head(recipe: Recipe, skew: float, num_layers: int) -> float:
+    """Return the factor on AdamW's learning rate beside Muon and below a frozen head. `skew` is `rate_under_skew`.
+
+    The steps of all layers add up. The slope bounds that sum for Muon, but not for the slices.
+    """
+    return max(recipe.min_skew_factor, skew * min(1.0, recipe.full_rate_layers / num_layers))
+
+
 def head_margin(recipe: Recipe, num_classes: int, skew: float, *, of_tokens: bool) -> float:
     """Return the largest margin of the published head. The less the sites will train, the more it keeps."""
     classes = (recipe.few_classes, recipe.many_classes)

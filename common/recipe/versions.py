@@ -7,6 +7,7 @@ version: add one to `VERSIONS` that replaces some fields.
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
 from functools import lru_cache
+from math import inf
 from typing import ClassVar
 
 from raflora.common.errors import ConfigError
@@ -27,6 +28,7 @@ class Recipe:
     max_slope: float = 4.0  # the slope differs tenfold between models, so bounding it lets one setting serve all
     slope_decay: float = 0.95  # slope and loss are decaying maxima, so that one easy batch does not get a large step
     slice_rate: float = 1.0  # the share of the learning rate for everything that Muon does not train
+    full_rate_layers: float = inf  # with more layers below a frozen head, the slices' learning rate falls in proportion
 
     # Drift correction (common/lora/drift.py)
     drift_share: float = 0.8  # less than all, because the steps shrink from round to round
@@ -96,8 +98,15 @@ VERSIONS: Mapping[str, Recipe] = {
     "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
     # Between bases from the data, steps without whitening learn little but the directions with the most variance.
     # A private step on all blocks is too short to add anything to a head if all of its noise counts.
+    # On all blocks of an encoder, slices of a high rank destroy the features at the rate that suits two blocks.
     "4": replace(
-        FIRST, two_classes_confidence=0.2, few_classes_sites=10.0, uses_moments=1.0, size_power=0.5, min_step_signal=3.0
+        FIRST,
+        two_classes_confidence=0.2,
+        few_classes_sites=10.0,
+        uses_moments=1.0,
+        size_power=0.5,
+        min_step_signal=3.0,
+        full_rate_layers=12.0,
     ),
 }
 LATEST = "4"

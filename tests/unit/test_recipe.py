@@ -18,6 +18,7 @@ from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest
 
 RANK = 8
@@ -49,7 +50,23 @@ def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_
     assert (plan.uses_moments, manifest.rules.has_data_bases) == (True, True)
     assert (plan.corrects_drift, manifest.rules.has_momentum, manifest.core_steps(800)) == (False, False, 1)
     assert (plan.muon_step, plan.longest_muon_step) == pytest.approx((0.18, 0.48)), "0.5.0 cannot whiten"
-    assert plan.recipe == replace(manifest.recipe, uses_moments=0.0, size_power=1.0, min_step_signal=0.0)
+    coordinators_fields = ("uses_moments", "size_power", "min_step_signal", "full_rate_layers")
+    assert plan.recipe == replace(manifest.recipe, **{name: getattr(FIRST, name) for name in coordinators_fields})
+
+
+@pytest.mark.parametrize(
+    ("version", "layers", "skew", "factor"),
+    [("4", 12, 1.0, 1.0), ("4", 72, 1.0, 1 / 6), ("4", 24, 0.5, 0.25), ("4", 72, 0.05, 0.05), ("3", 72, 0.5, 0.5)],
+)
+def test_many_layers_below_a_frozen_head_slow_the_slices_but_not_muon(tmp_path, version, layers, skew, factor):
+    config = config_of(tmp_path, adapter__download="whole", adapter__core=True, training__core_optimizer="muon")
+    spec = AdapterSpec(tuple(ModuleShape(f"layer{index:02}", 16, 16) for index in range(layers)))
+    manifest = replace(Manifest.of(config, spec, ""), recipe_name=version)
+    manifest = replace(manifest, training=manifest.training.model_copy(update={"learning_rate": RATE}))
+    plan = manifest.plan(1, "ada", head=Head(statistics_digest="0" * 64, skew_factor=skew))
+    assert (plan.learning_rate, plan.muon_step) == pytest.approx((factor * RATE, skew * 0.3))
+    assert (plan.skew_factor or 1.0) == pytest.approx(factor), "a site that trains alone divides it out"
+    assert manifest.plan(1, "ada").learning_rate == RATE, "a random head needs the full rate"
 
 
 def test_a_stored_federation_with_moments_keeps_its_steps_and_weights(tmp_path):
