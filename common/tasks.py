@@ -59,6 +59,7 @@ class TaskSpec:
     # Exceptions to the training recipe (common/recipe/)
     corrects_drift: bool = False  # no built-in task does by default; programs for 0.5.0 read this
     merges_by_moments: bool = False  # `raflora init` turns on input moments and bases from the data
+    splits_epochs: bool = False  # and spreads each epoch over several rounds
 
     @property
     def has_head(self) -> bool:
@@ -143,7 +144,7 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              Input.FEATURES, Target.CLASS, "", "", init_metric="balanced_accuracy"),
     TaskSpec("causal-lm", "text generation", "language.causal:CausalLanguageModel",
              Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers",
-             merges_by_moments=True),
+             merges_by_moments=True, splits_epochs=True),
     TaskSpec("token-classification", "named-entity recognition", "entities.recognition:TokenClassification",
              Input.TEXT, Target.TAGS, "AutoModelForTokenClassification", "token-classification", "f1", "macro_f1"),
     TaskSpec("multi-label-classification", "multi-label text classification", "multi_label:TextMultiLabel",

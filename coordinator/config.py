@@ -15,6 +15,7 @@ from pydantic import Field, ValidationInfo, field_validator, model_validator
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.remainder import Precision
 from raflora.common.modes import Protection
+from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import task_spec
@@ -399,6 +400,10 @@ class TrainingConfig(Section):
     """Number of local optimizer steps per round. 0: train for `local_epochs` instead."""
     local_epochs: float = Field(default=1.0, gt=0)
     """Number of epochs over the local data per round. Used when `local_steps` is 0."""
+    epoch_parts: int = Field(default=1, ge=1, le=MAX_EPOCH_PARTS)
+    """Number of parts into which each site splits its records. A round trains `local_epochs` on the next part, which
+    has at least four batches. It applies only with `muon`, `adapter.core_merge = "moments"` and no `local_steps`.
+    `raflora init` writes 3 for a language model."""
     batch_size: int = Field(default=16, ge=1)
     """Batch size: the number of examples per optimizer step."""
     weight_decay: float = Field(default=0.0, ge=0)

@@ -65,6 +65,9 @@ _MUON = """\
 batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
+_EPOCH_PARTS = """\
+epoch_parts = 3                   # a round trains on a third of a site's records, so updates are merged more often
+"""
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it
 """
@@ -87,6 +90,7 @@ batch_size = 32                   # records at a time; each round reads all of a
 """,
 }
 _FEW_ROUNDS = "num_rounds = 4                    # each is one epoch; a language model overfits after a few"
+_SHORT_ROUNDS = "num_rounds = 9                    # three epochs; a language model overfits after a few"
 _PRIVATE_ROUNDS = """\
 num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
 evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
@@ -131,6 +135,7 @@ def default_sections(
             aggregation += _MOMENTUM
         aggregation = f'method = "raflora-factors"\n{masks}{aggregation}' if masked else aggregation
         optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)
+        optimizer += _EPOCH_PARTS if task_spec(task).splits_epochs else ""
     head = _HEAD if method != "core" and (has_head or not task) else ""
     rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
     remainder = _COARSE if is_large else _FINE
@@ -160,7 +165,10 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
 
 def default_rounds(task: str, method: str = "raflora") -> str:
     """Return the line of [rounds] that sets their number."""
-    return _FEW_ROUNDS if task_spec(task).merges_by_moments and method != "core" else "num_rounds = 40"
+    spec = task_spec(task)
+    if method == "core" or not spec.merges_by_moments:
+        return "num_rounds = 40"
+    return _SHORT_ROUNDS if spec.splits_epochs else _FEW_ROUNDS
 
 
 def private_rounds(num_classes: int) -> str:

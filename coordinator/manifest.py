@@ -88,6 +88,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("adapter", "head"): "trained",
     ("training", "core_optimizer"): "adamw",
     ("training", "drift_correction"): False,
+    ("training", "epoch_parts"): 1,
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "secure_reports"): False,
@@ -260,6 +261,11 @@ class Manifest:
         """Whether Muon whitens the inputs of the core matrices, which are then weighted by records alone."""
         return bool(self.muon_ratio and self.recipe.uses_moments) and self.adapter.merges_by_moments
 
+    @property
+    def epoch_parts(self) -> int:
+        """The number of rounds that share an epoch."""
+        return self.training.epoch_parts if self.uses_moments else 1
+
     @cached_property
     def update_spec(self) -> AdapterSpec:
         """The spec of an update: `trained_spec`, plus any core matrices that are trained alongside the slices."""
@@ -381,7 +387,7 @@ class Manifest:
         return limit_of(rate, self.steps(num_examples, training))
 
     def steps(self, num_examples: int, training: Training | None = None) -> int:
-        """Return the number of optimizer steps per round for a site with this many examples."""
+        """Return the number of optimizer steps of a round that trains on this many examples."""
         training = training or training_of(self.training)
         return steps_of(
             num_examples,
@@ -443,6 +449,8 @@ class Manifest:
             corrects_drift=self.corrects_drift,
             recipe_name=name_for_sites(self.recipe_name),
             uses_moments=self.uses_moments,
+            epoch_parts=self.epoch_parts if self.epoch_parts > 1 else 0,
+            part_number=max(0, round_number - 1) if self.epoch_parts > 1 else 0,
         )
 
     @property

@@ -96,6 +96,7 @@ async def audit(
     notes = [
         tested,
         *_caveats(settings, past, measured),
+        *_before_a_whole_epoch(past, given),
         f"The most exposed records stay at this site: {folder / EXPOSED_FILE}",
     ]
     rows = (words.attack_row(f"{name}, per {kind}", one) for kind, own in attacks.items() for name, one in own.items())
@@ -189,6 +190,16 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measuremen
         yield "If data.test is from another source or period than data.train, the difference counts as leakage."
     if past.federation.load.order.task == "dpo":
         yield "Verbatim passages are not looked for under DPO, which trains on preferences and not on texts."
+
+
+def _before_a_whole_epoch(past: TrainingHistory, given: Export | None) -> Iterator[str]:
+    plans = [plan for number, plan in past.plans.items() if plan.epoch_parts and (not given or number <= given.round)]
+    trained = {plan.part_number % plan.epoch_parts for plan in plans}
+    if plans and len(trained) < plans[0].epoch_parts:
+        yield (
+            f"This site's rounds covered {len(trained)} of the {plans[0].epoch_parts} parts of an epoch. Any records "
+            "that they left out count as training records, which understates the leakage."
+        )
 
 
 def _what_the_budget_covers(report: PrivacyReport) -> str:

@@ -25,6 +25,13 @@ class TrainingPlan:
     corrects_drift: bool = False  # Muon's steps follow the global adapter's last change (drift.py)
     recipe_name: str = ""  # see `name_for_sites`
     uses_moments: bool = False  # a site that sends input moments whitens Muon's steps; no step weights apply
+    epoch_parts: int = 0  # the number of rounds that share an epoch (epoch_parts.py); 0: a round has all examples
+    part_number: int = 0  # of this round's part, counted over all epochs
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether the round trains on a part of the examples."""
+        return self.epoch_parts > 1 and self.uses_moments and not self.local_steps
 
     @property
     def longest_muon_step(self) -> float:

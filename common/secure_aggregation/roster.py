@@ -102,6 +102,7 @@ class Roster:
     # For core matrices that are trained with the slices, which are part of the first segment:
     core_limit: float = 0.0  # their clipping limit, before a layer's factor; 0: there are none
     core_divisors: tuple[float, ...] = ()  # of each member's number of examples, as in Manifest.core_steps
+    epoch_part: tuple[int, ...] = ()  # the plan's `part_number` and `epoch_parts`, if it has parts
 
     @cached_property
     def digest(self) -> bytes:
@@ -110,6 +111,7 @@ class Roster:
         header += [self.limit.hex(), self.min_organisations]
         if self.core_limit:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
+        header += self.epoch_part
         header += [f"{m.client_id} has moments" for m in self.members if m.has_moments and self.sums_moments]
         header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]
         header += [m.key_digest for m in self.members if self.is_confirmed]  # all must accept the same signatures

@@ -24,6 +24,8 @@ def training_roster(
         plan = replace(plan, uses_moments=False)
     divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
+    if plan.has_parts:
+        roster = replace(roster, epoch_part=(plan.part_number, plan.epoch_parts))
     if plan.uses_moments:
         roster = replace(roster, core_limit=limit, core_divisors=(1.0,) * len(members))
         # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
@@ -43,7 +45,7 @@ def summed_core_limit(roster: Roster) -> float:
 
 
 def steps_in(plan: TrainingPlan, num_examples: int) -> int:
-    """Return the number of optimizer steps of a site with this many examples."""
+    """Return the number of optimizer steps on this many examples. A site that trains on a part takes fewer."""
     return steps_of(
         num_examples, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size
     )

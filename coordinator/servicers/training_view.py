@@ -69,6 +69,7 @@ def training_settings(state: State, manifest: Manifest) -> pb.TrainingSettings:
         local_steps=training.local_steps,
         local_epochs=training.local_epochs,
         batch_size=training.batch_size,
+        epoch_parts=manifest.epoch_parts,
     )
 
 

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.secure_aggregation.quantization import steps_of
+from raflora.common.recipe.epoch_parts import examples_in_round
+from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork, WorkDiverged
@@ -173,12 +174,7 @@ def _rounds(finished: FinishedFederation, client: SimulatedClient) -> list[Train
 
 
 def _steps(plan: TrainingPlan, client: SimulatedClient) -> int:
-    return steps_of(
-        client.num_examples,
-        local_steps=plan.local_steps,
-        local_epochs=plan.local_epochs,
-        batch_size=plan.batch_size,
-    )
+    return steps_in(plan, examples_in_round(plan, client.num_examples))
 
 
 def _trained(

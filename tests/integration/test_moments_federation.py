@@ -83,6 +83,8 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     card = (tmp_path / "adapter/README.md").read_text()
     assert ("a basis sketch" in card, "head statistics" in card) == (True, False)
     assert "input moments, a basis sketch" in await run(capsys, "privacy", "--config", "b.toml")
+    await asyncio.to_thread(main, ["audit", "b"])
+    assert "covered 2 of the 3 parts of an epoch" in capsys.readouterr().out
 
 
 @pytest.mark.nightly

@@ -118,6 +118,17 @@ def test_a_sketch_leaves_out_padding_and_changes_nothing(site):
         assert np.abs(factors.lora_B).max(axis=0) == pytest.approx(1)
 
 
+def test_two_rounds_of_half_an_epoch_train_on_each_example_once(site):
+    model, examples, options = site
+    write_adapter(model, initial_adapter(model.spec, 2, seed=0), scaling=1.0)
+    halves = dataclasses.replace(PLAN, local_steps=0, local_epochs=1.0, batch_size=1, uses_moments=True, epoch_parts=2)
+    seen = []
+    with model.base.get_input_embeddings().register_forward_pre_hook(lambda _, given: seen.extend(given[0].tolist())):
+        for number in (0, 1):
+            train(model, examples, dataclasses.replace(halves, part_number=number), memory_batch=None, **options)
+    assert sorted(seen) == sorted(list(example["input_ids"]) for example in examples)
+
+
 def sketch_and_moments(site, model, memory_batch=8):
     """Return both as vectors. The moments are those of a whitened step, which must end finite."""
     _, examples, options = site

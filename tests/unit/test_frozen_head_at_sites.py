@@ -63,7 +63,17 @@ def test_members_agree_on_the_plan_with_workers_that_lack_its_newer_fields() -> 
         name: value
         for name, value in asdict(plan).items()
         if name
-        not in ("seed", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments")
+        not in (
+            "seed",
+            "freezes_head",
+            "muon_step",
+            "skew_factor",
+            "corrects_drift",
+            "recipe_name",
+            "uses_moments",
+            "epoch_parts",
+            "part_number",
+        )
     }
     expected = hashlib.sha256(json.dumps(older, sort_keys=True).encode()).hexdigest()
     assert participant(replace(TRAINING, plan=plan)).plan == expected

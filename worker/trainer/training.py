@@ -26,6 +26,7 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.epoch_parts import part_indices, plan_for_part
 from raflora.common.reports.calibration import tempered_losses
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.tasks import task_spec
@@ -40,6 +41,7 @@ from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_c
 from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.data import Example
+from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 
@@ -125,6 +127,10 @@ def train(
     """
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
+    if plan.has_parts:
+        part = part_indices(plan, len(examples))
+        plan = plan_for_part(plan, len(examples))
+        examples = subset_of(examples, part)
     set_dropout(model, plan.lora_dropout)
     settings = _trainer_settings(plan, group, memory_batch, decays=decays)
     trainer = last.take(settings) if last else None

@@ -211,7 +211,7 @@ class MainScore(_message.Message):
     def __init__(self, metric: _Optional[str] = ..., round: _Optional[int] = ..., estimate: _Optional[_Union[Estimate, _Mapping]] = ..., initial: _Optional[_Union[Estimate, _Mapping]] = ..., chance: _Optional[float] = ...) -> None: ...
 
 class TrainingSettings(_message.Message):
-    __slots__ = ("round", "learning_rate", "num_rounds", "final_learning_rate", "decay", "local_steps", "local_epochs", "batch_size")
+    __slots__ = ("round", "learning_rate", "num_rounds", "final_learning_rate", "decay", "local_steps", "local_epochs", "batch_size", "epoch_parts")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     NUM_ROUNDS_FIELD_NUMBER: _ClassVar[int]
@@ -220,6 +220,7 @@ class TrainingSettings(_message.Message):
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     BATCH_SIZE_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_PARTS_FIELD_NUMBER: _ClassVar[int]
     round: int
     learning_rate: float
     num_rounds: int
@@ -228,7 +229,8 @@ class TrainingSettings(_message.Message):
     local_steps: int
     local_epochs: float
     batch_size: int
-    def __init__(self, round: _Optional[int] = ..., learning_rate: _Optional[float] = ..., num_rounds: _Optional[int] = ..., final_learning_rate: _Optional[float] = ..., decay: _Optional[str] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ...) -> None: ...
+    epoch_parts: int
+    def __init__(self, round: _Optional[int] = ..., learning_rate: _Optional[float] = ..., num_rounds: _Optional[int] = ..., final_learning_rate: _Optional[float] = ..., decay: _Optional[str] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., epoch_parts: _Optional[int] = ...) -> None: ...
 
 class Verdict(_message.Message):
     __slots__ = ("trend", "sentence", "next_step", "never_evaluated")

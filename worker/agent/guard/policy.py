@@ -13,6 +13,7 @@ from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.core_matrix import lora_rank_like
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
+from raflora.common.recipe.epoch_parts import examples_in_round
 from raflora.common.reports.quantities import SWITCHED
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
@@ -245,7 +246,7 @@ def check_masked_task(task: Task, min_organisations: int, num_examples: int) -> 
         )
     if task.kind is TaskKind.TRAIN and task.masked is not None:
         check_batches(num_examples, task.plan.batch_size)
-        if (steps := steps_of(task.plan, num_examples)) < MIN_BATCHES:
+        if (steps := steps_of(task.plan, examples_in_round(task.plan, num_examples))) < MIN_BATCHES:
             raise PolicyRefused(
                 f"secure aggregation: round {task.round} trains for {steps:g} of the {MIN_BATCHES} steps that are "
                 f"needed; {_TOO_SHORT}"

@@ -11,6 +11,7 @@ from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
 from raflora.common.recipe.rules import MAX_MUON_STEP
 from raflora.common.recipe.versions import VERSIONS
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
@@ -134,6 +135,8 @@ def check_plan(plan: TrainingPlan, whose: str) -> None:
         raise _invalid(f"{whose} lora_dropout", plan.lora_dropout, "at least 0 and below 1")
     if not 0 <= plan.muon_step <= MAX_MUON_STEP:  # also rejects NaN
         raise _invalid(f"{whose} muon_step", plan.muon_step, f"0 to {MAX_MUON_STEP:g}")
+    if plan.epoch_parts > MAX_EPOCH_PARTS:
+        raise _invalid(f"{whose} epoch_parts", plan.epoch_parts, f"at most {MAX_EPOCH_PARTS}")
     if plan.recipe_name and plan.recipe_name not in VERSIONS:
         raise _invalid(f"{whose} recipe", plan.recipe_name, f"{' or '.join(VERSIONS)}; upgrade raflora")
     if plan.skew_factor and not plan.recipe.min_skew_factor <= plan.skew_factor <= 1:

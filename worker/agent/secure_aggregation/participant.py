@@ -50,6 +50,8 @@ _VECTOR = "masked-update"
 # Plan fields that members compare only in a federation with core matrices, because earlier releases lack them. In any
 # other, none can isolate a site: a frozen head is replaced by noise (vector.py), and the rest concerns only the cores.
 _COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
+# Plan fields that 0.5.0 lacks. The roster's digest covers them, or what follows from them, if all members know them.
+_COMPARED_IN_ROSTER = ("uses_moments", "epoch_parts", "part_number")
 
 log = structlog.get_logger()
 
@@ -81,8 +83,7 @@ class Participant:
     def plan(self) -> str:
         """The digest of the training or evaluation plan, which must be the same for all members."""
         task = self.task
-        # 0.5.0 lacks `uses_moments`. The roster's digest covers the weights that follow from it.
-        left_out = ("seed", "metric", "uses_moments", *(() if self.has_cores else _COMPARED_WITH_CORES))
+        left_out = ("seed", "metric", *_COMPARED_IN_ROSTER, *(() if self.has_cores else _COMPARED_WITH_CORES))
         plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
         received = {name: value for name, value in asdict(plan).items() if name not in left_out}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}

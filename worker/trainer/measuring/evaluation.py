@@ -12,7 +12,6 @@ from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 import structlog
-from torch.utils.data import Subset
 from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
@@ -46,6 +45,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     token_scores,
 )
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
+from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan
@@ -252,8 +252,7 @@ class _Evaluation:
         """Return the examples of the selected records."""
         test = self.tests.data.test
         numbers = [number for item in self.items() for number in item]
-        # A Subset instead of a list, because images are prepared lazily.
-        return test if len(numbers) == len(test) else Subset(test, numbers)  # type: ignore[arg-type, return-value]
+        return test if len(numbers) == len(test) else subset_of(test, numbers)
 
     def losses(self, look: Callable[[EvalPrediction], None] = lambda _: None) -> dict[str, float]:
         """Return the loss on the selected examples and the task's other metrics."""

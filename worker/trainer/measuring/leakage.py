@@ -10,12 +10,11 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from itertools import groupby
 from math import log
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 import torch
 from torch.nn import functional
-from torch.utils.data import Dataset, Subset
 
 from raflora.common.reports.leakage import PASSAGE_TOKENS
 from raflora.common.tasks import Target, task_spec
@@ -25,6 +24,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units
+from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator, tokenizer_in
 from raflora.worker.trainer.training import Report
 
@@ -88,7 +88,7 @@ def with_members(data: LocalData, is_member: Sequence[bool]) -> LocalData:
         return data
     records = units.records or range(len(data.train))
     kept = [number for number, record in enumerate(records) if is_member[record]]
-    examples = cast("Sequence[Example]", Subset(cast("Dataset[Example]", data.train), kept))
+    examples = subset_of(data.train, kept)
     return replace(data, train=examples, train_units=replace(units, records=[records[number] for number in kept]))
 
 

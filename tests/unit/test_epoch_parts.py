@@ -1,0 +1,66 @@
+"""Rounds on a part of a site's examples: which examples, how long the steps are, and what a site refuses."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from raflora.common.errors import InvalidRequest
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.epoch_parts import examples_in_round, part_indices, plan_for_part
+from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, Member
+from raflora.common.secure_aggregation.training_roster import training_roster
+from raflora.worker.agent.guard.policy import PolicyRefused, check_masked_task
+from raflora.worker.agent.guard.validation import check_plan
+from raflora.worker.agent.messages import Blob, MaskedTask, Task, TaskKind
+
+PLAN = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, seed=1, muon_step=0.2, uses_moments=True, epoch_parts=3)
+
+
+@pytest.mark.parametrize("count", [1, 25, 33, 96, 97, 1000])
+@pytest.mark.parametrize("first", [0, 1, 7])
+def test_any_three_consecutive_rounds_cover_all_examples_evenly(count, first):
+    parts = [part_indices(replace(PLAN, part_number=n, seed=n), count) for n in range(first, first + 3)]
+    uses = Counter(index for part in parts for index in part)
+    assert sorted(uses) == list(range(count))
+    assert max(uses.values()) - min(uses.values()) <= 1
+    assert all(len(set(part)) == len(part) >= min(count, 32) for part in parts)
+
+
+def test_a_part_of_a_sorted_file_is_a_sample_of_all_of_it():
+    part = part_indices(PLAN, 960)
+    assert len(part) == 320
+    assert {index // 96 for index in part} == set(range(10))
+
+
+def test_only_a_site_whose_parts_overlap_takes_shorter_steps():
+    assert plan_for_part(PLAN, 960) == PLAN
+    small = plan_for_part(PLAN, 20)
+    assert (small.learning_rate, small.muon_step) == pytest.approx((1e-3 / 3**0.5, 0.2 / 3**0.5))
+
+
+@pytest.mark.parametrize("change", [{"local_steps": 5}, {"uses_moments": False}, {"epoch_parts": 0}])
+def test_other_plans_draw_from_all_examples(change):
+    assert examples_in_round(replace(PLAN, **change), 960) == 960
+
+
+def test_a_site_refuses_too_many_parts():
+    with pytest.raises(InvalidRequest, match="epoch_parts"):
+        check_plan(replace(PLAN, epoch_parts=5), "task:")
+
+
+def test_secure_aggregation_counts_the_steps_on_the_part():
+    plan = replace(PLAN, local_epochs=0.5)
+    task = Task(TaskKind.TRAIN, 1, 1, 1, 8, 1.0, Blob("a" * 64, 1), plan, "b" * 64)
+    task = replace(task, masked=MaskedTask(MaskedStep.WORK, 3, ()))
+    check_masked_task(replace(task, plan=replace(plan, epoch_parts=0)), 3, 96)
+    with pytest.raises(PolicyRefused, match="2 of the 4 steps"):
+        check_masked_task(task, 3, 96)
+
+
+@pytest.mark.parametrize(("upgraded", "distinct"), [("abc", 4), ("ab", 1)])
+def test_members_must_agree_on_the_part_unless_one_runs_an_earlier_release(upgraded, distinct):
+    members = [Member(name, name, 4, 96, 1.0, b"", b"", knows_moments=name in upgraded) for name in "abc"]
+    plans = [PLAN, replace(PLAN, part_number=1), replace(PLAN, epoch_parts=4), replace(PLAN, epoch_parts=0)]
+    rosters = [training_roster(Attempt("a", 1, 1), members, plan, 3, has_cores=True) for plan in plans]
+    assert len({roster.digest for roster in rosters}) == distinct
