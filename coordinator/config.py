@@ -399,11 +399,11 @@ class TrainingConfig(Section):
     local_steps: int = Field(default=0, ge=0)
     """Number of local optimizer steps per round. 0: train for `local_epochs` instead."""
     local_epochs: float = Field(default=1.0, gt=0)
-    """Number of epochs over the local data per round. Used when `local_steps` is 0."""
+    """Number of epochs per round, over the local data or its current part. Used when `local_steps` is 0."""
     epoch_parts: int = Field(default=1, ge=1, le=MAX_EPOCH_PARTS)
-    """Number of parts into which each site splits its records. A round trains `local_epochs` on the next part, which
-    has at least four batches. It applies only with `muon`, `adapter.core_merge = "moments"` and no `local_steps`.
-    `raflora init` writes 3 for a language model."""
+    """Number of parts into which each site splits its records. A round trains on the next part. Each has at least four
+    batches, so a small site has fewer. It applies only with `muon`, `adapter.core_merge = "moments"` and no
+    `local_steps`. `raflora init` writes 3 for a language model."""
     batch_size: int = Field(default=16, ge=1)
     """Batch size: the number of examples per optimizer step."""
     weight_decay: float = Field(default=0.0, ge=0)

@@ -91,7 +91,7 @@ def check_secure_aggregation(config: CoordinatorConfig) -> None:
     if config.training.local_steps == 0 and config.training.local_epochs < 1:
         raise ConfigError(
             f"training.local_epochs {config.training.local_epochs:g}: with so little training, individual updates can "
-            "be recovered from their sum; secure aggregation needs a full epoch, or training.local_steps"
+            "be recovered from their sum; secure aggregation needs at least 1, or training.local_steps"
         )
     if config.limits.max_partition_norm is not None:
         raise ConfigError("limits.max_partition_norm: secure aggregation hides an update's norm; remove this setting")

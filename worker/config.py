@@ -330,7 +330,8 @@ class SitePolicy(_SumSwitches):
     """Maximum total number of evaluations that this worker sends, counted from egress.jsonl. Unset: no limit."""
     min_examples: int = Field(default=1, ge=1)
     """Minimum number of examples. A worker with fewer training examples (an evaluator: test examples) does not join,
-    and an evaluation on fewer test examples is refused."""
+    and an evaluation on fewer test examples is refused. If a part of an epoch would have fewer (counted without
+    packing), each round trains on all examples."""
     max_new_tokens: int = Field(default=4096, ge=0)
     """Maximum number of tokens generated per answer in an evaluation. 0: evaluation by generation is refused."""
     may_send_metrics: bool = True

@@ -24,7 +24,7 @@ from raflora.common.lora.moments import with_moments
 from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
-from raflora.common.recipe.epoch_parts import part_size
+from raflora.common.recipe.epoch_parts import parts_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
@@ -294,7 +294,8 @@ def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
         return 0.0
     if training.local_steps:
         return training.local_steps * training.batch_size / speed
-    examples = part_size(site.profile.num_examples, training.epoch_parts, training.batch_size)
+    parts = training.epoch_parts if config.adapter.merges_by_moments and training.core_optimizer == "muon" else 1
+    examples = max(map(len, parts_of(site.profile.num_examples, parts, training.batch_size)))
     return training.local_epochs * examples / speed if site.knows_examples else 0.0
 
 

@@ -150,7 +150,7 @@ def _sizes(inputs: PlanInputs) -> Iterator[int]:
 
 
 def _batch(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, clarity: UtilityCurve) -> Batch:
-    planned = inputs.config.training
+    planned = inputs.config.training.model_copy(update={"epoch_parts": 1})  # DP-SGD draws from all records
     epochs = 0.0 if planned.local_steps else planned.local_epochs * size / planned.batch_size
     training = planned.model_copy(update={"batch_size": size, "local_epochs": epochs or planned.local_epochs})
     weights = weights_of(inputs.sites)

@@ -62,7 +62,7 @@ def describe_training(training: status_pb2.TrainingSettings) -> str:
     decay = "" if is_flat else f", and round {training.num_rounds} at {training.final_learning_rate:.3g}"
     epochs = f"{training.local_epochs:g} {'epoch' if training.local_epochs == 1 else 'epochs'}"
     if training.epoch_parts > 1:
-        epochs = f"{training.local_epochs:g}/{training.epoch_parts} of an epoch"
+        epochs += f" on 1/{training.epoch_parts} of the records"
     length = counted(training.local_steps, "step") if training.local_steps else epochs
     return (
         f"round {training.round} of {training.num_rounds} trains at learning rate {training.learning_rate:.3g}{decay}; "

@@ -1,9 +1,10 @@
 """Rounds that each train on a part of a site's examples, so that the updates are merged several times per epoch.
 
-The parts follow each other in one fixed, shuffled order. Independent samples would miss some examples.
+The parts are fixed and disjoint. If two overlapped, the difference of their input moments could show single records.
 """
 
 from dataclasses import replace
+from itertools import pairwise
 from math import ceil, sqrt
 
 import numpy as np
@@ -14,26 +15,39 @@ from raflora.common.secure_aggregation.roster import MIN_BATCHES
 MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
 
 
-def part_size(num_examples: int, parts: int, batch_size: int) -> int:
-    """Return the number of examples in a round: whole batches, and as many as secure aggregation needs."""
-    batches = max(MIN_BATCHES, ceil(num_examples / parts / batch_size))
-    return min(num_examples, batches * batch_size)
+def parts_of(num_examples: int, most: int, batch_size: int) -> list[range]:
+    """Split an epoch between batches, into up to `most` parts with as many batches as secure aggregation needs."""
+    batches = ceil(num_examples / batch_size)
+    count = max(1, min(most, batches // MIN_BATCHES))
+    starts = [number * batches // count * batch_size for number in range(count)]
+    return [range(start, stop) for start, stop in pairwise([*starts, num_examples])]
 
 
 def examples_in_round(plan: TrainingPlan, num_examples: int) -> int:
     """Return how many of a site's examples the built-in trainer draws from in a round without DP-SGD."""
-    return part_size(num_examples, plan.epoch_parts, plan.batch_size) if plan.has_parts else num_examples
+    return len(_current_part(plan, num_examples)) if plan.has_parts else num_examples
 
 
 def part_indices(plan: TrainingPlan, num_examples: int) -> list[int]:
     """Return the indices of the examples that the plan's round trains on."""
-    size = examples_in_round(plan, num_examples)
     order = np.random.default_rng(0).permutation(num_examples)
-    start = plan.part_number * size % num_examples
-    return sorted(np.roll(order, -start)[:size].tolist())
+    return sorted(order[_current_part(plan, num_examples)].tolist())
 
 
-def plan_for_part(plan: TrainingPlan, num_examples: int) -> TrainingPlan:
-    """Return the plan with shorter steps for a small site, whose parts overlap and which would otherwise overfit."""
-    factor = sqrt(num_examples / plan.epoch_parts / examples_in_round(plan, num_examples))
-    return replace(plan, learning_rate=factor * plan.learning_rate, muon_step=factor * plan.muon_step)
+def plan_for_site(plan: TrainingPlan, num_examples: int, min_examples: int = 1) -> TrainingPlan:
+    """Return the plan with the site's own number of parts, which is 1 if any would be below `min_examples`.
+
+    A site with fewer parts than planned makes more epochs, so it takes shorter steps in order not to overfit.
+    """
+    if not plan.has_parts:
+        return replace(plan, epoch_parts=0)
+    parts = parts_of(num_examples, plan.epoch_parts, plan.batch_size)
+    count = len(parts) if min(map(len, parts)) >= min_examples else 1
+    factor = sqrt(count / plan.epoch_parts)
+    rate = factor * plan.learning_rate
+    return replace(plan, learning_rate=rate, muon_step=factor * plan.muon_step, epoch_parts=count)
+
+
+def _current_part(plan: TrainingPlan, num_examples: int) -> range:
+    parts = parts_of(num_examples, plan.epoch_parts, plan.batch_size)
+    return parts[plan.part_number % len(parts)]

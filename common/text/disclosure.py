@@ -9,7 +9,7 @@ HEAD_STATISTICS = (
     "how the features vary together"
 )
 INPUT_MOMENTS = (
-    "in each round, input moments: how the inputs of each adapted layer vary together over the training records, from "
+    "in each round, input moments: how the inputs of each adapted layer vary together over the round's records, from "
     "which their frequent words, topics or image styles can be inferred"
 )
 BASIS_SKETCH = (

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from statistics import fmean
 
-from raflora.common.recipe.epoch_parts import examples_in_round
+from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient, pooled_client
@@ -110,7 +110,7 @@ def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) ->
     """Return a single task with all of the client's steps, so that the optimizer is never reset."""
     manifest = initial.manifest
     clients = run.experiment.clients
-    plan = manifest.plan(1, client.client_id)
+    plan = plan_for_site(manifest.plan(1, client.client_id), client.num_examples)
     of_all_rounds = manifest.steps(examples_in_round(plan, client.num_examples)) * manifest.rounds.num_rounds
     if run.arm.pooled and manifest.training.local_steps:
         of_all_rounds *= clients.count  # the steps of all clients; with epochs, its record count covers that

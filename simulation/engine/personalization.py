@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.epoch_parts import examples_in_round
+from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
@@ -169,6 +169,7 @@ def _rounds(finished: FinishedFederation, client: SimulatedClient) -> list[Train
         if any(each.client_id == client.client_id for each in record.contributions)
     ]
     plans = [finished.setup.manifest.plan(number, client.client_id) for number in numbers]
+    plans = [plan_for_site(plan, client.num_examples) for plan in plans]
     frozen = finished.checkpoint.freezes_head
     return [replace(plan, local_steps=_steps(plan, client), local_epochs=0.0, freezes_head=frozen) for plan in plans]
 

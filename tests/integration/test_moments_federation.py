@@ -15,6 +15,7 @@ from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import egress
+from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 
@@ -35,7 +36,7 @@ async def run(capsys, *arguments):
     return " ".join(said.out.split())
 
 
-async def federate(capsys, flags, sites, start=None):
+async def federate(capsys, flags, sites, start=None, records=32):
     """Run two rounds in the current folder. Return the consent texts by site, the status and the rounds."""
     model = str(CASE.save(Path.cwd() / "model"))
     with socket.create_server(("", 0)) as probe:
@@ -48,7 +49,7 @@ async def federate(capsys, flags, sites, start=None):
     async with serving(config):
         for place, (name, settings) in enumerate(sites.items()):
             token = await run(capsys, "site", "add", name, "--folder", "fed")
-            data = CASE.write(Path.cwd() / f"data/{name}.jsonl", range(32 * place, 32 * place + 32))
+            data = CASE.write(Path.cwd() / f"data/{name}.jsonl", range(records * place, records * (place + 1)))
             joining = JoinOptions(token, data, model, rank=1, yes=True)
             file = await ensure_settings(joining, (*settings, 'home="off"', f"data.test={json.dumps(str(data))}"))
             consents[name] = " ".join(capsys.readouterr().out.split())
@@ -83,8 +84,17 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     card = (tmp_path / "adapter/README.md").read_text()
     assert ("a basis sketch" in card, "head statistics" in card) == (True, False)
     assert "input moments, a basis sketch" in await run(capsys, "privacy", "--config", "b.toml")
-    await asyncio.to_thread(main, ["audit", "b"])
-    assert "covered 2 of the 3 parts of an epoch" in capsys.readouterr().out
+
+
+async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_records(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    sites = {"a": (), "b": ("policy.min_examples=40",), "c": BUDGET}
+    await federate(capsys, ("--secure-aggregation",), sites, records=96)
+    steps = {name: [plan.local_steps for plan in read_history(Path(name)).rounds] for name in sites}
+    assert steps == {"a": [4, 4], "b": [12, 12], "c": [12, 12]}
+    for name in "ab":
+        await asyncio.to_thread(main, ["audit", name])
+        assert ("covered 2 of the 3 parts of an epoch" in capsys.readouterr().out) == (name == "a")
 
 
 @pytest.mark.nightly
@@ -99,7 +109,7 @@ async def test_a_worker_of_the_last_release_still_contributes(flags, tmp_path, m
         file.write_text("".join(line for line in file.read_text().splitlines(True) if not line.startswith(newer)))
         await asyncio.to_thread(release.run, "worker", "--config", str(file))
 
-    _, status, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), older)
+    _, status, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), older, records=96)
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert "Bases: estimated from the sketches of 3 sites" in status
     assert ("round 2 took the plain mean of the core matrices" in status) == bool(flags)

@@ -1,30 +1,28 @@
 """Rounds on a part of a site's examples: which examples, how long the steps are, and what a site refuses."""
 
-from collections import Counter
 from dataclasses import replace
 
 import pytest
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.epoch_parts import examples_in_round, part_indices, plan_for_part
+from raflora.common.recipe.epoch_parts import examples_in_round, part_indices, plan_for_site
 from raflora.common.secure_aggregation.roster import Attempt, MaskedStep, Member
 from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.worker.agent.guard.policy import PolicyRefused, check_masked_task
 from raflora.worker.agent.guard.validation import check_plan
 from raflora.worker.agent.messages import Blob, MaskedTask, Task, TaskKind
+from raflora.worker.agent.personalization.recipe import fine_tuning_stage
 
 PLAN = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, seed=1, muon_step=0.2, uses_moments=True, epoch_parts=3)
 
 
-@pytest.mark.parametrize("count", [1, 25, 33, 96, 97, 1000])
-@pytest.mark.parametrize("first", [0, 1, 7])
-def test_any_three_consecutive_rounds_cover_all_examples_evenly(count, first):
-    parts = [part_indices(replace(PLAN, part_number=n, seed=n), count) for n in range(first, first + 3)]
-    uses = Counter(index for part in parts for index in part)
-    assert sorted(uses) == list(range(count))
-    assert max(uses.values()) - min(uses.values()) <= 1
-    assert all(len(set(part)) == len(part) >= min(count, 32) for part in parts)
+@pytest.mark.parametrize("count", [1, 25, 33, 56, 57, 89, 95, 383, 1000])
+def test_the_parts_are_fixed_and_disjoint_and_three_rounds_cover_all_examples(count):
+    rounds = [tuple(part_indices(replace(PLAN, part_number=n, seed=n), count)) for n in range(9)]
+    assert sorted(index for part in set(rounds) for index in part) == list(range(count))
+    assert set(rounds[4:7]) == set(rounds)
+    assert min(map(len, rounds)) >= min(count, 25)
 
 
 def test_a_part_of_a_sorted_file_is_a_sample_of_all_of_it():
@@ -33,10 +31,17 @@ def test_a_part_of_a_sorted_file_is_a_sample_of_all_of_it():
     assert {index // 96 for index in part} == set(range(10))
 
 
-def test_only_a_site_whose_parts_overlap_takes_shorter_steps():
-    assert plan_for_part(PLAN, 960) == PLAN
-    small = plan_for_part(PLAN, 20)
-    assert (small.learning_rate, small.muon_step) == pytest.approx((1e-3 / 3**0.5, 0.2 / 3**0.5))
+@pytest.mark.parametrize(("count", "min_examples", "parts"), [(960, 320, 3), (960, 321, 1), (64, 1, 2), (20, 1, 1)])
+def test_a_site_with_fewer_parts_takes_shorter_steps_once(count, min_examples, parts):
+    own = plan_for_site(PLAN, count, min_examples)
+    assert examples_in_round(own, count) == count // parts
+    factor = (parts / 3) ** 0.5
+    assert (own.learning_rate, own.muon_step) == pytest.approx((1e-3 * factor, 0.2 * factor))
+    assert plan_for_site(own, count).learning_rate == own.learning_rate
+
+
+def test_personalization_takes_two_epochs():
+    assert fine_tuning_stage([replace(PLAN, local_steps=10)] * 9).plan.local_steps == 60
 
 
 @pytest.mark.parametrize("change", [{"local_steps": 5}, {"uses_moments": False}, {"epoch_parts": 0}])

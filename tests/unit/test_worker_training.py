@@ -186,6 +186,12 @@ def test_epochs_count_when_no_steps_are_given(site: Site) -> None:
     assert steps_of(site, local_steps=0, local_epochs=0.5)[-1] == (4, 4)
 
 
+def test_a_site_too_small_for_four_parts_trains_on_all_records_at_half_the_rate(site: Site) -> None:
+    epoch = {"local_steps": 0, "local_epochs": 1.0, "batch_size": 8, "uses_moments": True}
+    in_parts, _ = site.trained(start(site), **epoch, learning_rate=0.02, epoch_parts=4)
+    assert encode(in_parts) == encode(site.trained(start(site), **epoch, learning_rate=0.01)[0])
+
+
 def test_more_steps_than_batches_start_another_epoch(site: Site) -> None:
     assert steps_of(site, local_steps=10)[-1] == (10, 10)
 

@@ -26,7 +26,7 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.epoch_parts import part_indices, plan_for_part
+from raflora.common.recipe.epoch_parts import part_indices, plan_for_site
 from raflora.common.reports.calibration import tempered_losses
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.tasks import task_spec
@@ -128,9 +128,8 @@ def train(
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
     if plan.has_parts:
-        part = part_indices(plan, len(examples))
-        plan = plan_for_part(plan, len(examples))
-        examples = subset_of(examples, part)
+        plan = plan_for_site(plan, len(examples))
+        examples = subset_of(examples, part_indices(plan, len(examples)))
     set_dropout(model, plan.lora_dropout)
     settings = _trainer_settings(plan, group, memory_batch, decays=decays)
     trainer = last.take(settings) if last else None

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 from raflora.common.lora.training_plan import TrainingPlan
 
-FINE_TUNING_ROUNDS = 2  # local fine-tuning runs as many steps as this many final rounds had
+FINE_TUNING_ROUNDS = 2  # fine-tuning runs as many steps as this many final rounds had, counting an epoch's parts as one
 WARM_UP = 0.1  # fraction of the fine-tuning steps used for warmup
 
 
@@ -24,7 +24,8 @@ def fine_tuning_stage(rounds: Sequence[TrainingPlan]) -> Stage:
     The coordinator decays the learning rate over the rounds. That suits an average over many sites, but is too slow for
     one site, so this stage restarts at the federation's highest learning rate and decays it to zero.
     """
-    steps = sum(plan.local_steps for plan in rounds[-FINE_TUNING_ROUNDS:])
+    count = FINE_TUNING_ROUNDS * max(1, rounds[-1].epoch_parts)
+    steps = sum(plan.local_steps for plan in rounds[-count:])
     rate = max(plan.learning_rate for plan in rounds)
     plan = replace(rounds[-1], learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
     return Stage(plan, decays=True)

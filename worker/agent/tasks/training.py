@@ -10,7 +10,9 @@ import structlog
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import check_file
+from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
+from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in
@@ -122,7 +124,7 @@ class Training(UploadKind):
             lora_rank=task.lora_rank,
             scaling=task.scaling,
             wire_dtype=given.wire_dtype,
-            plan=task.plan,
+            plan=self._own_plan,
             remainder=given.remainder,
             round=task.round,
             trains_core=given.trains_core,
@@ -132,6 +134,13 @@ class Training(UploadKind):
         done = await self._train(request)
         await asyncio.to_thread(save_result, site.state_dir, work, done)
         return done
+
+    @property
+    def _own_plan(self) -> TrainingPlan:
+        site = self._site
+        if site.policy.privacy or site.worker.config.trainer.script:  # both draw from all records
+            return replace(site.task.plan, epoch_parts=0)
+        return plan_for_site(site.task.plan, site.terms.num_examples, site.policy.min_examples)
 
     async def _train(self, request: Train) -> TrainingResult:
         site = self._site
@@ -152,7 +161,8 @@ class Training(UploadKind):
             reach("task.training")
             trained = await trainer.train(request, site.on_progress)
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
-            await asyncio.to_thread(history.record_task, site.state_dir, task, steps, trained.seconds)
+            as_trained = replace(task, plan=request.plan)
+            await asyncio.to_thread(history.record_task, site.state_dir, as_trained, steps, trained.seconds)
             reach("task.trained")
         if site.terms.noised_counts:
             trained = replace(trained, num_examples=site.terms.num_public_examples)
