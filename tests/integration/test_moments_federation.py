@@ -9,6 +9,7 @@ import pytest
 from coordinators import serving
 from releases import RELEASES, release_of
 from task_cases import CASES
+from tiny_models import word_problems
 
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
@@ -51,7 +52,7 @@ async def federate(capsys, flags, sites, start=None, records=32):
             token = await run(capsys, "site", "add", name, "--folder", "fed")
             data = CASE.write(Path.cwd() / f"data/{name}.jsonl", range(records * place, records * (place + 1)))
             joining = JoinOptions(token, data, model, rank=1, yes=True)
-            file = await ensure_settings(joining, (*settings, 'home="off"', f"data.test={json.dumps(str(data))}"))
+            file = await ensure_settings(joining, ('home="off"', f"data.test={json.dumps(str(data))}", *settings))
             consents[name] = " ".join(capsys.readouterr().out.split())
             workers.append(start(file) if start and not place else work(settings_of(WorkerConfig, file)))
         await asyncio.gather(*workers)
@@ -88,13 +89,17 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
 
 async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_records(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    sites = {"a": (), "b": ("policy.min_examples=40",), "c": BUDGET}
+    Path("unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
+    unseen = f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}"
+    sites = {"a": (unseen,), "b": (unseen, "policy.min_examples=40"), "c": BUDGET}
     await federate(capsys, ("--secure-aggregation",), sites, records=96)
     steps = {name: [plan.local_steps for plan in read_history(Path(name)).rounds] for name in sites}
     assert steps == {"a": [4, 4], "b": [12, 12], "c": [12, 12]}
     for name in "ab":
         await asyncio.to_thread(main, ["audit", name])
-        assert ("covered 2 of the 3 parts of an epoch" in capsys.readouterr().out) == (name == "a")
+        report = capsys.readouterr().out
+        assert "Tested on" in report
+        assert ("covered 2 of the 3 parts of an epoch" in report) == (name == "a")
 
 
 @pytest.mark.nightly

@@ -41,7 +41,7 @@ from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_c
 from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.data import Example
-from raflora.worker.trainer.tasks.subsets import subset_of
+from raflora.worker.trainer.tasks.site_data.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 

@@ -45,7 +45,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     token_scores,
 )
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
-from raflora.worker.trainer.tasks.subsets import subset_of
+from raflora.worker.trainer.tasks.site_data.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan

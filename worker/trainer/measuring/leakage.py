@@ -24,7 +24,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
 from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units
-from raflora.worker.trainer.tasks.subsets import subset_of
+from raflora.worker.trainer.tasks.site_data.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator, tokenizer_in
 from raflora.worker.trainer.training import Report
 

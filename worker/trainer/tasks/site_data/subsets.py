@@ -1,12 +1,13 @@
 """A selection of a site's examples."""
 
 from collections.abc import Sequence
+from typing import TypeVar
 
 from torch.utils.data import Subset
 
-from raflora.worker.trainer.tasks.data import Example
+_Example = TypeVar("_Example")
 
 
-def subset_of(examples: Sequence[Example], indices: Sequence[int]) -> Sequence[Example]:
+def subset_of(examples: Sequence[_Example], indices: Sequence[int]) -> Sequence[_Example]:
     """Return a view of some examples. A list would prepare all of their images at once."""
     return Subset(examples, indices)  # type: ignore[arg-type, return-value] # any indexable object works
