@@ -89,7 +89,7 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
 
 async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_records(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    Path("unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
+    (tmp_path / "unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
     unseen = f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}"
     sites = {"a": (unseen,), "b": (unseen, "policy.min_examples=40"), "c": BUDGET}
     await federate(capsys, ("--secure-aggregation",), sites, records=96)
