@@ -26,7 +26,7 @@ from raflora.worker.agent.secure_aggregation.secrets import Secrets, fix_vector
         ({"rounds__min_clients": 3000}, "secure aggregation supports at most 2588 sites"),
         ({"rounds__quorum": 0.4}, "a round may close with fewer updates"),
         ({"training__local_steps": 3}, "individual updates can be recovered from their sum"),
-        ({"training__local_steps": 0, "training__local_epochs": 0.5}, "secure aggregation needs a full epoch"),
+        ({"training__local_steps": 0, "training__local_epochs": 0.5}, "secure aggregation needs at least 1,"),
         ({"limits": {"max_partition_norm": 3.0}}, "secure aggregation hides an update's norm"),
     ],
 )
