@@ -52,6 +52,12 @@ _NEWEST = (
     .limit(1)
 )
 _INSERT = sql.insert(ENTRIES)
+# One statement for many rows on PostgreSQL. psycopg's `executemany` ends its pipeline with a Flush message, which stops
+# the server's idle timer, so a leader that stalled before its commit would block every successor.
+_INSERT_ARRAYS = _INSERT.from_select(
+    ENTRIES.c.keys(),
+    sql.select(*(sql.func.unnest(sql.bindparam(column.name, type_=sql.ARRAY(column.type))) for column in ENTRIES.c)),
+)
 # A shared lock: a new leader's term increment waits for appends that are in progress under the old term.
 _TERM = sql.select(LEADERS.c.term).where(LEADERS.c.federation == sql.bindparam("of")).with_for_update(read=True)
 PAGE_ENTRIES = 1_000  # entries per read; bounds memory use and how long a reader holds the connection
@@ -131,7 +137,8 @@ class SqlJournal:
         self._is_file = self._address.get_backend_name() == "sqlite"
         self._engine = open_engine(self._address, WAIT_SECONDS)
         self._newest = Statement(_NEWEST, self._engine)
-        self._insert = Statement(_INSERT, self._engine)
+        self._inserts_arrays = self._engine.dialect.name == "postgresql"
+        self._insert = Statement(_INSERT_ARRAYS if self._inserts_arrays else _INSERT, self._engine)
         self._select_term = Statement(_TERM, self._engine)
         self._begin = begin_statement(self._engine)
         self._term = 0  # 0 means a single coordinator, which needs no fencing
@@ -254,12 +261,19 @@ class SqlJournal:
             rows = []
             for entry in entries:
                 head = Head(entry.sequence, link_of(head.checksum, entry))
-                rows.append(self._insert.row(federation=federation, checksum=head.checksum, **vars(entry)))
-            cursor.executemany(self._insert.text, rows)
+                rows.append(vars(entry) | {"federation": federation, "checksum": head.checksum, "at": float(entry.at)})
+            self._insert_rows(cursor, rows)
             with named_failures(Path(self._address.database or "journal")):
                 reach("journal.committing")
         reach("journal.committed")
         return head
+
+    def _insert_rows(self, cursor: DBAPICursor, rows: Sequence[dict[str, object]]) -> None:
+        if self._inserts_arrays:
+            columns = {name: [row[name] for row in rows] for name in rows[0]}
+            cursor.execute(self._insert.text, self._insert.row(**columns))
+        else:
+            cursor.executemany(self._insert.text, [self._insert.row(**row) for row in rows])
 
     def _check_term(self, federation: str, newest: int | None) -> None:
         if newest != self._term:
