@@ -272,17 +272,20 @@ class _FederationDriver:
         assert isinstance(setup.work, SumWork), "a custom training script has no noised sums"  # noqa: S101
         request = sum_request(manifest, state, opened, self._whitening)
         got = AdapterDistributor(manifest, self.checkpoint.adapter).for_rank(manifest.adapter.global_rank)
-        values = {}
+        tasks = []
         for client in setup.population:
             assignment = opened.assignment_of(client.client_id)
             if assignment is None or (opened.kind is Kind.TRAIN and _drops_out(setup, opened, client.client_id)):
                 continue
+            tasks.append((assignment, SumTask(client, got.adapter, manifest.scaling(assignment.rank), request)))
+        if isinstance(setup.work, ParallelWork):  # the largest first, so that the trainers finish together
+            setup.work.expect(sorted((task for _, task in tasks), key=lambda task: -task.client.num_examples))
+        values = {}
+        for assignment, task in tasks:
             token = self._claim(opened, assignment, got.digest)
-            name = client.client_id
-            values[name] = setup.work.clipped_sum(
-                SumTask(client, got.adapter, manifest.scaling(assignment.rank), request)
-            )
-            update = Update(digest_of(values[name].tobytes()), values[name].nbytes, client.num_examples)
+            name = assignment.client_id
+            values[name] = setup.work.clipped_sum(task)
+            update = Update(digest_of(values[name].tobytes()), values[name].nbytes, task.client.num_examples)
             self.ask(SubmitUpdate(name, token, opened.number, opened.attempt, got.digest, update))
             self._upload_bytes += update.size_bytes
             callbacks.trained(replace(opened, number=opened.number or 1), len(values))

@@ -35,9 +35,9 @@ class PooledWork:
         self._pool = pool
         self._load = load
         self._base: BaseChange = {}
-        self._submitted: dict[int, tuple[LocalTask, Future[Any]]] = {}  # by the task's identity
+        self._submitted: dict[int, tuple[LocalTask | SumTask, Future[Any]]] = {}  # by the task's identity
 
-    def expect(self, tasks: Sequence[LocalTask]) -> None:
+    def expect(self, tasks: Sequence[LocalTask | SumTask]) -> None:
         """Submit all these tasks, and cancel earlier ones whose results were never requested."""
         for _, answer in self._submitted.values():
             answer.cancel()
@@ -45,8 +45,7 @@ class PooledWork:
 
     def train(self, task: LocalTask) -> LocalUpdate:
         """See LocalWork."""
-        _, answer = self._submitted.pop(id(task), (task, None))
-        update: LocalUpdate = (answer or self._submit(task)).result()
+        update: LocalUpdate = self._result_of(task)
         return update
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
@@ -61,7 +60,7 @@ class PooledWork:
 
     def clipped_sum(self, task: SumTask) -> Numbers:
         """See SumWork."""
-        found: Numbers = self._submit(task).result()
+        found: Numbers = self._result_of(task)
         return found
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:
@@ -93,6 +92,10 @@ class PooledWork:
     def put_base(self, change: BaseChange) -> None:
         """Set the base model change, which each trainer receives with its next request."""
         self._base = change
+
+    def _result_of(self, task: LocalTask | SumTask) -> Any:
+        _, answer = self._submitted.pop(id(task), (task, None))
+        return (answer or self._submit(task)).result()
 
     def _submit(self, order: TrainerRequest, *, is_urgent: bool = False) -> Future[Any]:
         return self._pool.submit(Job(self._load, order, self._base), is_urgent=is_urgent)

@@ -7,9 +7,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from numpy_site import CONTENTS, NumpyWork, journal_of, material_on, run_plan
 
+from raflora.common.lora.adapter import initial_adapter
+from raflora.common.privacy.queries import gradient_size
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.simulation.clients.local_work import LocalTask
 from raflora.simulation.data.contents import InputDigests
@@ -124,6 +127,39 @@ def test_results_are_identical_whichever_trainers_train_or_die(
         trainer for trainer in backend.started if any(isinstance(each, LocalTask) for each in trainer.carried_out)
     ]
     assert len(at_work) > 1
+
+
+def test_private_sums_run_in_parallel_with_the_same_result(tmp_path: Path) -> None:
+    class Summing(NumpyWork):
+        def __init__(self, together: threading.Barrier) -> None:
+            super().__init__()
+            self._together = together
+
+        def clipped_sum(self, task):
+            self._together.wait(timeout=30)
+            return np.random.default_rng(task.client.train).random(gradient_size(self.spec, task.adapter.rank))
+
+        def evaluate(self, _cores, examples, **options):
+            return super().evaluate(initial_adapter(self.spec, 4, seed=0), examples, **options)
+
+    class Pair(Threads):
+        together = threading.Barrier(2)
+
+        def start(self, device: Device) -> PointsTrainer:
+            trainer = super().start(device)
+            trainer._work = Summing(self.together)
+            return trainer
+
+    arm = {"preset": "init-private", "set": {"privacy.epsilon": 8, "adapter.global_rank": 4}}
+    experiment = run_plan(method=arm, training__local_steps=0, clients__per_round=12).experiment.model_copy(
+        update={"seeds": (3,)}
+    )
+    (plan,) = first_plans(experiment)
+    execute_run(plan, material_on(Summing(threading.Barrier(1))), tmp_path / "alone")
+    place = ExperimentPaths(tmp_path, tmp_path / "spread", tmp_path)
+    assert run_experiment(experiment, place, 1, Silent(), Pair(2)).failures == ()
+    assert published(place.of_run(plan)) == published(tmp_path / "alone")
+    assert len(set(published(tmp_path / "alone"))) >= 4
 
 
 def test_trainers_also_aggregate_with_a_local_fallback(tmp_path: Path) -> None:
