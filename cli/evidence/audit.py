@@ -145,7 +145,7 @@ async def _at_all_sites(connection: Connection, format: Format, *, again: bool) 
         )
         return _without_verdict(text, format)
     attacks = (words.ATTACK_COLUMNS, *(words.attack_row(*one) for one in found.attacks.items()))
-    notes = [*words.findings_sentences(found), *filter(None, [answer.explanation])]
+    notes = [*words.findings_sentences(found), *filter(None, [answer.explanation, plain(answer.warning)])]
     more = {"round": answer.round, "sites": [asdict(site) for site in section.sites]} if format == "json" else {}
     scope = f" in round {answer.round}, {words.coverage(section.sites)}"
     code = _report(found, scope, [attacks, (words.SITE_COLUMNS, *words.site_rows(section.sites))], notes, more)

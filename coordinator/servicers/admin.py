@@ -13,6 +13,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.text.formatting import plain
 from raflora.coordinator.actions import ActionLog
 from raflora.coordinator.adjustments import budget_warning, change_request, retraining_without, roll_back
+from raflora.coordinator.epoch_warnings import coverage_warning, overlap_warning
 from raflora.coordinator.federation.events import RolledBack, TrainingChanged
 from raflora.coordinator.federation.leaving import describe_dropped_head
 from raflora.coordinator.federation.provenance import privacy_record
@@ -102,10 +103,12 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
     async def SetTraining(self, request: pb.SetTrainingRequest, context: _Context) -> pb.SetTrainingResponse:
         """Change training settings from the next round on."""
         service = self._service
-        service.context.known_manifest  # noqa: B018 - raises if the federation is not initialized
-        command = change_request(service.config, service.engine.state, dict(request.settings))
+        manifest = service.context.known_manifest
+        before = service.engine.state
+        command = change_request(service.config, before, dict(request.settings))
         transition = await service.engine.submit(command)
-        return pb.SetTrainingResponse(**self._after_change(transition), warning=budget_warning(transition, command))
+        warnings = (budget_warning(transition, command), overlap_warning(manifest, before, transition.state))
+        return pb.SetTrainingResponse(**self._after_change(transition), warning=". ".join(filter(None, warnings)))
 
     @_recorded
     async def RollBack(self, request: pb.RollBackRequest, context: _Context) -> pb.RollBackResponse:
@@ -149,6 +152,7 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
             explanation = state.audits[-1].withheld
         return pb.AuditSitesResponse(
             explanation=explanation,
+            warning=coverage_warning(self._service.context.known_manifest, state),
             is_pending=state.wants_audit or is_open,
             round=state.adapter_round,
             privacy=status_pb2.PrivacyRecord(**asdict(privacy_record(state, state.adapter_round))),

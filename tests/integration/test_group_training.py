@@ -98,7 +98,7 @@ async def test_a_group_whitens_its_steps_like_one_process(shard_base, tmp_path: 
             model={"base_model": "llama", "task": "causal-lm"},
             # A sketch normalizes the gradients by micro-batch, so bases from the data would differ.
             adapter={**written["adapter"], "target_modules": ["v_proj"], "bases": "random", "wire_dtype": "float32"},
-            training=written["training"],
+            training={**written["training"], "batch_size": 2},  # so that the epoch has parts
             rounds__num_rounds=1,
             rounds__min_clients=1,
         )

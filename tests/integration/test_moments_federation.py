@@ -101,6 +101,29 @@ async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_record
         assert "Tested on" in report
         assert ("covered 2 of the 3 parts of an epoch" in report) == (name == "a")
 
+    overrides = (*OPTIONS, "rounds.min_clients=3", "rounds.quorum=3")
+    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)):
+        operator = ("--identity", "fed/operator", "--format", "json")
+        same_batch = await run(capsys, "set", "rounds.num_rounds=3", "training.batch_size=8", *operator)
+        assert "To keep the parts" not in same_batch
+        assert "To keep the parts, set training.batch_size=8" in await run(
+            capsys, "set", "training.batch_size=7", *operator
+        )
+
+
+@pytest.mark.nightly
+async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
+    await federate(capsys, (), {"a": (f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}",)}, records=96)
+    overrides = (*OPTIONS, "rounds.min_clients=1", "rounds.quorum=1")
+    audit = ["audit", "--all-sites", "--identity", "fed/operator"]
+    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)):
+        await asyncio.to_thread(main, audit)
+        await work(settings_of(WorkerConfig, Path("a.toml")))
+        await asyncio.to_thread(main, audit)
+    assert "covered 2 of the 3 parts of an epoch" in capsys.readouterr().out
+
 
 @pytest.mark.nightly
 @MODES

@@ -15,6 +15,7 @@ from trl.kernels import chunked_logprob
 
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.codec import encode
+from raflora.common.recipe.epoch_parts import part_indices
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.tasks.data import LocalData, load_data
@@ -197,6 +198,16 @@ def test_packing_does_not_change_the_update(site: Site, packed: Site) -> None:
     together, packed_loss = packed.trained(packed.start(), **plan)
     assert packed_loss.metrics["train_loss"] == pytest.approx(loss.metrics["train_loss"], rel=1e-5)
     assert_close(alone, together)
+
+
+def test_a_part_of_an_epoch_consists_of_whole_packs(packed: Site) -> None:
+    packs = (list(packed.data.train) * 12)[:12]
+    larger = dataclasses.replace(packed, data=dataclasses.replace(packed.data, train=packs))
+    plan = {"local_steps": 0, "local_epochs": 1.0, "batch_size": 1, "uses_moments": True}
+    chosen = part_indices(dataclasses.replace(PLAN, **plan, epoch_parts=3), 12)
+    third = dataclasses.replace(packed, data=dataclasses.replace(packed.data, train=[packs[n] for n in chosen]))
+    assert len(chosen) == 4
+    assert_close(larger.trained(packed.start(), **plan, epoch_parts=3)[0], third.trained(packed.start(), **plan)[0])
 
 
 def test_packed_training_is_reproducible(packed: Site) -> None:

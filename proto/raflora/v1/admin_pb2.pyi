@@ -165,13 +165,15 @@ class AuditSitesRequest(_message.Message):
     def __init__(self, again: bool = ...) -> None: ...
 
 class AuditSitesResponse(_message.Message):
-    __slots__ = ("explanation", "is_pending", "round", "privacy")
+    __slots__ = ("explanation", "is_pending", "round", "privacy", "warning")
     EXPLANATION_FIELD_NUMBER: _ClassVar[int]
     IS_PENDING_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     PRIVACY_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     explanation: str
     is_pending: bool
     round: int
     privacy: _status_pb2.PrivacyRecord
-    def __init__(self, explanation: _Optional[str] = ..., is_pending: bool = ..., round: _Optional[int] = ..., privacy: _Optional[_Union[_status_pb2.PrivacyRecord, _Mapping]] = ...) -> None: ...
+    warning: str
+    def __init__(self, explanation: _Optional[str] = ..., is_pending: bool = ..., round: _Optional[int] = ..., privacy: _Optional[_Union[_status_pb2.PrivacyRecord, _Mapping]] = ..., warning: _Optional[str] = ...) -> None: ...
