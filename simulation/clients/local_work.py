@@ -186,7 +186,7 @@ class ParallelWork(LocalWork, Protocol):
     """A LocalWork that can train several clients in parallel."""
 
     def expect(self, tasks: Sequence[LocalTask | SumTask]) -> None:
-        """Announce the tasks that will be passed to `train` or `clipped_sum`, unless the round is aborted."""
+        """Announce the tasks that `train` or `clipped_sum` will get, in this order, unless the round is aborted."""
         ...
 
     def run(self, function: Callable[[Given], Result], each: Sequence[Given], /) -> Iterable[Result]:

@@ -278,8 +278,8 @@ class _FederationDriver:
             if assignment is None or (opened.kind is Kind.TRAIN and _drops_out(setup, opened, client.client_id)):
                 continue
             tasks.append((assignment, SumTask(client, got.adapter, manifest.scaling(assignment.rank), request)))
-        if isinstance(setup.work, ParallelWork):  # the largest first, so that the trainers finish together
-            setup.work.expect(sorted((task for _, task in tasks), key=lambda task: -task.client.num_examples))
+        if isinstance(setup.work, ParallelWork):
+            setup.work.expect([task for _, task in tasks])
         values = {}
         for assignment, task in tasks:
             token = self._claim(opened, assignment, got.digest)
