@@ -223,8 +223,9 @@ def text_log_probs(model: Any, base: Any, inputs: Mapping[str, Any]) -> torch.Te
             log_probs: torch.Tensor = model(**inputs, fused_lm_head=True).log_probs
         return log_probs.float().sum(dim=1)
     with _head_on_targets(base, labels) as targets:
-        logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits[0, :-1].float()
-    losses = functional.cross_entropy(logits, targets[0, 1:], reduction="none")
+        logits = model(**{name: inputs[name] for name in inputs if name != "labels"}).logits.squeeze(0).float()
+    # The ignored label moves to the unused state, because slicing the logits would copy their gradient.
+    losses = functional.cross_entropy(logits, targets[0].roll(-1), reduction="none")[:-1]
     loss_mask = labels[:, 1:].ne(IGNORE_INDEX)
     return -losses.new_zeros(loss_mask.shape).masked_scatter(loss_mask, losses).sum(dim=1)
 
