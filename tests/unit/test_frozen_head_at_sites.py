@@ -92,3 +92,9 @@ def test_a_secure_sum_hides_the_head_of_the_only_worker_that_trains_it(tmp_path:
 
     assert error_of("q_proj.lora_A") < LIMIT / 1000
     assert error_of("classifier.weight") > LIMIT / 10
+
+
+@pytest.mark.parametrize(("masked", "joined_for"), [(None, 3), (MASKED, 0)])
+def test_the_refusal_of_a_basis_sketch_names_it(masked, joined_for) -> None:
+    with pytest.raises(PolicyRefused, match="basis sketches"):
+        check_masked_task(replace(STATISTICS, masked=masked), joined_for, 40, is_sketch=True)

@@ -44,7 +44,7 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
     elif protection is Protection.SECURE and task.kind is TaskKind.EVALUATE:
         policy.check_summed(task, terms.min_organisations, "results")
     else:
-        policy.check_masked_task(task, terms.min_organisations, site.num_reported_examples)
+        policy.check_masked_task(task, terms.min_organisations, site.num_reported_examples, is_sketch=site.is_sketch)
 
 
 def check_transfers(site: TaskContext, upload_bytes: int) -> None:
@@ -78,7 +78,9 @@ def _check_offered(site: TaskContext) -> None:
     task = site.task
     terms = site.terms
     if task.kind is TaskKind.STATISTICS and terms.statistics_layer is None and not terms.sends_sketch:
-        raise PolicyRefused("site policy: head statistics are requested, but this site does not send any")
+        raise PolicyRefused(
+            "site policy: head statistics or basis sketches are requested, but this site does not send any"
+        )
     if task.kind is not TaskKind.EVALUATE:
         return
     if (quantity := REQUESTED.get(task.evaluation.method)) and quantity.name not in terms.sums:
