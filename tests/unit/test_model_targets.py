@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 import torch
 import transformers
+from peft import LoraConfig, get_peft_model
 from transformers import GPT2Config, LlamaConfig, MixtralConfig
 
 from raflora.worker.trainer.model.targets import _matching, layers_of_the_base, resolve_targets
@@ -121,3 +122,13 @@ def test_a_hostile_pattern_costs_linear_time() -> None:
     names = ["a" * 200] * 100
     assert _matching(hostile, names) == set()
     assert _matching("*a" * 99, names) == {"a" * 200}
+
+
+@pytest.mark.parametrize("family", ["mamba", "falcon_mamba", "falcon_h1"])
+def test_a_mamba_model_gets_only_layers_that_peft_accepts(family: str) -> None:
+    base = sketched(transformers.AutoConfig.for_model(family, num_hidden_layers=1))
+    with pytest.raises(ModelError, match=r"out_proj of a Mamba model; leave it out"):
+        resolved(base, "out_proj")
+    targets = resolve_targets(base, ModelOrder("causal-lm", (), ("all-linear",), (), 4, seed=1))
+    adapted = get_peft_model(base, LoraConfig(target_modules=list(targets)), low_cpu_mem_usage=True)
+    assert any(name.endswith("in_proj") for name in adapted.targeted_module_names)

@@ -22,6 +22,7 @@ from raflora.worker.trainer_protocol import ModelOrder
 ALL_LINEAR = "all-linear"
 _WILD = frozenset("*?")
 _SHOWN = 5  # names in an error message
+_MAMBA_FAMILIES = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
 
 
 def model_class(task: str, model_config: Any, layers: Iterable[str]) -> Any:
@@ -49,7 +50,7 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
         for name, module in base.named_modules()
         if name and not any(is_under(name, head) for head in saved)
     }
-    of_base = [name for name in layers_of_the_base(base) if name in inside]
+    of_base = [name for name in layers_of_the_base(base) if name in inside and not _is_mamba_output(name, base)]
     if order.target_modules == (ALL_LINEAR,):
         if not of_base:
             raise ModelError(f"target_modules {ALL_LINEAR!r}: this {type(base).__name__} has no linear layer")
@@ -130,6 +131,12 @@ def is_under(name: str, module: str) -> bool:
     return f".{module}." in f".{name}."
 
 
+def _is_mamba_output(name: str, base: Any) -> bool:
+    """Return whether PEFT refuses this layer, because Mamba's kernels read its weight without calling it."""
+    family = getattr(getattr(base, "config", None), "model_type", "")
+    return family in _MAMBA_FAMILIES and _ends_with(name, "out_proj")
+
+
 def _ends_with(name: str, target: str) -> bool:
     return name == target or name.endswith(f".{target}")
 
@@ -150,6 +157,8 @@ def _named(target: str, inside: Mapping[str, nn.Module], base: Any) -> set[str]:
     for name in sorted(found):
         if not is_linear(inside[name]):
             raise ModelError(_not_linear(target, name, inside[name]))
+        if _is_mamba_output(name, base):
+            raise ModelError(f"target_modules {target!r}: PEFT cannot adapt {name} of a Mamba model; leave it out")
         refuse_tied(f"target_modules {target!r}", name, base)
     return found
 
