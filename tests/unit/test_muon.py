@@ -246,3 +246,16 @@ def test_a_regression_does_not_overshoot_a_small_error(tmp_path):
     plan = replace(FROZEN, muon_step=0.3, max_grad_norm=1.0)
     train(model, examples, plan, collator=default_data_collator, memory_batch=None, report=lambda *_: None)
     assert (predicted() - targets).square().mean() < 0.01**2
+
+
+def test_a_core_stays_in_place_while_its_layer_is_skipped():
+    cores = {name: torch.zeros(4, 4, requires_grad=True) for name in ("used", "skipped")}
+    optimizer = muon.Muon(cores, 0.1, FIRST, muon.Damping())
+    for core in cores.values():
+        core.grad = torch.eye(4)
+    optimizer.step()
+    after_one_step = cores["skipped"].detach().clone()
+    cores["skipped"].grad = None
+    optimizer.step()
+    assert torch.equal(cores["skipped"], after_one_step)
+    assert cores["used"].norm() > 1.5 * after_one_step.norm() > 0

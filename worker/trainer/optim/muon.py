@@ -84,7 +84,9 @@ class Muon(torch.optim.Optimizer):
         )
         if damping.is_squared_error:
             self.kept *= min(1.0, self._loss / max(float(group["lr"] * share * slope), 1e-20))
-        directions *= self._factors * is_finite * group["lr"] * self.kept * share / recipe.core_step
+        # Orthogonalized momentum does not fade, so a layer that was skipped, as by LayerDrop, would keep moving.
+        has_gradient = gradients.any(dim=(1, 2), keepdim=True)
+        directions *= self._factors * has_gradient * group["lr"] * self.kept * share / recipe.core_step
         cores = [core.detach() for core in group["params"]]
         torch._foreach_sub_(cores, [step.to(core.device) for core, step in zip(cores, directions, strict=True)])
 
