@@ -59,6 +59,17 @@ def test_a_table_of_results_has_every_experiment_with_a_pooled_reference(page, f
     ]
 
 
+def test_the_table_of_rules_has_every_arm_of_its_csv_file():
+    losses = {(row["experiment"], row["arm"]): float(row["validation_loss"]) for row in measured("rules.csv")}
+    ratios = [
+        f"{loss / losses[name, 'default-30-sites' if arm.endswith('-30-sites') else 'default']:.2f}"
+        for (name, arm), loss in losses.items()
+        if not arm.startswith("default")
+    ]
+    shown = [cell for row in table_rows(BENCHMARKS, "Model and data") for cell in row[2:] if cell != "-"]
+    assert sorted(shown) == sorted(ratios)
+
+
 def test_the_tables_of_private_federations_have_the_figures_of_their_csv_file():
     rows = {(row["experiment"].removeprefix("epsilon-"), row["arm"]): row for row in measured("epsilon.csv")}
     assert table_rows(BENCHMARKS, "Epsilon") == [

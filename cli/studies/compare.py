@@ -90,7 +90,8 @@ def compare(
     `raflora compare real` runs the built-in real-* experiments, on real sources, and summarizes the gap to pooled
     training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits,
     `raflora compare classifiers` and `raflora compare language` for the experiments on all blocks of a model,
-    and `raflora compare epsilon` for the epsilon-* experiments, on private federations.
+    `raflora compare epsilon` for the epsilon-* experiments, on private federations, and `raflora compare rules` for
+    the rules-* experiments, which each change one rule of the default.
     """
     if not experiments:
         raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")

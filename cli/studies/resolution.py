@@ -24,6 +24,7 @@ BENCHMARKS = (
     "classifiers",
     "language",
     "epsilon",
+    "rules",
     POOLED_BENCHMARK,
 )  # each stands for the built-in experiments that begin with it
 
