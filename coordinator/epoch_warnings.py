@@ -1,19 +1,24 @@
 """What an operator must know when each round trains on a part of a site's records."""
 
+from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.manifest import Manifest
 
 
-def overlap_warning(manifest: Manifest, before: State, after: State) -> str:
-    """Return a warning if a change of the settings moves the boundaries of parts that were used, or else ""."""
-    old = before.training or manifest.training
-    new = after.training or manifest.training
-    has_started = before.round > 0 or before.open is not None
-    if manifest.epoch_parts == 1 or not has_started or new.local_steps or new.batch_size == old.batch_size:
+def overlap_warning(manifest: Manifest, state: State) -> str:
+    """Return a warning if the next round's records would overlap the parts that the latest one used, or else ""."""
+    is_training = state.open is not None and state.open.kind is Kind.TRAIN
+    latest = state.open if is_training else state.history[-1] if state.history else None
+    if manifest.epoch_parts == 1 or latest is None:
+        return ""
+    used = latest.training or manifest.training
+    new = state.training or manifest.training
+    if used.local_steps or (new.batch_size == used.batch_size and not new.local_steps):
         return ""
     return (
-        "Another batch size changes the parts of an epoch. Two rounds can then differ by a few records, which their "
-        f"input moments can reveal. To keep the parts, set training.batch_size={old.batch_size} before the next round"
+        "These settings change the parts of an epoch. Two rounds can then differ by a few records, which their input "
+        f"moments can reveal. To keep the parts, set training.batch_size={used.batch_size} training.local_steps=0 "
+        "before the next round"
     )
 
 

@@ -104,10 +104,9 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         """Change training settings from the next round on."""
         service = self._service
         manifest = service.context.known_manifest
-        before = service.engine.state
-        command = change_request(service.config, before, dict(request.settings))
+        command = change_request(service.config, service.engine.state, dict(request.settings))
         transition = await service.engine.submit(command)
-        warnings = (budget_warning(transition, command), overlap_warning(manifest, before, transition.state))
+        warnings = (budget_warning(transition, command), overlap_warning(manifest, transition.state))
         return pb.SetTrainingResponse(**self._after_change(transition), warning=". ".join(filter(None, warnings)))
 
     @_recorded

@@ -104,11 +104,13 @@ async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_record
     overrides = (*OPTIONS, "rounds.min_clients=3", "rounds.quorum=3")
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)):
         operator = ("--identity", "fed/operator", "--format", "json")
-        same_batch = await run(capsys, "set", "rounds.num_rounds=3", "training.batch_size=8", *operator)
-        assert "To keep the parts" not in same_batch
-        assert "To keep the parts, set training.batch_size=8" in await run(
-            capsys, "set", "training.batch_size=7", *operator
-        )
+        way_back = ("training.batch_size=8", "training.local_steps=0")
+        assert "To keep the parts" not in await run(capsys, "set", "rounds.num_rounds=3", *operator)
+        for changes in (["batch_size=7", "batch_size=6"], ["local_steps=5"]):
+            for change in changes:
+                said = await run(capsys, "set", f"training.{change}", *operator)
+                assert f"To keep the parts, set {' '.join(way_back)}" in said
+            assert "To keep the parts" not in await run(capsys, "set", *way_back, *operator)
 
 
 @pytest.mark.nightly
