@@ -1,6 +1,6 @@
-"""The names of a language model's layers inside a multimodal checkpoint. This module imports no torch.
+"""The names of a language model's layers, and which of them can be adapted. This module imports no torch.
 
-One layer can have three names:
+Inside a multimodal checkpoint, one layer can have three names:
 
     model.layers.0.mlp.up_proj                 in the text-only class
     model.language_model.layers.0.mlp.up_proj  in the published class; PEFT and vLLM need this one
@@ -15,6 +15,7 @@ from raflora.common.tasks import task_spec
 LANGUAGE_MODEL = "language_model"
 MULTIMODAL_CLASS = "AutoModelForImageTextToText"
 _PROJECTORS = ("projector", "connector", "merger", "embed_vision", "aligner")
+_MAMBA_FAMILIES = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
 _TEXT_ONLY = "model."
 _PUBLISHED = f"model.{LANGUAGE_MODEL}."
 _IN_OLDER_FILES = f"{LANGUAGE_MODEL}.model."
@@ -40,6 +41,16 @@ def outside_towers(matched: Collection[str], task: str) -> tuple[str, ...]:
     """Return the layers to adapt among a target's matches. A vision tower's count only if there are no others."""
     inside = tuple(name for name in matched if is_in_language_model(name) or is_in_projector(name))
     return inside if inside and task_spec(task).is_vision_language else tuple(matched)
+
+
+def is_refused_by_peft(name: str, family: str) -> bool:
+    """Return whether PEFT refuses to adapt this layer in a model of this `model_type`."""
+    return family in _MAMBA_FAMILIES and name.rpartition(".")[2] == "out_proj"
+
+
+def is_bypassed(name: str, family: str) -> bool:
+    """Return whether the model or its fused kernel reads this layer's weight without calling it, and so skips LoRA."""
+    return family in _MAMBA_FAMILIES and name.rpartition(".")[2] in ("dt_proj", "out_proj", "x_proj")
 
 
 def published_name(name: str) -> str:

@@ -27,7 +27,7 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.target_range import output_names
 from raflora.common.tasks import first_with_model_of, task_spec
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.worker.layer_names import is_in_language_model, is_in_projector, loaded_name, outside_towers
+from raflora.worker.layer_names import is_bypassed, is_in_language_model, is_in_projector, loaded_name, outside_towers
 
 # config.json determines the matrices of these families, which helps with a gated or quantized checkpoint.
 _LIKE_LLAMA = families_in("gemma gemma2 gemma3_text llama mistral qwen2 qwen3 smollm3")
@@ -54,6 +54,8 @@ def estimate_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec,
         for name, shape in tensors.items()
         if len(shape) == 2 and _is_linear(name, has_tower=has_tower)
     ]
+    if config.adapter.target_modules == ALL_LINEAR:
+        layers = [layer for layer in layers if not is_bypassed(layer.name, family)]
     saved = config.adapter.modules_to_save
     if task_spec(config.model.task).has_head:
         trained = _head(config, settings)

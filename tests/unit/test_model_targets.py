@@ -124,11 +124,21 @@ def test_a_hostile_pattern_costs_linear_time() -> None:
     assert _matching("*a" * 99, names) == {"a" * 200}
 
 
-@pytest.mark.parametrize("family", ["mamba", "falcon_mamba", "falcon_h1"])
-def test_a_mamba_model_gets_only_layers_that_peft_accepts(family: str) -> None:
-    base = sketched(transformers.AutoConfig.for_model(family, num_hidden_layers=1))
+_MAMBA_2 = {"mamba_d_ssm": 16, "mamba_n_heads": 2, "mamba_d_state": 4, "mamba_chunk_size": 4}
+
+
+@pytest.mark.parametrize(("family", "sizes"), [("mamba", {}), ("falcon_mamba", {}), ("falcon_h1", SMALL | _MAMBA_2)])
+def test_every_layer_that_is_chosen_in_a_mamba_model_learns(family: str, sizes: dict[str, int]) -> None:
+    config = transformers.AutoConfig.for_model(
+        family, num_hidden_layers=1, **{"vocab_size": 16, "hidden_size": 8} | sizes
+    )
+    base = transformers.AutoModelForCausalLM.from_config(config)
     with pytest.raises(ModelError, match=r"out_proj of a Mamba model; leave it out"):
         resolved(base, "out_proj")
     targets = resolve_targets(base, ModelOrder("causal-lm", (), ("all-linear",), (), 4, seed=1))
-    adapted = get_peft_model(base, LoraConfig(target_modules=list(targets)), low_cpu_mem_usage=True)
-    assert any(name.endswith("in_proj") for name in adapted.targeted_module_names)
+    adapted = get_peft_model(base, LoraConfig(target_modules=list(targets)))
+    tokens = torch.arange(1, 9)[None]
+    adapted(input_ids=tokens, labels=tokens, use_cache=False).loss.backward()
+    gradients = [factor.grad for name, factor in adapted.named_parameters() if "lora_B" in name]
+    assert len(gradients) == len(targets) > 0
+    assert all(gradient is not None and gradient.any() for gradient in gradients)

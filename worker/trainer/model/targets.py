@@ -14,7 +14,13 @@ from transformers import MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING, AutoModelForImage
 from transformers.pytorch_utils import Conv1D
 
 from raflora.common.tasks import task_spec
-from raflora.worker.layer_names import are_multimodal, is_in_language_model, outside_towers
+from raflora.worker.layer_names import (
+    are_multimodal,
+    is_bypassed,
+    is_in_language_model,
+    is_refused_by_peft,
+    outside_towers,
+)
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer_protocol import ModelOrder
@@ -22,7 +28,6 @@ from raflora.worker.trainer_protocol import ModelOrder
 ALL_LINEAR = "all-linear"
 _WILD = frozenset("*?")
 _SHOWN = 5  # names in an error message
-_MAMBA_FAMILIES = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
 
 
 def model_class(task: str, model_config: Any, layers: Iterable[str]) -> Any:
@@ -50,11 +55,12 @@ def resolve_targets(base: Any, order: ModelOrder) -> tuple[str, ...]:
         for name, module in base.named_modules()
         if name and not any(is_under(name, head) for head in saved)
     }
-    of_base = [name for name in layers_of_the_base(base) if name in inside and not _is_mamba_output(name, base)]
+    family = _family_of(base)
+    of_base = [name for name in layers_of_the_base(base) if name in inside and not is_refused_by_peft(name, family)]
     if order.target_modules == (ALL_LINEAR,):
         if not of_base:
             raise ModelError(f"target_modules {ALL_LINEAR!r}: this {type(base).__name__} has no linear layer")
-        return outside_towers(of_base, order.task)
+        return outside_towers([name for name in of_base if not is_bypassed(name, family)], order.task)
     chosen: set[str] = set()
     for target in order.target_modules:
         found = _matching(target, of_base) if _WILD & set(target) else _named(target, inside, base)
@@ -131,10 +137,8 @@ def is_under(name: str, module: str) -> bool:
     return f".{module}." in f".{name}."
 
 
-def _is_mamba_output(name: str, base: Any) -> bool:
-    """Return whether PEFT refuses this layer, because Mamba's kernels read its weight without calling it."""
-    family = getattr(getattr(base, "config", None), "model_type", "")
-    return family in _MAMBA_FAMILIES and _ends_with(name, "out_proj")
+def _family_of(base: Any) -> str:
+    return str(getattr(getattr(base, "config", None), "model_type", ""))  # a custom script's model may have none
 
 
 def _ends_with(name: str, target: str) -> bool:
@@ -157,7 +161,7 @@ def _named(target: str, inside: Mapping[str, nn.Module], base: Any) -> set[str]:
     for name in sorted(found):
         if not is_linear(inside[name]):
             raise ModelError(_not_linear(target, name, inside[name]))
-        if _is_mamba_output(name, base):
+        if is_refused_by_peft(name, _family_of(base)):
             raise ModelError(f"target_modules {target!r}: PEFT cannot adapt {name} of a Mamba model; leave it out")
         refuse_tied(f"target_modules {target!r}", name, base)
     return found
