@@ -54,10 +54,15 @@ def departures(folder: Path, site: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (folder / site / "egress.jsonl").read_text().splitlines()]
 
 
-@pytest.mark.parametrize("core", [False, True])
-async def test_custom_loops_of_two_ranks_train_one_model(tmp_path: Path, *, core: bool) -> None:
+WITH_MOMENTS = {"adapter__core_merge": "moments", "adapter__bases": "data", "training__core_optimizer": "muon"}
+
+
+@pytest.mark.parametrize(
+    "cores", [{}, {"adapter__core": True}, {"adapter__core": True, **WITH_MOMENTS}], ids=["none", "mean", "moments"]
+)
+async def test_custom_loops_of_two_ranks_train_one_model(tmp_path: Path, cores: dict[str, Any]) -> None:
     """The sites download the full adapter and evaluate it with their own functions."""
-    model = {"adapter__download": "whole", "adapter__core": core, "aggregation__shrinkage": "sqrt-share"}
+    model = {"adapter__download": "whole", "aggregation__shrinkage": "sqrt-share", **cores}
     config = custom_federation(tmp_path, rounds__evaluate_every=1, **model)
 
     def loss_of(model: Tiny) -> dict[str, float]:

@@ -90,7 +90,11 @@ def test_a_secure_sum_with_impossible_moments_cannot_inflate_the_core():
     assert np.linalg.norm(core_from_means(core_of(0), triangle_of(-1e-9 * np.eye(RANK))), 2) < 1.001 / FLOOR
 
 
-def secure_core(folder, has_moments, knows_moments=True, lost=(), plan=PLAN):
+def update_of_site(n):
+    return core_of(n), moments_of(inputs_of(n))
+
+
+def secure_core(folder, has_moments, knows_moments=True, lost=(), *, plan=PLAN, update_of=update_of_site):
     """Return the core that the secure sum of these sites gives, and the roster."""
     sites = sites_of([2] * len(has_moments))
     roster, kept = roster_of(sites)
@@ -99,8 +103,9 @@ def secure_core(folder, has_moments, knows_moments=True, lost=(), plan=PLAN):
     trained = {}
     for n, member in enumerate(roster.members):
         members.append(replace(member, knows_moments=knows_moments or n > 0, has_moments=has_moments[n]))
-        moments = {"q.moments": moments_of(inputs_of(n))} if has_moments[n] else {}
-        update = Adapter(begun.modules, {"q.core": core_of(n), **moments})
+        core, factor = update_of(n)
+        moments = {"q.moments": factor} if has_moments[n] else {}
+        update = Adapter(begun.modules, {"q.core": core, **moments})
         layout = Layout(with_moments(WITH_CORES, RANK) if moments else WITH_CORES, 2)
         trained[member.client_id] = KeptTraining(begun, update, Layout(SPEC, 2), 1.0, None, update_layout=layout)
     roster = training_roster(ATTEMPT, members, plan, 3, has_cores=True)
@@ -137,6 +142,15 @@ def test_moments_that_too_few_hide_or_an_older_worker_cannot_add_stay_at_the_sit
     np.testing.assert_allclose(found, plain_core(roster, [False] * 9), atol=1e-3)
     unaware = [replace(member, knows_moments=False, has_moments=False) for member in roster.members]
     assert roster.digest == replace(roster, members=tuple(unaware)).digest
+
+
+def test_a_trainer_that_inflates_its_moments_does_not_take_over_a_secure_sum(tmp_path):
+    def update_of(n):
+        moments = moments_of(inputs_of(n))
+        return (core_of(0), moments) if n else (-core_of(0), 1e3 * moments)
+
+    found, _ = secure_core(tmp_path, [True] * 10, update_of=update_of)
+    assert error_on(np.vstack([inputs_of(n) for n in range(1, 10)]), found, core_of(0)) < 0.4, "the mean has 0.2"
 
 
 def test_whitened_cores_are_summed_more_precisely(tmp_path):

@@ -14,9 +14,11 @@ from raflora.cli.main import main
 from raflora.cli.planning.cost import PlanInputs, plan_federation
 from raflora.cli.planning.footprint import footprint_of
 from raflora.cli.setup.model_files import read_metadata
+from raflora.cli.support.roles import settings_of
 from raflora.common.lora.adapter import AdapterSpec, TensorShape, check_rank
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.remainder import RemainderLayout
+from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import LARGE_MODEL, default_sections
 from raflora.coordinator.manifest import Manifest
 from raflora.worker.config import ModelConfig
@@ -59,6 +61,10 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
         own = Layout(spec, 4, WireDtype.BFLOAT16).size_bytes
         for_sketch = own / settings["rounds"]["num_rounds"]
         assert own + for_sketch + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
+    if remainder == "rotated":
+        manifest = Manifest.of(settings_of(CoordinatorConfig, tmp_path / "fed/federation.toml"), spec, "")
+        sketch = manifest.sketch_layout(4).size_bytes / settings["rounds"]["num_rounds"]
+        assert manifest.update_bytes(4, has_moments=True) + sketch < 2.5 * own
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)
 
 

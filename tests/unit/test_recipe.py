@@ -11,7 +11,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleSha
 from raflora.common.lora.core_matrix import prepare_for_core_training
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.rules import full_steps
+from raflora.common.recipe.rules import full_steps, rate_below_head
 from raflora.common.recipe.versions import FIRST, recipe_named
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.method import MethodOptions
@@ -35,6 +35,15 @@ def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
     with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3, 4; upgrade"):
         Manifest.from_content(replace(manifest, recipe_name="99").content)
     assert replace(manifest, recipe_name="1 muon_ratio=10").plan(1, "ada").muon_step == pytest.approx(10 * 0.1)
+
+
+@pytest.mark.parametrize("version", ["1", "2", "3"])
+def test_a_stored_recipe_gets_none_of_the_rules_of_recipe_4(tmp_path, version):
+    stored = Manifest.from_content(replace(language_manifest(tmp_path), recipe_name=version).content)
+    plan = stored.plan(1, "ada")
+    assert (plan.recipe_name, plan.uses_moments, plan.has_parts) == (version, False, False)
+    assert stored.core_steps(800) == pytest.approx(40), "100 steps of 0.4 times the full length"
+    assert rate_below_head(stored.recipe, 1.0, 72) == 1.0
 
 
 def language_manifest(tmp_path, **changes):
