@@ -59,15 +59,21 @@ def test_a_table_of_results_has_every_experiment_with_a_pooled_reference(page, f
     ]
 
 
-def test_the_table_of_rules_has_every_arm_of_its_csv_file():
-    losses = {(row["experiment"], row["arm"]): float(row["validation_loss"]) for row in measured("rules.csv")}
-    ratios = [
-        f"{loss / losses[name, 'default-30-sites' if arm.endswith('-30-sites') else 'default']:.2f}"
-        for (name, arm), loss in losses.items()
-        if not arm.startswith("default")
+def test_the_table_of_rules_has_the_ratios_of_its_csv_file():
+    rows = {(row["experiment"], row["arm"].removesuffix("-and-bases")): row for row in measured("rules.csv")}
+
+    def cell(name, arm, sites):
+        row, default = rows.get((name, arm + sites)), rows[name, "default" + sites]
+        if row is None:
+            return "-"
+        return "; ".join(f"{float(row[key]) / float(default[key]):.2f}" for key in ("validation_loss", "loss"))
+
+    arms = ("with-moments", "without-momentum", "without-step-weights", "without-label-skew")
+    assert [row[2:] for row in table_rows(BENCHMARKS, "Model and data")] == [
+        [cell(name, each, arm.removeprefix("default")) for each in arms]
+        for name, arm in rows
+        if arm.startswith("default")
     ]
-    shown = [cell for row in table_rows(BENCHMARKS, "Model and data") for cell in row[2:] if cell != "-"]
-    assert sorted(shown) == sorted(ratios)
 
 
 def test_the_tables_of_private_federations_have_the_figures_of_their_csv_file():

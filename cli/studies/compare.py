@@ -91,7 +91,7 @@ def compare(
     training in runs/real. `raflora compare pooled` does the same for the pooled-* experiments, on synthetic splits,
     `raflora compare classifiers` and `raflora compare language` for the experiments on all blocks of a model,
     `raflora compare epsilon` for the epsilon-* experiments, on private federations, and `raflora compare rules` for
-    the rules-* experiments, which each change one rule of the default.
+    the rules-* experiments, which compare the default with other rules.
     """
     if not experiments:
         raise ConfigError("raflora compare: pass a results folder, an experiment file or an experiment name")

@@ -243,7 +243,8 @@ def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
             "no input moments",
             f"round {record.number} took the plain mean of the core matrices, which learns more slowly: too few sites "
             "sent input moments, or a secure sum had a worker of an earlier release. A site sends none with a privacy "
-            "budget, a custom script or policy.may_send_input_moments = false. Add rounds while the test loss falls",
+            "budget, a custom script or policy.may_send_input_moments = false. A secure sum with such a site needs "
+            "moments from at least four other organizations. Add rounds while the test loss falls",
         )
 
 

@@ -169,7 +169,7 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, unit: Privac
     if left.basis_sketches:
         found.append("a basis sketch: the main directions of the training records' inputs and gradients")
     if left.updates_with_moments:
-        found.append(f"updates with the moments of the training records' inputs: {left.updates_with_moments}")
+        found.append(f"updates that hold or reveal the moments of the records' inputs: {left.updates_with_moments}")
     if left.joins_without_noise or policy is None or policy.num_examples == "exact":
         found.append("the number of this site's records, which was sent without noise")
     if left.metrics:
