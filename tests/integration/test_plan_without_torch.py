@@ -45,6 +45,7 @@ CHECKPOINTS: dict[str, tuple[str, str, dict[str, Any]]] = {
     "grouped queries and an output layer": ("qwen3", "AutoModelForCausalLM", DECODER),
     "tied weights": ("llama", "AutoModelForCausalLM", DECODER | {"tie_word_embeddings": True}),
     "experts": ("mixtral", "AutoModelForCausalLM", DECODER),
+    "layers that the model never calls": ("mamba", "AutoModelForCausalLM", {}),
     "an encoder and a decoder": ("t5", "AutoModelForSeq2SeqLM", {"d_ff": 96, "d_kv": 16}),
 }
 
