@@ -16,6 +16,7 @@ from raflora.common.telemetry.metric_names import POOLED
 # From this many LoRA parameters per rank, which a model of about 1.5B has, a download with a fine remainder would take
 # about 100 MB. docs/decisions/0040 has the alternatives.
 LARGE_MODEL = 1_000_000
+_DOUBLED_RANK = 256  # for a language model whose download stays below that size; its loss depends on the core's size
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
 _ROTATED_RANK = 112  # the same over a language model's rounds and its basis sketch
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
@@ -89,6 +90,7 @@ final_fraction = 0.3              # the last round's share of the learning rate
 batch_size = 32                   # records at a time; each round reads all of a site's records once
 """,
 }
+_HEAD_ROUNDS = "num_rounds = 8                    # each is one epoch; add more if the test loss is still falling"
 _FEW_ROUNDS = "num_rounds = 4                    # each is one epoch; a language model overfits after a few"
 _SHORT_ROUNDS = "num_rounds = 9                    # three epochs; a language model overfits after a few"
 _PRIVATE_ROUNDS = """\
@@ -127,7 +129,8 @@ def default_sections(
         learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
     else:
         ranks = _RANKS
-        max_rank = 128
+        is_doubled = not is_warm and _doubles_rank(task, narrowest_layer, per_rank)
+        max_rank = _DOUBLED_RANK if is_doubled else 128
         aggregation = _SHRINKAGE
         if task_spec(task).merges_by_moments:
             ranks += _MOMENTS if is_warm else _MOMENTS + _DATA_BASES
@@ -156,6 +159,11 @@ def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = ""
     return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
 
 
+def _doubles_rank(task: str, narrowest_layer: int, per_rank: int) -> bool:
+    """Return whether the model is a language model that is known to be small and wide enough for `_DOUBLED_RANK`."""
+    return task_spec(task).merges_by_moments and 0 < 2 * per_rank < LARGE_MODEL and narrowest_layer >= _DOUBLED_RANK
+
+
 def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
     """Lower a global rank until the coordinator accepts it (`check_rank`)."""
     while rank > 1 and rank * per_rank > _MAX_LORA_NUMBERS:
@@ -166,8 +174,10 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
 def default_rounds(task: str, method: str = "raflora") -> str:
     """Return the line of [rounds] that sets their number."""
     spec = task_spec(task)
-    if method == "core" or not spec.merges_by_moments:
+    if method == "core" or not (spec.has_head or spec.merges_by_moments):
         return "num_rounds = 40"
+    if spec.has_head:
+        return _HEAD_ROUNDS
     return _SHORT_ROUNDS if spec.splits_epochs else _FEW_ROUNDS
 
 

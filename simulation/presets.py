@@ -24,6 +24,7 @@ def preset_settings(
     if preset == "init-0.5.0" and task == "causal-lm":
         current = default_settings(narrowest_layer, task, per_rank=per_rank)
         del current["training"]["epoch_parts"]
+        current["adapter"]["global_rank"] = min(128, current["adapter"]["global_rank"])
         return {name: current[name] | earlier for name, earlier in _LANGUAGE_MODELS_0_5.items()}
     if preset != "init-0.3.0":
         return default_settings(narrowest_layer, task, masked=preset == "init-secure", per_rank=per_rank)

@@ -68,6 +68,24 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)
 
 
+@pytest.mark.parametrize(
+    ("changes", "rank"),
+    [
+        ({}, 256),
+        ({"masked": True}, 256),
+        ({"per_rank": LARGE_MODEL // 2}, 128),
+        ({"per_rank": 0}, 128),
+        ({"narrowest_layer": 192}, 128),
+        ({"narrowest_layer": 0}, 128),
+        ({"is_warm": True}, 128),
+        ({"task": "sequence-classification"}, 128),
+    ],
+)
+def test_only_a_small_language_model_with_wide_layers_gets_twice_the_rank(changes: dict[str, Any], rank: int) -> None:
+    distilgpt2 = {"task": "causal-lm", "narrowest_layer": 768, "per_rank": 73_728}
+    assert tomllib.loads(default_sections(**distilgpt2 | changes)["adapter"])["global_rank"] == rank
+
+
 def test_a_warm_start_of_a_large_model_keeps_the_fine_remainder() -> None:
     assert tomllib.loads(default_sections(per_rank=LARGE_MODEL, is_warm=True)["adapter"])["remainder"] == "fine"
 
