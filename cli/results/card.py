@@ -58,7 +58,7 @@ def card_of(origin: Origin, details: ExportDetails) -> str:
         "",
         *_loading(origin, details),
         *_facts(origin, details),
-        *_evaluation(origin),
+        *_evaluation(origin, details),
         *_clients(origin),
         *_privacy(origin),
         "## License",
@@ -72,6 +72,16 @@ def card_of(origin: Origin, details: ExportDetails) -> str:
 def figures_of(origin: Origin) -> dict[str, str]:
     """Return the images that the card shows, by file name."""
     return {file: svg_of(text.charts) for file, text, _ in _reports(origin) if text.charts}
+
+
+def truncation_warning(origin: Origin, details: ExportDetails) -> str:
+    """Return a warning if the export has fewer ranks than the global adapter, or else ""."""
+    if details.rank >= origin.global_rank:
+        return ""
+    return (
+        f"this export keeps {details.rank} of {origin.global_rank} ranks, and can be much worse than the federation's "
+        "scores say; evaluate it on your own data"
+    )
 
 
 def escaped(text: str) -> str:
@@ -160,12 +170,14 @@ def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
     yield ""
 
 
-def _evaluation(origin: Origin) -> Iterator[str]:
+def _evaluation(origin: Origin, details: ExportDetails) -> Iterator[str]:
     best = origin.best
     measured = origin.measured
     if measured is None and best is None:
         return
     yield from ("## Evaluation", "")
+    if warning := truncation_warning(origin, details):
+        yield from (f"**Warning:** {warning}.", "")
     if measured is not None:
         when = "this adapter" if measured.round == origin.round else f"round {measured.round}"
         note = "" if measured.round == origin.round else ", the last round evaluated before this adapter"

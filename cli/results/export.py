@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 from cyclopts.types import UInt32
 
-from raflora.cli.results.card import CARD_FILE, CURVE_FILES, ExportDetails, card_of, figures_of
+from raflora.cli.results.card import CARD_FILE, CURVE_FILES, ExportDetails, card_of, figures_of, truncation_warning
 from raflora.cli.results.download import fetch_adapter, fetch_header, read_adapter
 from raflora.cli.results.hub import check_can_push, push
 from raflora.cli.results.layer_check import LayerCheck, check_layers
@@ -475,6 +475,8 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     unknown += tuple(preprocessing_warnings(origin))
     unknown += () if origin.is_evaluated else ("warning: never evaluated: nothing shows that this adapter works",)
     unknown += tuple(privacy_warnings(origin))
+    if truncated := truncation_warning(origin, details):
+        unknown += (f"warning: {truncated}",)
     if form.for_ != "vllm":
         return Usage(load, warnings=unknown)
     if form.merged:

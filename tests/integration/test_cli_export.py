@@ -65,6 +65,16 @@ def test_the_folder_holds_the_published_adapter_under_pefts_names(
     assert [path.name for path in folder.parent.iterdir()] == ["adapter"]  # no part file is left
 
 
+@pytest.mark.parametrize(("global_rank", "warns"), [(8, True), (4, False)])
+def test_a_truncated_export_warns(
+    canned: Canned, tmp_path: Path, capsys: pytest.CaptureFixture[str], global_rank: int, warns: bool
+) -> None:
+    canned.status.global_rank = global_rank
+    with serving(canned) as address:
+        assert export(tmp_path / "adapter", address, "--rank", "4") == 0
+    assert (f"warning: this export keeps 4 of {global_rank} ranks" in capsys.readouterr().out) is warns
+
+
 def test_best_requests_the_best_adapter(canned: Canned, tmp_path: Path) -> None:
     canned.status.best.CopyFrom(status_pb2.BestAdapter(round=3, metric="accuracy", value=0.5, source="federated"))
     with serving(canned) as address:

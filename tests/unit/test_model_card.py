@@ -95,6 +95,12 @@ def test_the_card_contains_the_line(line: str) -> None:
     assert line in card_of(ORIGIN, DETAILS)
 
 
+@pytest.mark.parametrize(("rank", "warns"), [(16, True), (32, False)])
+def test_the_scores_of_a_truncated_export_carry_a_warning(rank: int, warns: bool) -> None:
+    card = card_of(ORIGIN, replace(DETAILS, rank=rank, written_rank=64))
+    assert (f"## Evaluation\n\n**Warning:** this export keeps {rank} of 32 ranks" in card) is warns
+
+
 def test_the_card_reports_zero_padding() -> None:
     card = card_of(ORIGIN, replace(DETAILS, written_rank=64))
     assert "and zero-padded to rank 64" in card
