@@ -27,6 +27,9 @@ download = "whole"                # each site downloads the full adapter and tra
 {remainder}
 core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
 """
+_FEW_RECORDS = """\
+# With only hundreds of records, a global rank of 128 does as well and nearly halves the traffic.
+"""
 _FINE = 'remainder = "fine"                # the ranks above the slice take 5.3 bits per value; "coarse" halves that'
 _TERNARY = 'remainder = "ternary"             # 1.6 bits per value above the slice, for a large model; "fine" has 5.3'
 _ROTATED = 'remainder = "rotated"             # 1.6 bits per value above the slice, for a large model; "fine" has 5.3'
@@ -132,6 +135,8 @@ def default_sections(
         is_doubled = not is_warm and _doubles_rank(task, narrowest_layer, per_rank)
         max_rank = _DOUBLED_RANK if is_doubled else 128
         aggregation = _SHRINKAGE
+        if is_doubled:
+            ranks = _FEW_RECORDS + ranks
         if task_spec(task).merges_by_moments:
             ranks += _MOMENTS if is_warm else _MOMENTS + _DATA_BASES
         else:
