@@ -28,7 +28,7 @@ download = "whole"                # each site downloads the full adapter and tra
 core = true                       # each site also trains a small core matrix that mixes all ranks, on any GPU
 """
 _FEW_RECORDS = """\
-# With only hundreds of records, a global rank of 128 does as well and nearly halves the traffic.
+# With only hundreds of records, a global rank of 128 overfits less and nearly halves the traffic.
 """
 _FINE = 'remainder = "fine"                # the ranks above the slice take 5.3 bits per value; "coarse" halves that'
 _TERNARY = 'remainder = "ternary"             # 1.6 bits per value above the slice, for a large model; "fine" has 5.3'
