@@ -176,13 +176,13 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
     return min(rank, narrowest_layer or rank)
 
 
-def default_rounds(task: str, method: str = "raflora") -> str:
-    """Return the line of [rounds] that sets their number."""
+def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False) -> str:
+    """Return the line of [rounds] that sets their number. A warm start has no closed-form head."""
     spec = task_spec(task)
-    if method == "core" or not (spec.has_head or spec.merges_by_moments):
-        return "num_rounds = 40"
-    if spec.has_head:
+    if method != "core" and spec.has_head and not is_warm:
         return _HEAD_ROUNDS
+    if method == "core" or not spec.merges_by_moments:
+        return "num_rounds = 40"
     return _SHORT_ROUNDS if spec.splits_epochs else _FEW_ROUNDS
 
 

@@ -79,8 +79,8 @@ def truncation_warning(origin: Origin, details: ExportDetails) -> str:
     if details.rank >= origin.global_rank:
         return ""
     return (
-        f"this export keeps {details.rank} of {origin.global_rank} ranks, and can be much worse than the federation's "
-        "scores say; evaluate it on your own data"
+        f"this export keeps {details.rank} of {origin.global_rank} ranks, and can be much worse than the full "
+        "adapter; evaluate it on your own data"
     )
 
 

@@ -211,10 +211,10 @@ def _settings(
     chosen = tomllib.loads(sections.text)
     task = chosen["model"]["task"]
     masked = bool(updates.masked or updates.epsilon)
-    rounds = default_rounds(task, updates.method)
     narrowest = sections.narrowest
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]
+    rounds = default_rounds(task, updates.method, is_warm=is_warm)
     defaults = default_sections(
         updates.method, masked=masked, narrowest_layer=narrowest, task=task, per_rank=per_rank, is_warm=is_warm
     )

@@ -17,7 +17,7 @@ from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import coefficient_of
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
-from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.defaults import default_rounds, default_settings
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest
 
@@ -44,6 +44,20 @@ def test_a_stored_recipe_gets_none_of_the_rules_of_recipe_4(tmp_path, version):
     assert (plan.recipe_name, plan.uses_moments, plan.has_parts) == (version, False, False)
     assert stored.core_steps(800) == pytest.approx(40), "100 steps of 0.4 times the full length"
     assert rate_below_head(stored.recipe, 1.0, 72) == 1.0
+
+
+@pytest.mark.parametrize(
+    ("task", "method", "is_warm", "rounds"),
+    [
+        ("regression", "raflora", False, 8),
+        ("regression", "raflora", True, 40),
+        ("regression", "core", False, 40),
+        ("seq2seq", "raflora", False, 40),
+        ("causal-lm", "raflora", True, 9),
+    ],
+)
+def test_a_closed_form_head_needs_few_rounds(task, method, is_warm, rounds):
+    assert default_rounds(task, method, is_warm=is_warm).startswith(f"num_rounds = {rounds}")
 
 
 def language_manifest(tmp_path, **changes):
