@@ -1,10 +1,13 @@
 """The coordinator's three answers, and which panels have something to say, for the terminal and the dashboard."""
 
+import re
 import shlex
 from copy import deepcopy
 from pathlib import Path
 
 from raflora.v1 import status_pb2 as pb
+
+_QUOTED_COMMAND = re.compile(r"`raflora (export|audit --all-sites)[^`]*")
 
 
 def answers_in(status: pb.FederationStatus) -> dict[str, pb.Answer]:
@@ -16,12 +19,16 @@ def answers_in(status: pb.FederationStatus) -> dict[str, pb.Answer]:
 
 
 def with_identity(status: pb.FederationStatus, identity: Path | None) -> pb.FederationStatus:
-    """Return the status with the user's `--identity` in the next command, so that it can be pasted."""
-    command = status.summary.next_step.command
-    if identity is None or not command or command.startswith("raflora docs "):
+    """Return the status with the user's `--identity` in the operator's commands, so that they can be pasted."""
+    if identity is None or not status.HasField("summary"):
         return status
+    option = f" --identity {shlex.quote(str(identity))}"
     changed = deepcopy(status)
-    changed.summary.next_step.command = f"{command} --identity {shlex.quote(str(identity))}"
+    step = changed.summary.next_step
+    if step.command and not step.command.startswith("raflora docs "):
+        step.command += option
+    for answer in answers_in(changed).values():
+        answer.details[:] = [_QUOTED_COMMAND.sub(lambda found: found[0] + option, each) for each in answer.details]
     return changed
 
 

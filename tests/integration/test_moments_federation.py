@@ -78,6 +78,11 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
         assert (words in consents["a"], words in consents["b"]) == (False, True)
     assert "no input moments: withheld by the site's policy" in consents["a"]
     assert (sent_by("a"), sent_by("b"), sent_by("f")) == ((0, 0), (1, 2), (0, 0))
+    without, with_moments = (
+        next(e for e in egress.read_entries(Path(name))[0] if e["kind"] == "update") for name in "ab"
+    )
+    layers = with_moments["report"]["input_moments"]
+    assert (without["num_tensors"], with_moments["num_tensors"]) == (3 * layers, 4 * layers)
     assert "Bases: estimated from the sketches of 4 sites" in status
     assert "plain mean" not in status
     assert [len(each["contributions"]) for each in rounds] == [6, 6]

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from math import nan
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 from plans import config_of
 from rounds import EVERYBODY, after, claims, evaluates, one_round, started
 
+from raflora.cli.watching.summary import with_identity
 from raflora.common.privacy.scores import metric_name, noised_metrics, num_rows
 from raflora.common.reports.leakage import ATTACKS, counts_by_score, leakage_vector
 from raflora.common.tasks import TASKS, Target
@@ -18,6 +20,7 @@ from raflora.coordinator.federation.state import Membership, Phase, State, Stopp
 from raflora.coordinator.watching.main_score import main_score
 from raflora.coordinator.watching.summary import Summary, summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
+from raflora.v1 import status_pb2
 
 PLAIN = config_of()
 PRIVATE = PLAIN.model_copy(
@@ -70,6 +73,20 @@ def test_a_halved_loss_is_an_improvement_after_one_round() -> None:
     assert "Training has improved on round 0." in found.quality.details
     assert verdict_of(state, 0.1).trend is Trend.IMPROVING
     assert found.next_step.command == "raflora set rounds.num_rounds=3"
+
+
+def test_every_suggested_command_of_the_operator_gets_the_identity() -> None:
+    found = summary(finished("eval_loss", 3.0, 1.5, is_larger_better=False))
+    answers = {
+        name: status_pb2.Answer(details=answer.details, command=answer.command)
+        for name, answer in (("protection", found.protection), ("next_step", found.next_step))
+    }
+    status = status_pb2.FederationStatus(summary=answers)
+    shown = with_identity(status, Path("my fed/operator")).summary
+    option = " --identity 'my fed/operator'"
+    assert shown.next_step.command == f"raflora set rounds.num_rounds=3{option}"
+    assert shown.next_step.details[-1].endswith(f" FOLDER{option}`.")
+    assert f"`raflora audit --all-sites{option}`" in " ".join(shown.protection.details)
 
 
 def test_a_high_token_accuracy_does_not_hide_that_no_answer_matches() -> None:

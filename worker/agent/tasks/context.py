@@ -114,7 +114,7 @@ class TaskContext:
             kind=kind,
             round=self.task.round,
             attempt=self.task.attempt,
-            num_tensors=len(self.slice_layout.shapes) if kind == "update" else 0,
+            num_tensors=len(self.update_layout.shapes) if kind == "update" else 0,
             dtype=self.terms.wire_dtype.value,
             lora_rank=self.task.lora_rank,
             **fields,
