@@ -134,6 +134,8 @@ def run_with_progress(
     with SimulationScreen(console) as screen:
         if warning := _selection_warning(folder, chosen.config):
             screen.say(Text(warning, "yellow"))
+        if warning := _preset_warning(chosen):
+            screen.say(Text(warning, "yellow"))
         if variant := cpu_variant(chosen.config):
             screen.say(Text(f"No GPU is used, so the experiment's small variant runs ({variant}).", "yellow"))
         try:
@@ -169,6 +171,18 @@ def _selection_warning(folder: Path, experiment: "ExperimentConfig") -> str:
     return (
         f"The tables in {folder} will contain only this selection. Other finished runs stay in its runs/ folder; "
         "run the same command without the selection to include them again."
+    )
+
+
+def _preset_warning(chosen: ResolvedExperiment) -> str:
+    """Return a warning if `--set` or the environment changes training settings that a preset replaces."""
+    keys = [key for key in chosen.decided if key.startswith("training.")]
+    arms = [arm.name for arm in chosen.config.arms if arm.preset]
+    if not (keys and arms):
+        return ""
+    return (
+        f"Arms with a preset ({', '.join(arms)}) ignore the override of {', '.join(keys)}. To change such an arm, "
+        "add the setting to its `set` table in the experiment file (see `raflora docs simulation`)."
     )
 
 

@@ -49,13 +49,14 @@ class RoundReport:
     clipping: Clipping = NO_CLIPPING  # also missing from older journals
     lacks_cores: bool = False  # as in MaskedSum
     lacks_moments: bool = False  # the federation merges cores by input moments, but this round took their mean
+    updates_without_moments: int = 0  # in a federation that asks for them
 
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""
         content = asdict(self)
         if not self.clipping.clipped_share:  # earlier releases reject the field
             del content["clipping"]["clipped_share"]
-        for name in ("lacks_cores", "lacks_moments"):
+        for name in ("lacks_cores", "lacks_moments", "updates_without_moments"):
             if not content[name]:
                 del content[name]
         return content

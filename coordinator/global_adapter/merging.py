@@ -49,6 +49,7 @@ from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.merging import merge_masked
+from raflora.coordinator.secure_aggregation.roster import roster_of
 from raflora.coordinator.stores.blobs import FileBlobs
 
 MAX_THREADS = 4  # each thread holds one module's factors; use processes for more CPU cores
@@ -145,8 +146,7 @@ def merge(
     aggregated = finish_round(aggregated, command, manifest, levels, previous_tensor)
     digest = blobs.put_pieces(encoded_pieces(aggregated.adapter))
     reach("adapter.stored")
-    has_moments = any(manifest.has_moments(each.rank, each.update.size_bytes) for each in command.inputs)
-    report = replace(aggregated.report, lacks_moments=manifest.adapter.merges_by_moments and not has_moments)
+    report = _with_missing_moments(aggregated.report, command, manifest, blobs)
     seconds = time.perf_counter() - started
     log.info(
         "aggregated",
@@ -202,6 +202,17 @@ def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> flo
             right = np.vstack([new.lora_A, old.lora_A])
             square += float(np.vdot(left.T @ left, right @ right.T))
     return round(sqrt(max(0.0, square) / sum(module.out_features for module in manifest.spec.modules)), 3)
+
+
+def _with_missing_moments(report: RoundReport, command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> RoundReport:
+    """Add to the report how many of the round's updates were merged without input moments."""
+    if not manifest.adapter.merges_by_moments:
+        return report
+    senders = [each.client_id for each in command.inputs if manifest.has_moments(each.rank, each.update.size_bytes)]
+    if senders and command.masked is not None:  # all vectors of a sum have the same size
+        roster = roster_of(manifest, command.masked, blobs, command.head)
+        senders = [name for name in senders if roster.member(name).has_moments]
+    return replace(report, lacks_moments=not senders, updates_without_moments=len(command.inputs) - len(senders))
 
 
 def _aggregate_unmasked(

@@ -238,13 +238,21 @@ def _clipped(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
 
 
 def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
-    if _report(record).lacks_moments:
+    report = _report(record)
+    reasons = "A site sends none with a privacy budget, a custom script or policy.may_send_input_moments = false"
+    if report.lacks_moments:
         yield HealthWarning(
             "no input moments",
             f"round {record.number} took the plain mean of the core matrices, which learns more slowly: too few sites "
-            "sent input moments, or a secure sum had a worker of an earlier release. A site sends none with a privacy "
-            "budget, a custom script or policy.may_send_input_moments = false. A secure sum with such a site needs "
-            "moments from at least four other organizations. Add rounds while the test loss falls",
+            f"sent input moments, or a secure sum had a worker of an earlier release. {reasons}. A secure sum with "
+            "such a site needs moments from at least four other organizations. Add rounds while the test loss falls",
+        )
+    elif report.updates_without_moments:
+        yield HealthWarning(
+            "some updates had no input moments",
+            f"{report.updates_without_moments} of the {len(record.contributions)} updates in round {record.number} had "
+            f"no input moments, so their sites' records are learned more slowly. {reasons}, or if it runs an earlier "
+            "release. Add rounds while the test loss falls",
         )
 
 

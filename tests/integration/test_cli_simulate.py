@@ -107,6 +107,19 @@ def test_an_experiment_runs_from_its_file_to_its_report(
     assert {path.name for path in (out / "pictures").glob("same-*.png")} >= {"same-accuracy.png", "same-norm.png"}
 
 
+@pytest.mark.search
+def test_an_override_that_a_preset_ignores_is_reported(settings, tmp_path, capsys):
+    without_tuning = SETTINGS.partition("[tuning]")[0]
+    settings.write_text(f'{without_tuning}[[arms]]\nname = "default"\npreset = "init"\n', encoding="utf-8")
+    arguments = ["simulate", str(settings), "--out", str(tmp_path / "results"), "--cache", str(tmp_path / "cache")]
+    assert main([*arguments, "--jobs", "1"]) == 0
+    assert "ignore the override" not in capsys.readouterr().out
+    assert main([*arguments, "--set", "training.batch_size=4"]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "Arms with a preset (default) ignore the override of training.batch_size" in shown
+    assert "1 of them already finished" in shown
+
+
 def test_missing_data_is_reported_by_name(settings: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     arguments = ["simulate", str(settings), "--out", str(tmp_path / "out"), "--set", "data.train=nowhere.jsonl"]
     assert main([*arguments, "--set", 'data.labels=["a", "b"]']) == 2

@@ -85,6 +85,7 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     assert (without["num_tensors"], with_moments["num_tensors"]) == (3 * layers, 4 * layers)
     assert "Bases: estimated from the sketches of 4 sites" in status
     assert "plain mean" not in status
+    assert "2 of the 6 updates in round 2 had no input moments" in status
     assert [len(each["contributions"]) for each in rounds] == [6, 6]
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
     card = (tmp_path / "adapter/README.md").read_text()
@@ -122,7 +123,10 @@ async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_record
 async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
-    await federate(capsys, (), {"a": (f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}",)}, records=96)
+    _, status, _ = await federate(
+        capsys, (), {"a": (f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}",)}, records=96
+    )
+    assert "no input moments" not in status
     overrides = (*OPTIONS, "rounds.min_clients=1", "rounds.quorum=1")
     audit = ["audit", "--all-sites", "--identity", "fed/operator"]
     async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)):
@@ -148,3 +152,4 @@ async def test_a_worker_of_the_last_release_still_contributes(flags, tmp_path, m
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert "Bases: estimated from the sketches of 3 sites" in status
     assert ("round 2 took the plain mean of the core matrices" in status) == bool(flags)
+    assert ("1 of the 4 updates in round 2 had no input moments" in status) == (not flags)
