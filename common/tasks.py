@@ -74,6 +74,16 @@ class TaskSpec:
         return 4 if self.target in (Target.TEXT, Target.PREFERENCE) else 8
 
     @property
+    def needs_step_weights(self) -> bool:
+        """Whether a mean of the cores needs step weights, as far as benchmarks/README.md has not shown otherwise."""
+        return not (self.target in (Target.NUMBER, Target.PREFERENCE) or self.is_encoder_decoder)
+
+    @property
+    def needs_momentum(self) -> bool:
+        """Whether `raflora init` turns on server momentum, by the same evidence."""
+        return not (self.merges_by_moments or self.target is Target.LABEL_SET)
+
+    @property
     def adjusts_logits(self) -> bool:
         """Whether training explains a site's class mix away. In NER it follows from topics, which must be learned."""
         return self.target is Target.CLASS

@@ -343,7 +343,7 @@ class MethodConfig(Section):
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
     It applies from round 3. `auto` chooses it from the numbers of sites and classes. 0: no momentum. `raflora init`
-    writes `auto`, except for `causal-lm` and with `--method core`."""
+    writes `auto`, except with input moments, for multi-label classification and with `--method core`."""
 
     @property
     def options(self) -> MethodOptions:

@@ -139,7 +139,7 @@ def default_sections(
             ranks = _FEW_RECORDS + ranks
         if task_spec(task).merges_by_moments:
             ranks += _MOMENTS if is_warm else _MOMENTS + _DATA_BASES
-        else:
+        if task_spec(task).needs_momentum:
             aggregation += _MOMENTUM
         aggregation = f'method = "raflora-factors"\n{masks}{aggregation}' if masked else aggregation
         optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)

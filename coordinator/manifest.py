@@ -34,6 +34,7 @@ from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
@@ -262,6 +263,12 @@ class Manifest:
         return bool(self.muon_ratio and self.recipe.uses_moments) and self.adapter.merges_by_moments
 
     @property
+    def omits_step_weights(self) -> bool:
+        """Whether the recipe weights this task's core matrices by records alone, even without input moments."""
+        needs_them = self.recipe.step_weights_for_all or task_spec(self.model.task).needs_step_weights
+        return bool(self.muon_ratio) and not needs_them
+
+    @property
     def epoch_parts(self) -> int:
         """The number of rounds that share an epoch."""
         return self.training.epoch_parts if self.uses_moments else 1
@@ -398,7 +405,7 @@ class Manifest:
 
     def core_steps(self, num_examples: int, training: Training | None = None) -> float:
         """Return what divides a site's weight in the mean of the core matrices: its distance under Muon, or 1."""
-        if self.uses_moments or not self.muon_ratio:
+        if self.uses_moments or self.omits_step_weights or not self.muon_ratio:
             return 1.0
         steps = self.steps(num_examples, training)
         return core_weight_divisor(self.recipe, steps, corrects_drift=self.corrects_drift)
@@ -451,6 +458,7 @@ class Manifest:
             uses_moments=self.uses_moments,
             epoch_parts=self.epoch_parts if self.epoch_parts > 1 else 0,
             part_number=max(0, round_number - 1) if self.epoch_parts > 1 else 0,
+            omits_step_weights=self.omits_step_weights,
         )
 
     @property

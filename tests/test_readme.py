@@ -75,15 +75,17 @@ def test_the_table_of_global_ranks_has_the_ratios_of_its_csv_file():
 def test_the_table_of_rules_has_the_ratios_of_its_csv_file():
     rows = {(row["experiment"], row["arm"].removesuffix("-and-bases")): row for row in measured("rules.csv")}
 
-    def cell(name, arm, sites):
-        row, default = rows.get((name, arm + sites)), rows[name, "default" + sites]
-        if row is None:
+    def cell(name, rule, sites):
+        default = rows[name, f"default{sites}"]
+        without, with_rule = (rows.get((name, f"{word}-{rule}{sites}"), default) for word in ("without", "with"))
+        if without is with_rule:
             return "-"
-        return "; ".join(f"{float(row[key]) / float(default[key]):.2f}" for key in ("validation_loss", "loss"))
+        ratios = "; ".join(f"{float(without[key]) / float(with_rule[key]):.2f}" for key in ("validation_loss", "loss"))
+        return f"**{ratios}**" if with_rule is default else ratios
 
-    arms = ("with-moments", "without-momentum", "without-step-weights", "without-label-skew")
+    rules = ("moments", "momentum", "step-weights", "label-skew")
     assert [row[2:] for row in table_rows(BENCHMARKS, "Model and data")] == [
-        [cell(name, each, arm.removeprefix("default")) for each in arms]
+        [cell(name, each, arm.removeprefix("default")) for each in rules]
         for name, arm in rows
         if arm.startswith("default")
     ]

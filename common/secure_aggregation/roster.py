@@ -68,7 +68,7 @@ class Member:
     confirms: bool = False  # it promises the consistency round, which a sum has if all its members do
     needs_confirmation: bool = False  # it shares its noise only in such a sum
     key_digest: str = ""  # of its certificate
-    knows_moments: bool = False  # it can weight its cores by input moments, which earlier releases cannot
+    knows_moments: bool = False  # it can weight its cores by input moments or by records alone, which 0.5.0 cannot
     has_moments: bool = False  # it has its own, and does not stand in with the identity
 
 

@@ -21,15 +21,16 @@ def training_roster(
     if not has_cores:
         return roster
     if not all(member.knows_moments for member in members):  # 0.5.0 must derive the same roster
-        plan = replace(plan, uses_moments=False)
+        plan = replace(plan, uses_moments=False, omits_step_weights=False)
     divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
     if plan.has_parts:
         roster = replace(roster, epoch_part=(plan.part_number, plan.epoch_parts))
-    if plan.uses_moments:
+    if plan.weighs_by_records:
         roster = replace(roster, core_limit=limit, core_divisors=(1.0,) * len(members))
         # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
-        return replace(roster, core_limit=limit / sqrt(LARGEST)) if roster.sums_moments else roster
+        is_whitened = plan.uses_moments and roster.sums_moments
+        return replace(roster, core_limit=limit / sqrt(LARGEST)) if is_whitened else roster
     return replace(roster, core_limit=limit, core_divisors=tuple(each if plan.muon_step else 1.0 for each in divisors))
 
 

@@ -57,7 +57,7 @@ def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
     name = task.client.client_id
     has_cores = has_trained_cores(update, manifest.update_layout(update.rank))
     member = Member(name, name, update.rank, task.client.num_examples, task.scaling, b"", b"", has_cores)
-    return replace(member, knows_moments=manifest.adapter.merges_by_moments, has_moments=task.sends_moments)
+    return replace(member, knows_moments=True, has_moments=task.sends_moments)
 
 
 def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import math
 import socket
 from pathlib import Path
 
@@ -22,7 +23,6 @@ from raflora.worker.config import WorkerConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 
-CASE = CASES["causal-lm"]
 OPTIONS = ("rounds.num_rounds=2",)
 DECLINES = ("policy.may_send_input_moments=false",)
 BUDGET = ("policy.privacy.epsilon=8", 'policy.privacy.num_examples="exact"')
@@ -37,12 +37,12 @@ async def run(capsys, *arguments):
     return " ".join(said.out.split())
 
 
-async def federate(capsys, flags, sites, start=None, records=32):
+async def federate(capsys, flags, sites, start=None, *, records=32, task="causal-lm"):
     """Run two rounds in the current folder. Return the consent texts by site, the status and the rounds."""
-    model = str(CASE.save(Path.cwd() / "model"))
+    model = str(CASES[task].save(Path.cwd() / "model"))
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
-    await run(capsys, "init", "fed", "--model", model, "--task", "causal-lm", *address, *flags)
+    await run(capsys, "init", "fed", "--model", model, "--task", task, *address, *flags)
     everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*OPTIONS, *everybody))
     consents = {}
@@ -50,7 +50,8 @@ async def federate(capsys, flags, sites, start=None, records=32):
     async with serving(config):
         for place, (name, settings) in enumerate(sites.items()):
             token = await run(capsys, "site", "add", name, "--folder", "fed")
-            data = CASE.write(Path.cwd() / f"data/{name}.jsonl", range(records * place, records * (place + 1)))
+            numbers = range(records * place, records * (place + 1))
+            data = CASES[task].write(Path.cwd() / f"data/{name}.jsonl", numbers)
             joining = JoinOptions(token, data, model, rank=1, yes=True)
             file = await ensure_settings(joining, ('home="off"', f"data.test={json.dumps(str(data))}", *settings))
             consents[name] = " ".join(capsys.readouterr().out.split())
@@ -136,20 +137,36 @@ async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, 
     assert "covered 2 of the 3 parts of an epoch" in capsys.readouterr().out
 
 
-@pytest.mark.nightly
-@MODES
-async def test_a_worker_of_the_last_release_still_contributes(flags, tmp_path, monkeypatch, capsys):
+@pytest.fixture
+def older(tmp_path):
+    """Run a worker of the last release, with the settings that it knows."""
     release = release_of(RELEASES[-1], tmp_path / "release", "0.5.0")
-    monkeypatch.chdir(tmp_path)
 
-    async def older(file):
-        """Run it with the settings that it knows."""
+    async def start(file):
         newer = ("may_send_input_moments", "may_send_basis_sketch")
         file.write_text("".join(line for line in file.read_text().splitlines(True) if not line.startswith(newer)))
         await asyncio.to_thread(release.run, "worker", "--config", str(file))
 
+    return start
+
+
+@pytest.mark.nightly
+@MODES
+async def test_a_worker_of_the_last_release_still_contributes(flags, older, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
     _, status, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), older, records=96)
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert "Bases: estimated from the sketches of 3 sites" in status
     assert ("round 2 took the plain mean of the core matrices" in status) == bool(flags)
     assert ("1 of the 4 updates in round 2 had no input moments" in status) == (not flags)
+
+
+@pytest.mark.nightly
+async def test_the_last_release_can_join_a_secure_sum_without_step_weights(older, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    fewer = ("data.max_examples=20",)
+    sites = {"a": (), "b": fewer, "c": (), "d": ()}
+    _, _, rounds = await federate(capsys, ("--secure-aggregation",), sites, older, task="dpo")
+    assert [len(each["contributions"]) for each in rounds] == [4, 4]
+    assert len({each["num_examples"] for each in rounds[0]["contributions"]}) == 2
+    assert rounds[1]["federated_metrics"]["eval_loss"] < math.log(2)

@@ -13,6 +13,7 @@ from statistics_trainer import SPEC
 from worker_site import train
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.secure_aggregation.messages import KNOWS_MOMENTS, read_offer
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.aggregation.secure_aggregation import mean_change
 from raflora.worker.agent.guard import validation
@@ -41,6 +42,14 @@ def test_statistics_are_masked_exactly_if_the_site_joined_for_secure_aggregation
 
 def test_an_exchange_shares_no_keys_with_a_round_of_the_same_number() -> None:
     assert participant(STATISTICS).attempt != participant(replace(TRAINING, round=0)).attempt
+
+
+@pytest.mark.parametrize("kind", TaskKind)
+@pytest.mark.parametrize("omits", [False, True])
+def test_only_an_offer_for_training_says_that_the_site_can_omit_step_weights(tmp_path, kind, omits):
+    task = replace(TRAINING, kind=kind, plan=replace(TRAINING.plan, omits_step_weights=omits))
+    offer = read_offer(replace(participant(task), state_dir=tmp_path).offer("0" * 64, 40), "ada")
+    assert (KNOWS_MOMENTS in offer.plan) == (omits and kind is TaskKind.TRAIN)
 
 
 def test_the_stricter_policy_on_head_statistics_wins() -> None:
@@ -73,6 +82,7 @@ def test_members_agree_on_the_plan_with_workers_that_lack_its_newer_fields() -> 
             "uses_moments",
             "epoch_parts",
             "part_number",
+            "omits_step_weights",
         )
     }
     expected = hashlib.sha256(json.dumps(older, sort_keys=True).encode()).hexdigest()

@@ -162,12 +162,13 @@ def test_whitened_cores_are_summed_more_precisely(tmp_path):
     assert error_with(whitened) < error_with(replace(PLAN, muon_step=whitened.longest_muon_step)) / 2
 
 
-def test_step_weights_apply_only_if_a_member_runs_an_earlier_release():
-    plan = replace(PLAN, local_steps=0, local_epochs=1.0, uses_moments=True)
+@pytest.mark.parametrize("field", ["uses_moments", "omits_step_weights"])
+def test_step_weights_apply_only_if_a_member_runs_an_earlier_release(field):
+    plan = replace(PLAN, local_steps=0, local_epochs=1.0, **{field: True})
     pairs = zip(roster_of(sites_of([2] * 4))[0].members, (16, 16, 24, 24), strict=True)
     members = [replace(member, num_examples=count, knows_moments=True) for member, count in pairs]
     weights = training_roster(ATTEMPT, members, plan, 3, has_cores=True).core_weights
     assert list(weights.values()) == pytest.approx([0.2, 0.2, 0.3, 0.3])
     members[0] = replace(members[0], knows_moments=False)
     ours = training_roster(ATTEMPT, members, plan, 3, has_cores=True)
-    assert ours == training_roster(ATTEMPT, members, replace(plan, uses_moments=False), 3, has_cores=True)
+    assert ours == training_roster(ATTEMPT, members, replace(plan, **{field: False}), 3, has_cores=True)

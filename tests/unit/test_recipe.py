@@ -73,7 +73,7 @@ def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_
     assert (plan.uses_moments, manifest.rules.has_data_bases) == (True, True)
     assert (plan.corrects_drift, manifest.rules.has_momentum, manifest.core_steps(800)) == (False, False, 1)
     assert (plan.muon_step, plan.longest_muon_step) == pytest.approx((0.18, 0.48)), "0.5.0 cannot whiten"
-    coordinators_fields = ("uses_moments", "size_power", "min_step_signal", "full_rate_layers")
+    coordinators_fields = ("uses_moments", "size_power", "min_step_signal", "full_rate_layers", "step_weights_for_all")
     assert plan.recipe == replace(manifest.recipe, **{name: getattr(FIRST, name) for name in coordinators_fields})
 
 
@@ -90,6 +90,29 @@ def test_many_layers_below_a_frozen_head_slow_the_slices_but_not_muon(tmp_path, 
     assert (plan.learning_rate, plan.muon_step) == pytest.approx((factor * RATE, skew * 0.3))
     assert (plan.skew_factor or 1.0) == pytest.approx(factor), "a site that trains alone divides it out"
     assert manifest.plan(1, "ada").learning_rate == RATE, "a random head needs the full rate"
+
+
+@pytest.mark.parametrize(
+    ("task", "has_step_weights", "has_momentum"),
+    [
+        ("sequence-classification", True, True),
+        ("token-classification", True, True),
+        ("custom", True, True),
+        ("multi-label-classification", True, False),
+        ("regression", False, True),
+        ("seq2seq", False, True),
+        ("speech-to-text", False, True),
+        ("dpo", False, True),
+    ],
+)
+def test_a_new_federation_has_only_the_rules_that_its_task_needs(tmp_path, task, has_step_weights, has_momentum):
+    assert ("momentum" in default_settings(8, task)["aggregation"]) == has_momentum
+    manifest = language_manifest(tmp_path, adapter__core_merge="mean")
+    manifest = replace(manifest, model=manifest.model.model_copy(update={"task": task}))
+    assert manifest.core_steps(800) == pytest.approx(40 if has_step_weights else 1)
+    assert manifest.plan(1, "ada").omits_step_weights != has_step_weights
+    stored = replace(manifest, recipe_name="3")
+    assert (stored.core_steps(800), stored.plan(1, "ada").omits_step_weights) == (pytest.approx(40), False)
 
 
 def test_a_stored_federation_with_moments_keeps_its_steps_and_weights(tmp_path):

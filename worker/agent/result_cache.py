@@ -33,7 +33,7 @@ _VOLATILE_FIELDS = (
 # Plan fields that older releases lack. They are left out of the work digest when unset.
 _NEWER_PLAN_FIELDS = frozenset(
     {"freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments"}
-    | {"epoch_parts", "part_number"}
+    | {"epoch_parts", "part_number", "omits_step_weights"}
 )
 _MAX_FILES = 20_000  # data with more files gets no stamp
 

@@ -51,7 +51,7 @@ _VECTOR = "masked-update"
 # other, none can isolate a site: a frozen head is replaced by noise (vector.py), and the rest concerns only the cores.
 _COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
 # Plan fields that 0.5.0 lacks. The roster's digest covers them, or what follows from them, if all members know them.
-_COMPARED_IN_ROSTER = ("uses_moments", "epoch_parts", "part_number")
+_COMPARED_IN_ROSTER = ("uses_moments", "epoch_parts", "part_number", "omits_step_weights")
 
 log = structlog.get_logger()
 
@@ -108,8 +108,9 @@ class Participant:
         kept = record.begin(self.state_dir, self.attempt, self.client_id, update)
         keys = public_of(kept.channel_key), public_of(kept.mask_key)
         plan = self.plan + self.holdings
-        if has_moments is not None:
-            plan += KNOWS_MOMENTS + HAS_MOMENTS * has_moments
+        omits_step_weights = self.task.kind is TaskKind.TRAIN and self.task.plan.omits_step_weights
+        if has_moments is not None or omits_step_weights:
+            plan += KNOWS_MOMENTS + HAS_MOMENTS * bool(has_moments)
         scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:
