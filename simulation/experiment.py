@@ -277,7 +277,8 @@ class Arm(MethodConfig):
     """`init`: use the method and the `[training]` settings that `raflora init` writes. `init-secure`: those of
     `init --secure-aggregation`, with its quantization and its rule for rare ranks, but without masks.
     `init-private`: those of `init --epsilon`, with the budget in `[privacy]`, and also without masks.
-    `init-0.5.0` and `init-0.3.0`: those that these versions wrote. Such an arm is never tuned."""
+    `init-0.5.0` and `init-0.3.0`: those that these versions wrote, with the current recipe. Such an arm is never
+    tuned."""
     learning_rates: tuple[Annotated[float, Field(gt=0, le=10)], ...] | None = None
     """The arm's own tuning grid, in place of `tuning.learning_rates`. Empty: the arm is not tuned. Unset: the shared
     grid."""

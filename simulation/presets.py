@@ -26,6 +26,9 @@ def preset_settings(
         del current["training"]["epoch_parts"]
         current["adapter"]["global_rank"] = min(128, current["adapter"]["global_rank"])
         return {name: current[name] | earlier for name, earlier in _LANGUAGE_MODELS_0_5.items()}
+    if preset == "init-0.5.0":
+        current = default_settings(narrowest_layer, task, per_rank=per_rank)
+        return current | {"aggregation": current["aggregation"] | {"momentum": "auto"}}
     if preset != "init-0.3.0":
         return default_settings(narrowest_layer, task, masked=preset == "init-secure", per_rank=per_rank)
     rank = min(128, narrowest_layer or 128)

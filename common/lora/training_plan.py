@@ -27,12 +27,7 @@ class TrainingPlan:
     uses_moments: bool = False  # a site that sends input moments whitens Muon's steps; no step weights apply
     epoch_parts: int = 0  # the number of rounds that share an epoch (epoch_parts.py); 0: a round has all examples
     part_number: int = 0  # of this round's part, counted over all epochs
-    omits_step_weights: bool = False  # even without `uses_moments`
-
-    @property
-    def weighs_by_records(self) -> bool:
-        """Whether a core counts by its site's records alone, and not also by the steps of the round."""
-        return self.uses_moments or self.omits_step_weights
+    omits_step_weights: bool = False  # cores are weighted by records alone, even without `uses_moments`
 
     @property
     def has_parts(self) -> bool:

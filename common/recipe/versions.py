@@ -38,7 +38,7 @@ class Recipe:
 
     # Aggregation
     weighs_by_steps: float = 1.0  # 0: a large site counts twice in the cores, by its weight and by its distance
-    step_weights_for_all: float = 1.0  # 0: only for the tasks that gain from them (common/tasks.py)
+    step_weights_for_all: float = 1.0  # 0: only for the tasks with `needs_step_weights` (common/tasks.py)
     sites_without_momentum: float = 3.0  # so few sites fit their records without it, and overfit with it
     few_classes_sites: float = 3.0  # the same for a closed-form head with fewer than `few_classes` classes
     max_momentum: float = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
@@ -100,7 +100,7 @@ VERSIONS: Mapping[str, Recipe] = {
     # Between bases from the data, steps without whitening learn little but the directions with the most variance.
     # A private step on all blocks is too short to add anything to a head if all of its noise counts.
     # On all blocks of an encoder, slices of a high rank destroy the features at the rate that suits two blocks.
-    # Step weights help to learn a small site's rare labels. Tasks without labels gain nothing from them.
+    # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
     "4": replace(
         FIRST,
         two_classes_confidence=0.2,

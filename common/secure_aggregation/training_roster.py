@@ -26,7 +26,7 @@ def training_roster(
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
     if plan.has_parts:
         roster = replace(roster, epoch_part=(plan.part_number, plan.epoch_parts))
-    if plan.weighs_by_records:
+    if plan.uses_moments or plan.omits_step_weights:
         roster = replace(roster, core_limit=limit, core_divisors=(1.0,) * len(members))
         # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
         is_whitened = plan.uses_moments and roster.sums_moments

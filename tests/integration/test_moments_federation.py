@@ -162,7 +162,7 @@ async def test_a_worker_of_the_last_release_still_contributes(flags, older, tmp_
 
 
 @pytest.mark.nightly
-async def test_the_last_release_can_join_a_secure_sum_without_step_weights(older, tmp_path, monkeypatch, capsys):
+async def test_the_last_release_can_join_a_task_that_omits_step_weights(older, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     fewer = ("data.max_examples=20",)
     sites = {"a": (), "b": fewer, "c": (), "d": ()}

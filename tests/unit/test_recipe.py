@@ -20,6 +20,7 @@ from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_ada
 from raflora.coordinator.defaults import default_rounds, default_settings
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest
+from raflora.simulation.presets import preset_settings
 
 RANK = 8
 RATE = 1e-3
@@ -107,6 +108,7 @@ def test_many_layers_below_a_frozen_head_slow_the_slices_but_not_muon(tmp_path, 
 )
 def test_a_new_federation_has_only_the_rules_that_its_task_needs(tmp_path, task, has_step_weights, has_momentum):
     assert ("momentum" in default_settings(8, task)["aggregation"]) == has_momentum
+    assert preset_settings("init-0.5.0", task)["aggregation"]["momentum"] == "auto"
     manifest = language_manifest(tmp_path, adapter__core_merge="mean")
     manifest = replace(manifest, model=manifest.model.model_copy(update={"task": task}))
     assert manifest.core_steps(800) == pytest.approx(40 if has_step_weights else 1)
