@@ -95,7 +95,7 @@ batch_size = 32                   # records at a time; each round reads all of a
 }
 _HEAD_ROUNDS = "num_rounds = 8                    # each is one epoch; add more if the test loss is still falling"
 _FEW_ROUNDS = "num_rounds = 4                    # each is one epoch; a language model overfits after a few"
-_SHORT_ROUNDS = "num_rounds = 9                    # three epochs; a language model overfits after a few"
+_SHORT_ROUNDS = "num_rounds = 9                    # three epochs, more at small sites; a language model overfits soon"
 _PRIVATE_ROUNDS = """\
 num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
 evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""

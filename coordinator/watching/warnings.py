@@ -251,8 +251,8 @@ def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
         yield HealthWarning(
             "some updates had no input moments",
             f"{report.updates_without_moments} of the {len(record.contributions)} updates in round {record.number} had "
-            f"no input moments, so their sites' records are learned more slowly. {reasons}, or if it runs an earlier "
-            "release. Add rounds while the test loss falls",
+            f"no input moments, so the records behind them are learned more slowly. {reasons}, or if it runs an "
+            "earlier release. Add rounds while the test loss falls; see `raflora docs input-moments`",
         )
 
 
