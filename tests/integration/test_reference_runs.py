@@ -11,6 +11,8 @@ egress logs, refusal logs and privacy ledgers. Only these are left out:
 - The consistency round, which 0.5.0 lacks: its step in the journal and the egress logs, and the promises of it.
 - What follows from fresh noise in the private federation. The sum that was open at the stop takes its noise from
   stored secrets, so its result is compared. Of later sums and of noised counts, only the amount of noise is.
+
+One value must differ: 0.5.0 leaves the core matrices beside a slice out of an update's `num_tensors` in the egress log.
 """
 
 import json
@@ -24,6 +26,7 @@ import pytest
 from masking_sites import RANKS
 from reference_runs import MODES, PROGRAM, REVISION, STOPS, archive_of, run
 from releases import TODAY, release_of
+from statistics_trainer import SPEC
 
 from raflora.common.version import software_version
 
@@ -52,6 +55,8 @@ def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release, tmp_path):
     run(TODAY, PROGRAM, "finish", mode, tmp_path / "today")
 
     for stop in STOPS:
+        if MODES[mode].get("adapter__core"):
+            correct_tensor_counts(tmp_path / "then" / stop, stored=tmp_path / "stored" / stop)
         num_stored = len(events_in(tmp_path / "stored" / stop))
         expected = written_in(tmp_path / "then" / stop, num_stored, is_private=mode == "private")
         found = written_in(tmp_path / "today" / stop, num_stored, is_private=mode == "private")
@@ -61,6 +66,17 @@ def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release, tmp_path):
             for number, (entry, other) in enumerate(zip(found[name], entries, strict=False)):
                 assert entry == other, f"stopped in the {stop}: {name}, entry {number}"
             assert len(found[name]) == len(entries), f"stopped in the {stop}: {name}"
+
+
+def correct_tensor_counts(folder, *, stored):
+    """Add one core matrix per module to the updates that 0.5.0 logged after the stop. Stored entries stay unchanged."""
+    for site in RANKS:
+        log = f"{site}/state/egress.jsonl"
+        entries = lines_in(folder / log)
+        for entry in entries[len(lines_in(stored / log)) :]:
+            if entry["kind"] == "update":
+                entry["num_tensors"] += len(SPEC.modules)
+        (folder / log).write_text("".join(f"{json.dumps(entry)}\n" for entry in entries))
 
 
 def written_in(folder, num_stored, *, is_private):
