@@ -91,6 +91,7 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
     card = (tmp_path / "adapter/README.md").read_text()
     assert ("a basis sketch" in card, "head statistics" in card) == (True, False)
+    assert "in each round, input moments" in card
     assert "input moments, a basis sketch" in await run(capsys, "privacy", "--config", "b.toml")
 
 
