@@ -59,16 +59,23 @@ def test_a_table_of_results_has_every_experiment_with_a_pooled_reference(page, f
     ]
 
 
-def test_the_table_of_global_ranks_has_the_ratios_of_its_csv_file():
+@pytest.mark.parametrize(
+    ("heading", "arms"),
+    [
+        ("Loss over pooled training", ("default", "secure", "default-rank-128", "secure-rank-128")),
+        ("Data and records", ("default-0.5.0", "default-whole-epochs", "default")),
+    ],
+)
+def test_a_table_of_language_models_has_the_ratios_of_its_csv_file(heading, arms):
     rows = {(row["experiment"], row["arm"]): row for row in measured("language.csv")}
 
     def cell(name, arm):
         row, pooled = rows[name, arm], rows[name, "pooled"]
         return "; ".join(f"{float(row[key]) / float(pooled[key]):.3f}" for key in ("validation_loss", "loss"))
 
-    arms = ("default", "secure", "default-rank-128", "secure-rank-128")
-    assert [row[1:] for row in table_rows(BENCHMARKS, "Loss over pooled training")] == [
-        [cell(name, each) for each in arms] for name, arm in rows if arm == "default-rank-128"
+    names = [name for name, arm in rows if arm == "pooled" and all((name, each) in rows for each in arms)]
+    assert [row[1:] for row in table_rows(BENCHMARKS, heading)] == [
+        [cell(name, each) for each in arms] for name in names
     ]
 
 
