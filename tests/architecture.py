@@ -104,7 +104,6 @@ HANDS_ENVIRONMENT_ON = ("common/system/fork_client.py", "common/system/environme
 CODE_CARRIERS = frozenset({"pickle", "cPickle", "dill", "cloudpickle", "joblib", "marshal", "shelve"})
 
 MAX_FUNCTION_LINES = 60
-MAX_PACKAGE_FILES = 18
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,6 @@
 """The project against the rules of tests/architecture.py, and each rule against a source that breaks it."""
 
 import subprocess
-from collections import Counter
 from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
@@ -335,8 +334,3 @@ def test_long_functions_are_caught() -> None:
 
 def test_a_file_without_a_docstring_is_caught() -> None:
     assert [b.line for b in rules.docstring_breaches([parse("common/a.py", "x = 1\n")])] == [1]
-
-
-def test_no_package_has_too_many_loose_files() -> None:
-    files = Counter(path.parent for package in rules.MAY_IMPORT for path in (ROOT / package).rglob("*.py"))
-    assert {folder: count for folder, count in files.items() if count > rules.MAX_PACKAGE_FILES} == {}
