@@ -279,10 +279,11 @@ class _Trainer:
 
     def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:
         """Release the loaded model and data, and apply these settings."""
+        if self._session is not None:
+            gc.unfreeze()  # otherwise only a fork server's imports are frozen, and scanning them copies its memory
         self._session = self._bench = None
         if self._group is not None:
             self._group.accompany = None  # this closure references the model
-        gc.unfreeze()
         free_memory()
         config = _config_from(config_json)
         set_up_logs(config.log_format, config.log_level, **log_context(config, federation))
