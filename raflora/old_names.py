@@ -142,6 +142,8 @@ def _resolve_old_name(module: str, name: str, namespace: dict[str, Any]) -> obje
     """Return the object that `module` once had under `name`, or raise AttributeError."""
     from importlib import import_module  # noqa: PLC0415
 
+    if name == "__path__":  # every `from module import ...` asks for it
+        raise AttributeError(f"module 'raflora.{module}' has no attribute {name!r}")
     tables = _tables()
     if name == "__all__" and (module in tables.RENAMED or module in tables.SPLIT):  # for `from module import *`
         homes = (module, *tables.SPLIT.get(module, ()))
