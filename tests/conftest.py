@@ -13,6 +13,7 @@ from postgres import empty_database, postgres_server
 from trainer_fork_server import forking_trainers
 
 from raflora.common.settings import TRAINERS_VARIABLE
+from raflora.common.system.memory import freeze_imports
 
 pytest_plugins = ["tiers"]
 
@@ -38,9 +39,15 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        gc.collect()
-        gc.freeze()
+        freeze_imports()
         gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _survivors_frozen() -> Iterator[None]:
+    """Keep the collector away from what a file imported late or left behind. Each training runs a full collection."""
+    yield
+    freeze_imports()
 
 
 @pytest.fixture(autouse=True)
