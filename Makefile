@@ -9,7 +9,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check 
 export PYTHONDONTWRITEBYTECODE :=
 
 .DEFAULT_GOAL := help
-.PHONY: help setup programs check test search nightly demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
+.PHONY: help setup programs check test search test-and-search nightly demo bench bench-rivals bench-worker bench-tasks bench-round load load-growth soak picture rank-collapse theorem proto docs site sbom compose-test clean fuzz kills takeovers hunt flips histories test-deepspeed test-stand-in-gpu test-versions test-rivals
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -34,11 +34,13 @@ $(INSTALLED): pyproject.toml constraints.txt
 	@$(BIN)/python -m compileall -q -j 0 $(VENV)/lib >/dev/null || true  # a few packages bring templates that are no Python
 	@touch $@
 
+# `make check` runs these tests, so the tiers below omit them.
+CHECKS := tests/test_architecture.py tests/test_wire.py tests/test_generated_code.py tests/test_docs.py
 check: setup  ## formatting, lint, types, generated code, import rules, docs and a strict site build
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy --strict
-	$(BIN)/python -m pytest -q tests/test_architecture.py tests/test_wire.py tests/test_generated_code.py tests/test_docs.py
+	$(BIN)/python -m pytest -q $(CHECKS) $(PYTEST)
 	$(MAKE) --no-print-directory site
 
 programs:  ## install the programs that the tests need, such as Chromium and PostgreSQL, or say which are missing
@@ -47,16 +49,20 @@ programs:  ## install the programs that the tests need, such as Chromium and Pos
 # One process per core, at most four. JOBS=0 uses a single process. Each tier records its durations in RECORDS.
 JOBS ?= logical
 RECORDS ?= runs/tests
-RUN_TIER = PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses $(JOBS) --maxprocesses 4 --record="$(RECORDS)/$@.jsonl"
+RUN_TIER = PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses $(JOBS) --maxprocesses 4 \
+  --dist loadfile --no-loadscope-reorder $(addprefix --ignore=,$(CHECKS)) --record="$(RECORDS)/$@.jsonl"
 test: setup  ## the quick tests, without a GPU or Docker: make test JOBS=2
-	$(RUN_TIER) -m "not search and not nightly and not rivals" --dist loadfile --no-loadscope-reorder --slowest-files 10 $(PYTEST)
+	$(RUN_TIER) -m "not search and not nightly and not rivals" --slowest-files 10 $(PYTEST)
 
 search: setup  ## the long tests that CI runs: whole federations, a kill at every step, the fault matrix
-	$(RUN_TIER) -m "search and not nightly" --dist worksteal --slowest-files 20 $(PYTEST)
+	$(RUN_TIER) -m "search and not nightly" --slowest-files 20 $(PYTEST)
+
+test-and-search: setup  ## both in one run, as in CI, which collects the tests and loads the fork servers only once
+	$(RUN_TIER) -m "not nightly and not rivals" --slowest-files 30 $(PYTEST)
 
 nightly: setup  ## the tests that CI omits; resumes an interrupted run: make nightly FILES=tests/scenarios/test_kills.py
 	@.ci/install nightly
-	$(RUN_TIER) -m nightly --dist loadfile --resume --strict-skips $(PYTEST) $(FILES)
+	$(RUN_TIER) -m nightly --resume --strict-skips $(PYTEST) $(FILES)
 
 test-versions: setup  ## the oldest and the newest libraries that pyproject.toml allows, each in its own environment, a few minutes
 	$(BIN)/python tests/versions.py

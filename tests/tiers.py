@@ -57,7 +57,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests that passed before an interruption."""
+    """Put the files with long tests first, and deselect the tests that passed before an interruption."""
+    # The short files then fill the end of a run, so that no process works alone for long.
+    long_files = {item.path for item in items if item.get_closest_marker("search")}
+    items.sort(key=lambda item: item.path not in long_files)
     if recorder := config.pluginmanager.get_plugin("recorder"):
         passed = recorder.passed_before
     else:
