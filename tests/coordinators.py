@@ -3,19 +3,23 @@
 import asyncio
 import io
 import json
+import os
 import queue
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any
 
 import grpc.aio
 import numpy as np
+from torch_free_fork_server import PID_FILE_VARIABLE
+from trainer_fork_server import without_torch
 
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
@@ -90,13 +94,18 @@ async def serving(config: CoordinatorConfig, **callbacks: Any) -> AsyncIterator[
 class CoordinatorProcess:
     """`raflora coordinator` as a process of its own."""
 
-    def __init__(self, folder: Path, settings: Mapping[str, Any], descriptors: int | None = None) -> None:
-        """Start the process. `descriptors` limits its open file descriptors."""
+    def __init__(
+        self, folder: Path, settings: Mapping[str, Any], descriptors: int | None = None, *, is_forked: bool = True
+    ) -> None:
+        """Start the process. One that is not forked imports everything, and `descriptors` limits its open files."""
         file = folder / "federation.toml"
         file.write_text(to_toml(settings))
-        bound = [] if descriptors is None else ["sh", "-c", f'ulimit -n {descriptors} && exec "$@"', "sh"]
+        arguments = ("raflora.cli.main", "coordinator", "--config", str(file))
+        bound = () if descriptors is None else ("sh", "-c", f'ulimit -n {descriptors} && exec "$@"', "sh")
+        self._pid_file = NamedTemporaryFile()  # noqa: SIM115 - `close` deletes it
         self._process = subprocess.Popen(
-            [*bound, sys.executable, "-m", "raflora.cli.main", "coordinator", "--config", str(file)],
+            without_torch(*arguments) if is_forked and not bound else (*bound, sys.executable, "-m", *arguments),
+            env={**os.environ, PID_FILE_VARIABLE: self._pid_file.name},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -108,8 +117,8 @@ class CoordinatorProcess:
 
     @property
     def pid(self) -> int:
-        """The process id."""
-        return self._process.pid
+        """The coordinator's process id, from its first output on. The proxy of a forked one exits only after it."""
+        return int(Path(self._pid_file.name).read_text() or self._process.pid)
 
     def wait_until_listening(self) -> str:
         """Wait until the coordinator is listening and return its address."""
@@ -125,7 +134,9 @@ class CoordinatorProcess:
 
     def kill(self) -> None:
         """kill -9."""
-        self._process.send_signal(signal.SIGKILL)
+        if self._process.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
         self._process.wait(timeout=START_SECONDS)
 
     def terminate(self) -> int:
@@ -146,6 +157,7 @@ class CoordinatorProcess:
         self._reader.join(timeout=START_SECONDS)
         if self._process.stdout is not None:
             self._process.stdout.close()
+        self._pid_file.close()
 
     def _read(self) -> None:
         assert self._process.stdout is not None

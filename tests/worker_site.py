@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from pathlib import Path
 
 import tiny_trainer
 from scripted_coordinator import MANIFEST_DIGEST, Script, ScriptedCoordinator
+from trainer_fork_server import without_torch
 
 from raflora.common.lora.adapter import initial_adapter
 from raflora.common.lora.codec import Layout, decode, encode
@@ -19,7 +19,7 @@ from raflora.worker.agent.run import work
 from raflora.worker.agent.transport.retry import Clock, pause_seconds
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, SitePolicy, WorkerConfig
 
-TRAINER = (sys.executable, tiny_trainer.__file__)
+TRAINER = without_torch("tests.tiny_trainer")
 RANK = 4
 SLICE = encode(initial_adapter(tiny_trainer.SPEC, RANK, seed=7))
 SLICE_DIGEST = hashlib.sha256(SLICE).hexdigest()
@@ -57,6 +57,7 @@ class Site:
     coordinator: ScriptedCoordinator
     folder: Path
     time: InstantClock
+    trainer: tuple[str, ...] = TRAINER
 
     @property
     def script(self) -> Script:
@@ -87,7 +88,7 @@ class Site:
 
     async def work(self, policy: SitePolicy = SitePolicy()) -> None:
         self.state_dir.mkdir(exist_ok=True)
-        await work(self.config(policy), TRAINER, self.time.clock)
+        await work(self.config(policy), self.trainer, self.time.clock)
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[asyncio.Task[None]]:

@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
-import tiny_trainer
 from coordinators import config_of
+from trainer_fork_server import without_torch
 
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.agent.auth.identity import lock_state_dir
@@ -20,7 +20,7 @@ from raflora.worker.agent.run import work
 from raflora.worker.agent.transport.retry import Clock
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
 
-TRAINER = (sys.executable, tiny_trainer.__file__)
+TRAINER = without_torch("tests.tiny_trainer")
 TESTS = Path(__file__).resolve().parents[1]
 RANK = 4
 

@@ -40,7 +40,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 def signalled(process: CoordinatorProcess, kind: signal.Signals) -> None:
-    os.kill(process._process.pid, kind)
+    os.kill(process.pid, kind)
 
 
 # ---------------------------------------------------------------- workers

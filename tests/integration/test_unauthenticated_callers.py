@@ -33,7 +33,7 @@ MIB = 1 << 20
 
 @contextmanager
 def process(folder: Path, settings: dict[str, Any], descriptors: int | None = None) -> Iterator[CoordinatorProcess]:
-    coordinator = CoordinatorProcess(folder, settings, descriptors)
+    coordinator = CoordinatorProcess(folder, settings, descriptors, is_forked=False)
     try:
         yield coordinator
     finally:

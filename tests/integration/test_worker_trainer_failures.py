@@ -4,10 +4,12 @@ import asyncio
 import json
 import os
 import signal
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+import tiny_trainer
 from worker_site import Site, scripted_site, train
 
 from raflora.v1 import federation_pb2 as pb
@@ -21,6 +23,7 @@ pytestmark = pytest.mark.search
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
     async with scripted_site(tmp_path) as made:
+        made.trainer = (sys.executable, tiny_trainer.__file__)  # a forked one outlives its killed proxy for a moment
         yield made
 
 
