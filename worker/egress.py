@@ -55,8 +55,8 @@ class EgressEntry:
     # MASKED_PRIVATE, if one applies. For head statistics, MASKED or which classes are left out.
     words: str = ""
     training: str = ""  # for a DP-SGD update or a noised sum, the digest of its entry in the privacy ledger
-    # For a join, the data summary. For an evaluation, its class counts. For an update, the number of layers whose
-    # input moments it holds. Omitted from the line if empty.
+    # For a join, the data summary. For an evaluation, its class counts. For an update or a sketch, the number of layers
+    # whose input moments or sketch it holds. Omitted from the line if empty.
     report: Mapping[str, object] = field(default_factory=dict)
 
 

@@ -66,6 +66,11 @@ def factor_of(products: Matrix) -> Array:
     return triangle_of(np.linalg.cholesky(bounded)).astype(np.float32)
 
 
+def has_data(factor: Array) -> bool:
+    """Return whether an update's factor says anything about the inputs, which the identity does not."""
+    return not np.array_equal(factor.reshape(-1), triangle_of(np.eye(isqrt(2 * factor.size))))
+
+
 def weighting_of(factor: Array | None, rank: int) -> Matrix:
     """Return the matrix M by which a site's core is weighted, for the factor in its update or for none.
 

@@ -3,7 +3,9 @@
 import asyncio
 import json
 import math
+import signal
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -15,6 +17,7 @@ from tiny_models import word_problems
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.support.roles import settings_of
+from raflora.common.settings import FAILPOINTS_VARIABLE
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import egress
 from raflora.worker.agent.personalization.history import read_history
@@ -26,6 +29,8 @@ pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 OPTIONS = ("rounds.num_rounds=2",)
 DECLINES = ("policy.may_send_input_moments=false",)
 BUDGET = ("policy.privacy.epsilon=8", 'policy.privacy.num_examples="exact"')
+LAYERS = 14
+DESCRIBED = LAYERS - 3  # all but the first block's queries, keys and values
 MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])
 
 
@@ -37,14 +42,14 @@ async def run(capsys, *arguments):
     return " ".join(said.out.split())
 
 
-async def federate(capsys, flags, sites, start=None, *, records=32, task="causal-lm"):
+async def federate(capsys, flags, sites, start=None, *, records=32, task="causal-lm", overrides=()):
     """Run two rounds in the current folder. Return the consent texts by site, the status and the rounds."""
     model = str(CASES[task].save(Path.cwd() / "model"))
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
     await run(capsys, "init", "fed", "--model", model, "--task", task, *address, *flags)
     everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
-    config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*OPTIONS, *everybody))
+    config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*OPTIONS, *everybody, *overrides))
     consents = {}
     workers = []
     async with serving(config):
@@ -69,6 +74,11 @@ def sent_by(name):
     return sum(e["kind"] == "sketch" for e in entries), sum("input_moments" in e.get("report", ()) for e in entries)
 
 
+def reports_of(name):
+    """Return what the egress log says of a site's sketches and updates."""
+    return [e.get("report") for e in egress.read_entries(Path(name))[0] if e["kind"] in ("sketch", "update")]
+
+
 @MODES
 async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
@@ -82,8 +92,8 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     without, with_moments = (
         next(e for e in egress.read_entries(Path(name))[0] if e["kind"] == "update") for name in "ab"
     )
-    layers = with_moments["report"]["input_moments"]
-    assert (without["num_tensors"], with_moments["num_tensors"]) == (3 * layers, 4 * layers)
+    assert (without["num_tensors"], with_moments["num_tensors"]) == (3 * LAYERS, 4 * LAYERS)
+    assert reports_of("b") == [{"basis_sketch": DESCRIBED}, *[{"input_moments": DESCRIBED}] * 2]
     assert "Bases: estimated from the sketches of 4 sites" in status
     assert "plain mean" not in status
     assert "2 of the 6 updates in round 2 had no input moments" in status
@@ -171,3 +181,42 @@ async def test_the_last_release_can_join_a_task_that_omits_step_weights(older, t
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert len({each["num_examples"] for each in rounds[0]["contributions"]}) == 2
     assert rounds[1]["federated_metrics"]["eval_loss"] < math.log(2)
+
+
+@pytest.mark.nightly
+@MODES
+async def test_sites_whose_layers_are_all_token_layers_send_equal_sketches(flags, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    first_values = ('adapter.target_modules=["layers.0.self_attn.v_proj"]',)
+    _, status, rounds = await federate(capsys, flags, dict.fromkeys("abc", ()), overrides=first_values)
+    assert "Bases: estimated from the sketches of 3 sites" in status
+    assert [len(each["contributions"]) for each in rounds] == [3, 3]
+    assert reports_of("a") == [{"basis_sketch": 0}, None, None]
+
+
+@pytest.mark.nightly
+@MODES
+@pytest.mark.parametrize(("kind", "upload"), [("sketch", 1), ("update", 2)])
+async def test_an_upgraded_worker_sends_nothing_that_holds_token_layers(
+    flags, kind, upload, *, tmp_path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    release = release_of("4139465c", tmp_path / "release", "0.5.0")  # the last one that sends them
+    unsent = []
+
+    async def upgraded(file):
+        environment = {**release.environment, FAILPOINTS_VARIABLE: f"kill@upload.beginning:{upload}"}
+        command = release.command("worker", "--config", str(file))
+        killed = await asyncio.to_thread(subprocess.run, command, env=environment, check=False)
+        assert killed.returncode == -signal.SIGKILL
+        unsent.extend(egress.read_entries(Path("a"))[0])
+        await work(settings_of(WorkerConfig, file))
+
+    _, _, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), upgraded, overrides=("rounds.quorum=3",))
+    assert unsent[-1]["kind"] == kind
+    since = [e for e in egress.read_entries(Path("a"))[0][len(unsent) :] if e["kind"] in ("sketch", "update")]
+    assert unsent[-1]["digest"] not in {e["digest"] for e in since}
+    assert all(list(e["report"].values()) == [DESCRIBED] for e in since)
+    # A member of a secure sum must not mask other values in their place, so it drops out of that sum.
+    assert len(since) == 3 - (kind == "update") - bool(flags)
+    assert len(rounds[-1]["contributions"]) == 4

@@ -82,8 +82,11 @@ def site(tmp_path_factory):
 
 
 def without_queries(by_name):
-    """The first token's query has no effect, so rounding decides whether its gradient is zero and it counts."""
-    return [(name, value) for name, value in by_name.items() if "q_proj" not in name]
+    """The first token's query has no effect, so rounding decides whether its gradient is zero and it counts.
+
+    The first block's values are left out too: as a token layer, they have no sketch and no moments.
+    """
+    return [(name, value) for name, value in by_name.items() if "q_proj" not in name and "0.self_attn" not in name]
 
 
 def moments_after(site, memory_batch, **plan):

@@ -90,6 +90,8 @@ def test_whitening_shortens_only_the_directions_with_variance():
 
 
 def test_a_whitened_step_is_orthogonal_for_the_whitened_inputs_whatever_the_micro_batch(model):
+    order = replace(DISTILBERT_ORDER, target_modules=("out_lin",))  # the first queries and values are not whitened
+    model = load_model(ModelConfig(path=str(model.folder), device="cpu", offline=True), order)
     plan = replace(FROZEN, uses_moments=True, muon_step=0.05 * FIRST.data_bases_step / FIRST.whitened_step)
     cores = cores_of(trained(model, plan, sends_moments=True))
     whitening = whitening_matrices(torch.stack([each.products for each in model.remainder])).numpy()

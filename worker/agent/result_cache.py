@@ -45,6 +45,9 @@ class TrainingResult:
     trained: Trained
     update: Blob
     training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
+    # The number of layers whose input moments the update holds. None: it is from a release up to 0.6.0, whose
+    # moments include the token layers (trainer/model/token_layers.py).
+    num_moments: int | None = None
 
 
 def compute_data_stamp(config: WorkerConfig, task: str) -> str:
@@ -96,7 +99,8 @@ def load_result(state_dir: Path, work: str | None, update_path: Path) -> Trainin
         stored = json.loads((state_dir / _FILE).read_bytes())
         if work not in (None, stored["work"]):
             return None
-        finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), stored.get("training", ""))
+        newer = stored.get("training", ""), stored.get("num_moments")
+        finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), *newer)
         return finished if blob_of(update_path) == finished.update else None
     except (OSError, ValueError, KeyError, TypeError):
         return None  # the caller trains again

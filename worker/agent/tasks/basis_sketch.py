@@ -6,7 +6,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.lora.basis_sketch import sketch_layout
-from raflora.common.lora.codec import check_file
+from raflora.common.lora.codec import check_file, read_module
 from raflora.common.reports.quantities import BASIS_SKETCH
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt
 from raflora.worker import egress
@@ -17,6 +17,9 @@ from raflora.worker.agent.tasks.head_statistics import check_distinct
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
 from raflora.worker.trainer_protocol import Sketch
 
+# Not "sketch.safetensors", in which releases up to 0.6.0 left a sketch that includes the token layers.
+_FILE = "basis-sketch.safetensors"
+
 log = structlog.get_logger()
 
 
@@ -26,7 +29,7 @@ class BasisSketch(UploadKind):
     def __init__(self, site: TaskContext) -> None:
         terms = site.terms
         self._site = site
-        self._path = site.state_dir / "sketch.safetensors"
+        self._path = site.state_dir / _FILE
         self._layout = sketch_layout(terms.spec, site.task.lora_rank, terms.global_rank, terms.wire_dtype)
 
     @property
@@ -38,7 +41,7 @@ class BasisSketch(UploadKind):
         """See UploadKind. Raises PolicyRefused if the site has already sent too many different sketches."""
         await self._collect()
         words = await asyncio.to_thread(check_distinct, self._site, self._path, egress.SKETCH, "basis sketches")
-        return self._path, self._describe(words)
+        return self._path, await asyncio.to_thread(self._describe, words)
 
     async def compute_summand(self) -> Summand:
         """See UploadKind. All sketches of a federation have one identity, so they never go into a second sum."""
@@ -52,8 +55,8 @@ class BasisSketch(UploadKind):
         try:
             await asyncio.to_thread(check_file, self._path, self._layout, "own basis sketch")
         except FileNotFoundError:
-            raise TaskFailed("update_lost", "the basis sketch for secure aggregation is no longer on disk") from None
-        return KeptTraining.of_sketch(self._path, self._layout), self._describe(egress.MASKED)
+            raise TaskFailed("update_lost", "the basis sketch is gone, or from before an upgrade") from None
+        return KeptTraining.of_sketch(self._path, self._layout), await asyncio.to_thread(self._describe, egress.MASKED)
 
     async def _collect(self) -> None:
         site = self._site
@@ -64,6 +67,7 @@ class BasisSketch(UploadKind):
         site.worker.meter.done(site.task)
 
     def _describe(self, words: str) -> Description:
+        parts = (read_module(self._path, self._layout, module.name) for module in self._layout.spec.modules)
         entry = egress.EgressEntry(
             kind=egress.SKETCH,
             attempt=self._site.task.attempt,
@@ -72,5 +76,6 @@ class BasisSketch(UploadKind):
             lora_rank=self._layout.rank,
             num_examples=self._site.num_reported_examples,
             words=words,
+            report={BASIS_SKETCH.name: sum(bool(part.lora_A.any() or part.lora_B.any()) for part in parts)},
         )
         return Description(entry, f"{BASIS_SKETCH.title} sent", {"masked": self._site.task.masked is not None})

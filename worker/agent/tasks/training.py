@@ -9,7 +9,8 @@ from typing import TypeAlias
 import structlog
 
 from raflora.common.errors import AdapterMismatch
-from raflora.common.lora.codec import check_file
+from raflora.common.lora.codec import check_file, read_tensor
+from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
 from raflora.common.recipe.epoch_parts import plan_for_site
@@ -72,9 +73,9 @@ class Training(UploadKind):
         """See UploadKind."""
         site = self._site
         plan = site.task.plan
-        done = await asyncio.to_thread(load_result, site.state_dir, None, self._path)
+        done = await asyncio.to_thread(self._load_result, None)
         if done is None or done.update.digest != identity:
-            raise TaskFailed("update_lost", "the update trained for secure aggregation is no longer on disk")
+            raise TaskFailed("update_lost", "the update for secure aggregation is gone, or from before an upgrade")
         try:
             await asyncio.to_thread(check_file, self._path, site.update_layout, "own update")
         except AdapterMismatch:  # the worker was restarted with another policy on input moments
@@ -102,7 +103,7 @@ class Training(UploadKind):
             metrics=metrics,
             words=words,
             training=done.training,
-            report={INPUT_MOMENTS.name: len(site.terms.spec.modules)} if site.terms.sends_moments else {},
+            report={INPUT_MOMENTS.name: done.num_moments} if done.num_moments else {},
         )
         shown = {"round": site.task.round, "rank": site.task.lora_rank, "seconds": round(done.trained.seconds, 1)}
         return Description(entry, "trained", shown, reported_speed(site.policy, done.trained.seconds))
@@ -114,7 +115,7 @@ class Training(UploadKind):
         given = await site.fetch_adapter()
         work = work_digest(task, site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments))
         if site.terms.data_stamp:
-            cached = await asyncio.to_thread(load_result, site.state_dir, work, self._path)
+            cached = await asyncio.to_thread(self._load_result, work)
             if cached is not None and (cached.trained.is_private or site.policy.privacy is None):
                 log.info("trained already; sent now", round=task.round)
                 return cached
@@ -134,6 +135,11 @@ class Training(UploadKind):
         done = await self._train(request)
         await asyncio.to_thread(save_result, site.state_dir, work, done)
         return done
+
+    def _load_result(self, work: str | None) -> TrainingResult | None:
+        """Return the cached result, unless it holds the moments of token layers, which its cores reveal too."""
+        done = load_result(self._site.state_dir, work, self._path)
+        return None if done and done.num_moments is None and self._site.terms.sends_moments else done
 
     @property
     def _own_plan(self) -> TrainingPlan:
@@ -175,4 +181,10 @@ class Training(UploadKind):
         await asyncio.to_thread(check_file, self._path, site.update_layout, "own update")
         if corrects_drift:
             await asyncio.to_thread(drift.keep, request)
-        return TrainingResult(trained, await asyncio.to_thread(blob_of, self._path), mark)
+        num_moments = await asyncio.to_thread(self._count_moments)
+        return TrainingResult(trained, await asyncio.to_thread(blob_of, self._path), mark, num_moments)
+
+    def _count_moments(self) -> int:
+        site = self._site
+        names = [name_of_moments(module.name) for module in site.terms.spec.modules if site.terms.sends_moments]
+        return sum(has_data(read_tensor(self._path, site.update_layout, name)) for name in names)

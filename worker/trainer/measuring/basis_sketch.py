@@ -16,7 +16,7 @@ from raflora.common.lora.core_matrix import directions
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.moments.tokens import counted_directions
+from raflora.worker.trainer.model.moment_sums import counted_directions
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, train
@@ -60,13 +60,15 @@ def collect_sketch(
 ) -> Adapter:
     """Return the sketch of this rank under the loaded adapter. The plan gives the batch size and the seed.
 
-    The other arguments are those of `train`. In a process group, all processes get the sketch of the whole.
+    The sketch of a token layer (model/token_layers.py) is zero. The other arguments are those of `train`. In a process
+    group, all processes get the sketch of the whole.
     """
     steps = -(-min(len(examples), _MAX_EXAMPLES) // plan.batch_size)
     idle = replace(plan, learning_rate=0.0, local_steps=steps, muon_step=0.0, warmup_steps=0, lora_dropout=0.0)
     sketches = {module.name: _LayerSketch(module, rank) for module in model.spec.modules}
+    sketched = {name: layer for name, layer in model.layers.items() if not model.is_token_layer(name)}
     with ExitStack() as hooks:
-        for name, layer in model.layers.items():
+        for name, layer in sketched.items():
             hooks.enter_context(layer.register_forward_hook(sketches[name]))
         train(model, examples, idle, collator=collator, memory_batch=memory_batch, report=report, group=group)
     group.agree()

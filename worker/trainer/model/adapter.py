@@ -40,6 +40,7 @@ from raflora.worker.trainer.model.digest_cache import remembered_digest
 from raflora.worker.trainer.model.precision import overflows, with_gpu_dtype
 from raflora.worker.trainer.model.remainder import add_remainder
 from raflora.worker.trainer.model.targets import is_transposed, resolve_heads, resolve_targets
+from raflora.worker.trainer.model.token_layers import find_token_layers
 from raflora.worker.trainer.modes import computing_dtype, is_quantized
 from raflora.worker.trainer.out_of_memory import free_memory
 from raflora.worker.trainer.tasks.registry import task_named
@@ -77,6 +78,10 @@ class LiveAdapter:
         """The fully trained modules (`modules_to_save`) by their full names."""
         found = {name: getattr(m, "modules_to_save", {}) for name, m in self.live.get_base_model().named_modules()}
         return {name: copies[self.adapter_name] for name, copies in found.items() if self.adapter_name in copies}
+
+    def is_token_layer(self, name: str) -> bool:  # noqa: ARG002
+        """Return whether the layer's input may depend on the token alone. For an unknown task, any may."""
+        return True
 
 
 @dataclass(init=False)
@@ -122,6 +127,14 @@ class AdaptedModel(LiveAdapter):
     def dtype(self) -> torch.dtype:
         """The compute dtype of the frozen weights."""
         return computing_dtype(self.live)
+
+    def is_token_layer(self, name: str) -> bool:
+        """See LiveAdapter. The first call runs the model, so all processes of a group must make it together."""
+        return name in self._token_layers
+
+    @cached_property
+    def _token_layers(self) -> set[str]:
+        return find_token_layers(self.live, self.layers, task_spec(self.task.name), self.device)
 
 
 def load_model(
@@ -276,7 +289,9 @@ def write_adapter(
     freeze_cores(layers)
     if has_extra_core:
         to = (model.device, computing_dtype(model.live))
-        model.remainder += add_cores(layers, adapter.modules, remainder, adapter_name=name, to=to)
+        model.remainder += add_cores(
+            layers, adapter.modules, remainder, adapter_name=name, to=to, is_token_layer=model.is_token_layer
+        )
         set_drift(layers, drift)
     elif remainder:
         dtype = computing_dtype(model.live)

@@ -23,7 +23,7 @@ from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
 from raflora.worker.trainer.model.fused_core import FusedCore
-from raflora.worker.trainer.moments.tokens import add_products
+from raflora.worker.trainer.model.moment_sums import add_products
 
 _PLACE = "beside"  # the name of the submodule on the PEFT layer
 _CALL_VARIANTS = ("Linear", "Linear4bit", "Linear8bitLt")  # other layers of PEFT may ignore `lora_variant`
@@ -48,7 +48,15 @@ class CoreBeside:
     """The zero-initialized core matrix of one layer, between that layer's frozen directions."""
 
     def __init__(
-        self, name: str, layer: Any, own: Factors, rest: Factors | None, *, adapter_name: str, to: DeviceAndDtype
+        self,
+        name: str,
+        layer: Any,
+        own: Factors,
+        rest: Factors | None,
+        *,
+        adapter_name: str,
+        to: DeviceAndDtype,
+        is_token_layer: Callable[[str], bool] = lambda _: True,
     ) -> None:
         """Attach the core matrix to `layer`. `own` is the rank slice, and `rest` is its remainder."""
 
@@ -67,6 +75,8 @@ class CoreBeside:
         self._out = to_tensor(units.lora_B)
         self._frozen = to_tensor(np.diag(strengths))
         self.products: torch.Tensor | None = None  # the sum for the input moments, if they are collected
+        self._is_token_layer = is_token_layer
+        self._added_to: torch.Tensor | None = None  # `products`, unless it must stay zero
         self.parameter = place_core(layer, units.rank, to[0])
         nn.init.zeros_(self.parameter)
         self.parameter.requires_grad_(True)
@@ -76,6 +86,11 @@ class CoreBeside:
     def effective_core(self) -> torch.Tensor:
         """The core matrix K."""
         return Recipe.core_step * self.parameter
+
+    def collect_moments(self) -> None:
+        """Start a new sum. That of a token layer stays zero, which is sent as the identity and whitens nothing."""
+        self.products = torch.zeros_like(self.parameter.detach(), dtype=torch.float32)
+        self._added_to = None if self._is_token_layer(self.name) else self.products
 
     def remove(self) -> None:
         """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
@@ -89,7 +104,7 @@ class CoreBeside:
         if type(layer).__name__ not in _CALL_VARIANTS or not isinstance(layer.lora_dropout[name], nn.Identity):
             yield
             return
-        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self.parameter, self.products)
+        layer.lora_variant[name] = FusedCore(self._into, self._out, self._frozen, self.parameter, self._added_to)
         self._is_fused = True
         layer.cast_input_dtype_enabled = False  # or PEFT would copy the input to float32
         try:
@@ -109,8 +124,8 @@ class CoreBeside:
         between = self._frozen + self.effective_core.to(self._frozen.dtype)
         shared = functional.linear(inputs[0].to(self._into.dtype), self._into)
         hidden = functional.linear(shared, between)
-        if self.products is not None and hidden.requires_grad:
-            hidden.register_hook(partial(add_products, self.products, shared.detach()))  # type: ignore[no-untyped-call]
+        if self._added_to is not None and hidden.requires_grad:
+            hidden.register_hook(partial(add_products, self._added_to, shared.detach()))  # type: ignore[no-untyped-call]
         if output.dtype != hidden.dtype:
             return output + functional.linear(hidden, self._out).to(output.dtype)
         added = torch.addmm(output.flatten(0, -2), hidden.flatten(0, -2), self._out.T)
@@ -124,10 +139,19 @@ def add_cores(
     *,
     adapter_name: str,
     to: DeviceAndDtype,
+    is_token_layer: Callable[[str], bool] = lambda _: True,
 ) -> list[Removable]:
     """Add the remainder and a trainable core matrix to each PEFT layer of the slice `own`, and return the handles."""
     return [
-        CoreBeside(name, layers[name], factors, remainder.get(name), adapter_name=adapter_name, to=to)
+        CoreBeside(
+            name,
+            layers[name],
+            factors,
+            remainder.get(name),
+            adapter_name=adapter_name,
+            to=to,
+            is_token_layer=is_token_layer,
+        )
         for name, factors in own.items()
     ]
 
@@ -181,10 +205,10 @@ def trained_cores(added: Iterable[Removable]) -> dict[str, torch.Tensor]:
 
 
 def collect_moments(added: Iterable[Removable]) -> None:
-    """Make the core matrices add up their inputs in every backward pass from now on."""
+    """Make the core matrices add up their inputs in every backward pass from now on, except in token layers."""
     for each in added:
         if isinstance(each, CoreBeside):
-            each.products = torch.zeros_like(each.parameter.detach(), dtype=torch.float32)
+            each.collect_moments()
 
 
 def moment_sums(added: Iterable[Removable]) -> dict[torch.Tensor, torch.Tensor]:

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from raflora.common.recipe.versions import Recipe
-from raflora.worker.trainer.moments.tokens import add_products
+from raflora.worker.trainer.model.moment_sums import add_products
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ def overflows(live: Any, device: torch.device) -> bool:
     """Return whether the model's output for a test input is not finite, as Gemma 3's is in float16."""
     try:
         with evaluation_mode(live):
-            inputs = {name: value.to(device) for name, value in _test_input(live.get_base_model()).items()}
+            inputs = {name: value.to(device) for name, value in sample_input(live.get_base_model()).items()}
             return bool(inputs) and not bool(live(**inputs).logits.isfinite().all())
     except (AttributeError, TypeError, ValueError, IndexError, RuntimeError) as error:
         if is_out_of_memory(error):
@@ -52,6 +52,26 @@ def overflows(live: Any, device: torch.device) -> bool:
         # The model may need another input than this guess. Training then reports an overflow.
         log.warning("float16 could not be checked for overflow", why=str(error).partition("\n")[0])
         return False
+
+
+def sample_input(base: Any) -> dict[str, torch.Tensor]:
+    """Return a batch of one example, or nothing for a model that takes no tokens, images or audio."""
+    config = base.config
+    noise = torch.Generator().manual_seed(0)
+    writes_text = getattr(config, "is_encoder_decoder", False) and base.can_generate()
+    decoder = {"decoder_input_ids": torch.arange(1, _TRIED_TOKENS // 2)[None]} if writes_text else {}
+    if base.main_input_name == "input_features":  # Whisper's encoder halves the number of frames
+        shape: tuple[int, ...] = (1, config.num_mel_bins, 2 * config.max_source_positions)
+        return {"input_features": torch.randn(shape, generator=noise), **decoder}
+    if base.main_input_name == "input_ids":
+        tokens = torch.arange(1, min(_TRIED_TOKENS, longest_input(base)) + 1)
+        tokens[0] = getattr(config.get_text_config(), "bos_token_id", None) or 1  # it has the largest activations
+        return {"input_ids": tokens[None] % num_embeddings(base), **decoder}
+    if base.main_input_name == "pixel_values":
+        size = getattr(config, "image_size", 224)
+        shape = (1, getattr(config, "num_channels", 3), *((size, size) if isinstance(size, int) else size))
+        return {"pixel_values": torch.randn(shape, generator=noise)}
+    return {}
 
 
 def _needs_float32_range(folder: Path) -> bool:
@@ -74,23 +94,3 @@ def _stored_dtype(folder: Path) -> str:
     except (OSError, ValueError, AttributeError, SafetensorError):
         return "auto"  # loading the model reports the problem
     return next((_DTYPES[code] for code in codes if code in _DTYPES), "auto")
-
-
-def _test_input(base: Any) -> dict[str, torch.Tensor]:
-    """Return a batch of one example, or nothing for a model that takes no tokens, images or audio."""
-    config = base.config
-    noise = torch.Generator().manual_seed(0)
-    writes_text = getattr(config, "is_encoder_decoder", False) and base.can_generate()
-    decoder = {"decoder_input_ids": torch.arange(1, _TRIED_TOKENS // 2)[None]} if writes_text else {}
-    if base.main_input_name == "input_features":  # Whisper's encoder halves the number of frames
-        shape: tuple[int, ...] = (1, config.num_mel_bins, 2 * config.max_source_positions)
-        return {"input_features": torch.randn(shape, generator=noise), **decoder}
-    if base.main_input_name == "input_ids":
-        tokens = torch.arange(1, min(_TRIED_TOKENS, longest_input(base)) + 1)
-        tokens[0] = getattr(config.get_text_config(), "bos_token_id", None) or 1  # it has the largest activations
-        return {"input_ids": tokens[None] % num_embeddings(base), **decoder}
-    if base.main_input_name == "pixel_values":
-        size = getattr(config, "image_size", 224)
-        shape = (1, getattr(config, "num_channels", 3), *((size, size) if isinstance(size, int) else size))
-        return {"pixel_values": torch.randn(shape, generator=noise)}
-    return {}

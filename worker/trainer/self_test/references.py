@@ -22,7 +22,7 @@ def first_muon_step(
     recipe = plan.recipe
     of_cores = torch.stack(list(gradients.values())).double() / recipe.core_step
     identity = torch.eye(of_cores.shape[1], dtype=torch.float64)
-    roots = [_inverse_root(identity + each / each.diagonal().mean()) for each in products]
+    roots = [_inverse_root(identity + each / (each.diagonal().mean() or 1.0)) for each in products]
     whitening = torch.stack(roots) if roots else identity
     left, values, right = torch.linalg.svd(of_cores @ whitening)
     values = values / values.norm(dim=1, keepdim=True)

@@ -1,0 +1,191 @@
+"""No sketch and no input moments of a layer whose input depends on the token alone."""
+
+import dataclasses
+
+import numpy as np
+import pytest
+import torch
+from model_families import DECODER, LAYERS, OPT, T5, TEXTS, save_model
+from task_cases import CASES
+from tiny_models import PLAN, same
+from vision_models import FAMILIES as VISION_FAMILIES
+from vision_models import save_vision_model
+
+from raflora.common.lora.adapter import Adapter, initial_adapter
+from raflora.common.lora.core_matrix import name_of_core, prepare_for_core_training
+from raflora.common.lora.moments import has_data, name_of_moments
+from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.trainer.activation_cache import keep_frozen
+from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
+from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
+from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
+from raflora.worker.trainer.tasks.data import LocalData
+from raflora.worker.trainer.training import train
+
+pytestmark = pytest.mark.torch
+
+LM = "causal-lm"
+# As in a pretrained model, the context is a large part of a block's output.
+TWO = {"num_hidden_layers": 2, "initializer_range": 0.2}
+QKV = ("q_proj", "k_proj", "v_proj")
+FALCON = {"hidden_size": 16, "num_attention_heads": 2}
+MAMBA = {"hidden_size": 16, "state_size": 4}
+LATENT = {"q_lora_rank": 8, "kv_lora_rank": 8, "qk_rope_head_dim": 4, "qk_nope_head_dim": 4, "v_head_dim": 8}
+BART = {"d_model": 16, "encoder_layers": 1, "decoder_layers": 1, "encoder_attention_heads": 2, "init_std": 0.2}
+
+
+def under(prefix, *names):
+    return {f"{prefix}.{name}" for name in names}
+
+
+LLAMA_LAYERS = under("model.layers.0.self_attn", *QKV)
+# The task, the configuration and the token layers of each model type.
+FAMILIES = {
+    "llama": (LM, DECODER | TWO, LLAMA_LAYERS),
+    "gpt2": (LM, {"n_embd": 16, "n_head": 2} | TWO, {"transformer.h.0.attn.c_attn"}),
+    "gpt_neox": (
+        LM,
+        LAYERS | TWO,
+        under("gpt_neox.layers.0", "attention.query_key_value", "mlp.dense_h_to_4h", "mlp.dense_4h_to_h"),
+    ),
+    "falcon": (
+        LM,
+        FALCON | TWO,
+        under("transformer.h.0", "self_attention.query_key_value", "mlp.dense_h_to_4h", "mlp.dense_4h_to_h"),
+    ),
+    "phi": (LM, DECODER | TWO, LLAMA_LAYERS | under("model.layers.0.mlp", "fc1", "fc2")),
+    "mamba": (LM, MAMBA | TWO, {"backbone.layers.0.mixer.in_proj"}),
+    "opt": (
+        LM,
+        OPT | {"word_embed_proj_dim": 8, "init_std": 0.2},
+        under("model.decoder.layers.0.self_attn", *QKV) | {"model.decoder.project_in"},
+    ),
+    "minicpm3": (
+        LM,
+        DECODER | LATENT | TWO,
+        under("model.layers.0.self_attn", "q_a_proj", "q_b_proj", "kv_a_proj_with_mqa", "kv_b_proj"),
+    ),
+    "t5": (
+        "seq2seq",
+        T5,
+        under("encoder.block.0.layer.0.SelfAttention", *"qkv") | under("decoder.block.0.layer.0.SelfAttention", *"qkv"),
+    ),
+    "roberta": (TEXTS, LAYERS | TWO, under("roberta.encoder.layer.0.attention.self", "query", "key", "value")),
+    "bart": (  # its decoder reads the shifted input, and its head refuses a text without an end token
+        TEXTS,
+        BART | {"decoder_attention_heads": 2, "encoder_ffn_dim": 8, "decoder_ffn_dim": 8},
+        under("model.encoder.layers.0.self_attn", *QKV) | under("model.decoder.layers.0.self_attn", *QKV),
+    ),
+    "albert": (  # all blocks share their layers, and the pooler gets too few tokens to tell
+        TEXTS,
+        LAYERS | TWO | {"embedding_size": 8},
+        under("albert.encoder.albert_layer_groups.0.albert_layers.0.attention", "query", "key", "value")
+        | {"albert.encoder.embedding_hidden_mapping_in", "albert.pooler"},
+    ),
+}
+
+
+def loaded(folder, task=LM, targets=("all-linear",), head=None, **settings):
+    order = dataclasses.replace(CASES[task].order(task), target_modules=targets)
+    order = dataclasses.replace(order, modules_to_save=head) if head else order
+    return load_model(ModelConfig(path=str(folder), device="cpu", offline=True, **settings), order)
+
+
+def family(folder, kind, **settings):
+    task, sizes, _ = FAMILIES[kind]
+    head = ("classification_head" if kind == "bart" else "classifier",) * (task == TEXTS)
+    return loaded(save_model(folder, kind, task, sizes), task, head=head, **settings)
+
+
+def token_layers(model):
+    return set(filter(model.is_token_layer, model.layers))
+
+
+@pytest.mark.parametrize("kind", FAMILIES)
+def test_the_model_shows_its_token_layers(kind, tmp_path):
+    model = family(tmp_path, kind)
+    model.live.train()  # most of these have dropout
+    random_state = torch.get_rng_state()
+    assert token_layers(model) == FAMILIES[kind][2]
+    assert all(module.training for module in model.live.modules())
+    assert torch.equal(torch.get_rng_state(), random_state)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"dtype": "bfloat16"}, {"quantization": "4bit"}, {"quantization": "8bit"}, {"gradient_checkpointing": True}],
+    ids=str,
+)
+def test_saving_memory_keeps_the_token_layers(settings, tmp_path):
+    assert token_layers(family(tmp_path, "phi", **settings)) == FAMILIES["phi"][2]
+
+
+@pytest.mark.parametrize(
+    ("task", "expected"),
+    [("speech-to-text", under("model.decoder.layers.0.self_attn", *QKV)), ("image-classification", set())],
+)
+def test_sounds_and_images_are_no_tokens(task, expected, tmp_path):
+    assert token_layers(loaded(CASES[task].save(tmp_path), task)) == expected
+
+
+@pytest.mark.parametrize("kind", VISION_FAMILIES)
+def test_a_vision_language_model_has_the_token_layers_of_its_language_model(kind, tmp_path):
+    found = token_layers(loaded(save_vision_model(tmp_path, kind), "image-text-to-text"))
+    assert {name.partition("_model.")[2] for name in found} == under("layers.0.self_attn", *QKV)
+
+
+def test_every_layer_counts_if_the_model_cannot_read_the_texts(tmp_path):
+    model = loaded(save_model(tmp_path, "gpt2", LM, FAMILIES["gpt2"][1] | {"n_positions": 2}))
+    assert token_layers(model) == set(model.layers)
+
+
+def records(count=8):
+    rows = np.random.default_rng(0).integers(10, 300, (count, 9)).tolist()
+    return [{"input_ids": row, "labels": row} for row in rows]
+
+
+def round_of(model, examples, collator, *, whitens=True, **plan):
+    """Return the sketch, the update and the moments of one step."""
+    options = {"collator": collator, "memory_batch": None, "report": lambda *_: None}
+    step = dataclasses.replace(PLAN, local_steps=1, batch_size=8, muon_step=0.05, uses_moments=whitens, **plan)
+    start = Adapter(prepare_for_core_training(initial_adapter(model.spec, 4, seed=0)).modules, {})
+    write_adapter(model, start, scaling=1.0)
+    sketch = collect_sketch(model, examples, step, 6, **options)
+    write_adapter(model, start, scaling=1.0, has_extra_core=True)
+    collect_moments(model.remainder)
+    train(model, examples, step, **options)
+    return sketch, read_adapter(model), collected_moments(model.remainder, lambda _: None)
+
+
+def described(model, sketch, moments):
+    """Return the layers with a sketch, and those with moments."""
+    return (
+        {name for name, part in sketch.modules.items() if part.lora_A.any() or part.lora_B.any()},
+        {name for name in model.layers if has_data(moments[name_of_moments(name)])},
+    )
+
+
+def preparation_of(model):
+    return model.task.prepare(model.folder, model.base, model.labels, DataConfig())
+
+
+@pytest.mark.parametrize("plan", [{}, {"lora_dropout": 0.1}], ids=["fused", "with hooks"])
+def test_a_token_layer_has_no_sketch_no_moments_and_no_whitened_core(plan, tmp_path):
+    model = family(tmp_path, "llama")
+    collator = preparation_of(model).collator
+    sketch, update, moments = round_of(model, records(), collator, **plan)
+    assert described(model, sketch, moments) == (set(model.layers) - LLAMA_LAYERS,) * 2
+    assert same(round_of(model, records(), collator, **plan)[1], update), "trying the model changes no update"
+
+    _, plain, _ = round_of(model, records(), collator, whitens=False, **plan)
+    for name in model.layers:
+        one, other = (each.tensors[name_of_core(name)] for each in (update, plain))
+        is_parallel = np.allclose(one / np.linalg.norm(one), other / np.linalg.norm(other), atol=1e-4)
+        assert is_parallel == (name in LLAMA_LAYERS)
+
+
+def test_nothing_is_withheld_above_cached_blocks(tmp_path):
+    model = family(tmp_path, "llama", targets=("layers.1.*",))
+    preparation, data = keep_frozen(model, preparation_of(model), LocalData(records(), records(1)))
+    sketch, _, moments = round_of(model, data.train, preparation.collator)
+    assert described(model, sketch, moments) == (set(model.layers),) * 2

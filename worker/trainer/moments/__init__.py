@@ -1,1 +1,0 @@
-"""Second moments of the adapted layers' inputs, for merging core matrices and for basis sketches."""
