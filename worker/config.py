@@ -105,7 +105,7 @@ class ModelConfig(Section):
 
 
 class DataConfig(Section):
-    """This site's training and test data. The data never leaves the site."""
+    """This site's training and test data. The records are not uploaded."""
 
     train: str = ""
     """Training data: a CSV, TSV, JSON, JSONL, Parquet or Excel file (`book.xlsx#sheet` names a sheet), or a Hub

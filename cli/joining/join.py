@@ -78,7 +78,7 @@ class JoinOptions:
     join: str | None = None
     """The join token printed by `raflora site add`, or a file that contains it."""
     data: Path | None = None
-    """With --join: the training data, in any format that data.train accepts. The data never leaves this site."""
+    """With --join: the training data, in any format that data.train accepts. It is not uploaded."""
     model: str | None = None
     """With --join: the base model, as a folder or Hub ID. Default: the Hub model that the federation names."""
     rank: UInt16 = 0

@@ -123,15 +123,19 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
         yield disclosure.GAIN
     yield disclosure.PROGRESS
     yield disclosure.TECHNICAL
-    yield "never your records"
+    yield (
+        "not the records themselves, but see the warning below" if _warning(config, handshake) else "never your records"
+    )
 
 
 def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
-    """State the site's privacy budget and its unit, and what a private federation leaves to the site."""
+    """State the site's privacy budget and its unit, or what the lack of one means."""
     is_private = handshake.protection is Protection.PRIVATE
     if (budget := config.policy.privacy) is None:
         if is_private and not config.evaluator:
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
+        if warning := _warning(config, handshake):
+            yield f"! {warning}"
         return
     yield from map(plain, _budget_lines(config, budget))
     usual = f"at most {DEFAULT_DELTA:g}" if is_private or has_noised_counts(config) else "a tenth of 1 / records"
@@ -149,6 +153,12 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
+
+
+def _warning(config: WorkerConfig, handshake: HandshakeResult) -> str:
+    """Return the warning about this site's own training texts, which no other site's budget protects."""
+    has_budget = config.policy.privacy is not None
+    return "" if config.evaluator else disclosure.warn_of_repeating(handshake.model.task, num_budgets=has_budget)
 
 
 def _budget_lines(config: WorkerConfig, budget: PrivacyPolicy) -> Iterator[str]:

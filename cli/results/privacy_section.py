@@ -7,6 +7,7 @@ from raflora.common.reports import leakage
 from raflora.common.reports.leakage import Attack, Findings, Verdict
 from raflora.common.reports.protection import SiteRecord, unit_in_words
 from raflora.common.reports.report import Estimate
+from raflora.common.text.disclosure import warn_of_repeating
 
 SITE_COLUMNS = ("Site", "Its data in this adapter", "Claimed privacy budget", "Leakage test")
 ATTACK_COLUMNS = ("Attack", "AUC (95 % interval)", "Found at 1 % false positives")
@@ -29,7 +30,10 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
     protection = origin.protection
     section = origin.privacy
     warm_start = f"from the adapter {origin.initial_adapter_digest}, whose training data this record does not cover"
+    num_sites, num_budgets = (protection.num_sites, protection.num_private_sites) if protection else (1, 0)
+    repeating = warn_of_repeating(origin.task, num_sites=num_sites, num_budgets=num_budgets)
     facts = {
+        **({"Training texts": repeating} if repeating and num_sites else {}),
         "Secure aggregation": protection.aggregation_in_words if protection else _UNKNOWN,
         "Differential privacy": protection.budgets_in_words if protection else _UNKNOWN,
         "What the coordinator could see": "; ".join(section.asked_of_sites if section else ()) or _UNKNOWN,

@@ -94,7 +94,7 @@ def _screen(report: PrivacyReport, folder: Path) -> RenderableType:
         Text(
             f"Sent so far: {counted(left.private_updates + left.other_updates, 'update')} "
             f"({human_bytes(left.update_bytes)}), {counted(left.evaluations, 'exact evaluation')}"
-            f"{statistics}. Records never leave the site."
+            f"{statistics}. The records themselves are not sent."
         ),
         Text(f"Based on the files in {plain(str(folder))}."),
     ]

@@ -42,6 +42,20 @@ SHARED_NOISE = "the coordinator follows the protocol and fewer than a third of t
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
 
 
+def warn_of_repeating(task: str, *, num_sites: int = 1, num_budgets: int = 0) -> str:
+    """Say that an adapter can repeat its training texts, unless it writes none or every site has a privacy budget."""
+    target = task_spec(task).target
+    if target not in (Target.TEXT, Target.PREFERENCE, Target.UNKNOWN) or 0 < num_sites <= num_budgets:
+        return ""
+    adapter = "If the model writes text, the adapter" if target is Target.UNKNOWN else "The adapter"
+    texts = "the training texts of sites without a privacy budget" if num_budgets else "training texts"
+    return (
+        f"{adapter} can repeat {texts} to anyone who has it, including the other sites. Secure aggregation does not "
+        "prevent this. Remove names and secrets before training, or set a privacy budget. Share the adapter only with "
+        "those who may read the texts."
+    )
+
+
 def describe_preprocessing(task: str) -> str:
     """Describe the preprocessing settings that the task has."""
     if task_spec(task).is_vision_language:

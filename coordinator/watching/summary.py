@@ -12,7 +12,7 @@ from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import LOSS, SCORES, WHOLE_ANSWERS
-from raflora.common.text.disclosure import SHARED_NOISE
+from raflora.common.text.disclosure import SHARED_NOISE, warn_of_repeating
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.explain import has_paused_for_divergence
@@ -205,8 +205,10 @@ def _budget(state: State, config: CoordinatorConfig) -> Answer:
     claim = claims[0] if claims else None
     for other in claims:
         claim = weakest(claim, other)
+    warning = warn_of_repeating(config.model.task, num_sites=len(sites), num_budgets=len(claims))
+    warnings = (warning,) if warning else ()
     if claim is None:
-        return Answer("no differential privacy", needs_attention=is_private)
+        return Answer("no differential privacy", warnings, needs_attention=is_private)
     unit = unit_in_words(claim.unit, claim.group_by)
     budget = f"epsilon {claim.epsilon:g} {unit if claim.unit else f'({unit})'}"
     details = [
@@ -223,7 +225,7 @@ def _budget(state: State, config: CoordinatorConfig) -> Answer:
         details.append("The coordinator also received discarded rounds that this budget does not cover.")
     if len(claims) == len(sites):
         return Answer(budget, tuple(details), needs_attention=was_exceeded)
-    details.append("No budget covers the data of the other sites.")
+    details += "No budget covers the data of the other sites.", *warnings
     return Answer(f"{budget} at only {len(claims)} of {len(sites)} sites", tuple(details), needs_attention=is_private)
 
 

@@ -154,6 +154,7 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
         await run(capsys, *proposed, *(() if proposed[0] == "docs" else OPERATOR))
     (tmp_path / "status.txt").write_text(status)
     assert while_running != overview
+    assert ("can repeat training texts" in overview) == (task == "causal-lm" and mode != "private")
     answers = " ".join(status.split("\n\n")[1].replace("`", "").split())
     assert (" ".join((*proposed, *OPERATOR)) in answers) == (proposed[0] != "docs")
     assert overview == record == answers.replace(" ".join(("", *OPERATOR)), "")

@@ -102,6 +102,8 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     card = (tmp_path / "adapter/README.md").read_text()
     assert ("a basis sketch" in card, "head statistics" in card) == (True, False)
     assert "in each round, input moments" in card
+    assert ("can repeat training texts" in consents["b"], "can repeat" in consents["f"]) == (True, False)
+    assert all("can repeat the training texts of sites without a privacy budget" in each for each in (status, card))
     assert "input moments, a basis sketch" in await run(capsys, "privacy", "--config", "b.toml")
 
 

@@ -88,7 +88,7 @@ export function siteView({ sites, parts, id, rounds, look }) {
     el("section", { class: "card", id: "left" },
       el("h2", {}, "What left this site"),
       el("p", {}, `${counted(sent.length, "update")} (${bytes(sum(sent, "bytes"))} of trained LoRA factors) and ${counted(evaluated.length, "evaluation")} (metrics only). `,
-        "Data records never leave a site. The site's egress log, egress.jsonl, lists the same digests."),
+        "The records themselves are not sent. The site's egress log, egress.jsonl, lists the same digests."),
       table(
         [["Round"], ["Rank", true], ["Examples", true], ["Sent", true], ["Duration", true], ["Training loss", true], ["Evaluation"], ["SHA-256 of the update"]],
         parts.toReversed().map((part) => [roundLink(part.round), ...partCells(part)]),
