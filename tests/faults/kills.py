@@ -354,6 +354,7 @@ def process_environment() -> dict[str, str]:
         "PYTHONPATH": f"{TESTS.parent}:{TESTS.parent / 'proto'}",
         "OPENBLAS_NUM_THREADS": "1",
         "GRPC_VERBOSITY": "NONE",
+        "HF_HUB_OFFLINE": "1",  # the model is no folder, so every worker would ask the hub for it
     }
 
 
