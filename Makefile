@@ -16,6 +16,9 @@ help:
 
 setup: $(INSTALLED)  ## create .venv with all dependencies (reruns when the pins change)
 
+# Half of the installed code. Python compiles the few of these modules that it needs when it first imports them.
+RARELY_IMPORTED := /tests/|/site-packages/(transformers/models|torch/testing|ray|moto|mlflow|databricks|fontTools)/
+
 # torch comes first and pinned: a loose requirement would let pip look at several builds of gigabytes each.
 # pip compiles one module after the other, and that is half of the work here; compileall does it on every core.
 $(INSTALLED): pyproject.toml constraints.txt
@@ -31,7 +34,7 @@ $(INSTALLED): pyproject.toml constraints.txt
 	@$(PIP_INSTALL) --no-deps sacroml==2.0.1  # the reference for the leakage test's metrics, which need only scikit-learn
 	@$(BIN)/python -c 'import sys; sys.path.insert(0, "proto"); import generate; generate.install_generator()'
 	@echo "... compiling ..."
-	@$(BIN)/python -m compileall -q -j 0 $(VENV)/lib >/dev/null || true  # a few packages bring templates that are no Python
+	@$(BIN)/python -m compileall -q -j 0 -x '$(RARELY_IMPORTED)' $(VENV)/lib >/dev/null || true  # a few packages bring templates that are no Python
 	@touch $@
 
 # `make check` runs these tests, so the tiers below omit them.
