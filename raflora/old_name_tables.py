@@ -1055,6 +1055,7 @@ SPLIT = {
     "worker.agent.supervision.custom_script": ("worker.agent.final_adapter",),
     "worker.agent.supervision.supervisor": ("worker.agent.supervision.process",),
     "worker.agent.tasks.runner": ("worker.agent.lease", "worker.agent.context", "worker.agent.tasks.checks"),
+    "worker.trainer.legacy_labels": ("worker.trainer.data_loading",),
     "worker.trainer.model": ("worker.trainer.model.adapter",),
     "worker.trainer.model.base_model": ("worker.trainer.modes",),
     "worker.trainer.process": ("worker.trainer.progress",),

@@ -213,7 +213,7 @@ class _Trainer:
     def _load(self, request: Load) -> Loaded:
         config = self._reset(request.config_json, request.federation)
         from raflora.worker.trainer import launched  # noqa: PLC0415 # slow imports wait until the protocol is up
-        from raflora.worker.trainer.legacy_labels import load_site_data  # noqa: PLC0415
+        from raflora.worker.trainer.data_loading import load_site_data  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import load_model  # noqa: PLC0415
         from raflora.worker.trainer.model.preprocessing import preprocessing_digests, with_chat_default  # noqa: PLC0415
 
