@@ -1,9 +1,10 @@
-"""A plain, a secure and a private federation that release 0.5.0 began, and that any later release can finish.
+"""Federations that earlier releases began, and that any later release can finish.
 
-`python tests/reference_runs.py` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the state
-folders of the coordinator and five sites at two stops: in the first exchange of head statistics, and in round 2 of 3.
-At both, four sites have answered and the fifth is at work. It also holds this file and its trainer as they were then,
-so that 0.5.0 can still run them after today's names have changed.
+Release 0.5.0 began a plain, a secure and a private classifier, and 0.6.0 a plain and a secure language model.
+`python tests/reference_runs.py MODE` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the
+state folders of the coordinator and five sites at two stops: in the first exchange of head statistics or sketches, and
+in round 2 of 3. At both, four sites have answered and the fifth is at work. It also holds this file and its trainer as
+they were then, so that the release can still run them after today's names have changed.
 """
 
 import asyncio
@@ -32,7 +33,6 @@ from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.config import SitePolicy
 
-REVISION = "edd238b4"
 PROGRAM = Path(__file__).resolve()
 TRAINER = PROGRAM.with_name("reference_trainer.py")
 STOPS = ("head", "round")
@@ -42,32 +42,45 @@ STOPPED_ROUND = 2
 _COMMON = {
     "server__identity": {"folder": "authority"},
     "adapter__global_rank": 4,
-    "adapter__head": "closed-form",
     "rounds__num_rounds": 3,
     "rounds__min_clients": 5,
     "rounds__evaluate_every": 1,
     "training__learning_rate": 0.01,
     "training__batch_size": 8,
 }
-_PLAIN = {
+_WITH_CORES = {
     "adapter__download": "whole",
     "adapter__remainder": "fine",
     "adapter__core": True,
     "adapter__wire_dtype": "bfloat16",
     "aggregation__shrinkage": "sqrt-share",
-    "aggregation__momentum": "auto",
     "aggregation__max_change": 4.0,
     "training__core_optimizer": "muon",
-    "training__drift_correction": True,
     "recovery__max_rollbacks": 3,
 }
+_HEAD = {"adapter__head": "closed-form"}
+_CLASSIFIER = _WITH_CORES | _HEAD | {"aggregation__momentum": "auto", "training__drift_correction": True}
+_LANGUAGE_MODEL = _WITH_CORES | {
+    "model__task": "causal-lm",
+    "model__labels": [],
+    "adapter__modules_to_save": [],
+    "adapter__core_merge": "moments",
+    "adapter__bases": "data",
+    "training__batch_size": 2,  # so that a site has enough batches for three parts
+    "training__epoch_parts": 3,
+}
 _SUMS = {"aggregation__masked": True, "aggregation__secure_reports": True}
+_SECURE = _SUMS | {"aggregation__method": "raflora-factors"}
+_PRIVATE = _SUMS | {"aggregation__method": "core", "aggregation__epsilon": 8, "aggregation__momentum": 0.7}
 MODES = {  # what `raflora init` chooses, alone, with --secure-aggregation and with --epsilon
-    "plain": _PLAIN,
-    "secure": _PLAIN | _SUMS | {"aggregation__method": "raflora-factors"},
-    "private": _SUMS | {"aggregation__method": "core", "aggregation__epsilon": 8, "aggregation__momentum": 0.7},
+    "plain": _CLASSIFIER,
+    "secure": _CLASSIFIER | _SECURE,
+    "private": _HEAD | _PRIVATE,
+    "language-plain": _LANGUAGE_MODEL,
+    "language-secure": _LANGUAGE_MODEL | _SECURE,
 }
 _DP_SGD = {"bob": {"privacy": {"epsilon": 8, "metrics": "rounded"}}}
+_EXACT_COUNT = {"bob": {"privacy": {**_DP_SGD["bob"]["privacy"], "num_examples": "exact"}}}  # noise would differ
 _BUDGETS = {
     "ada": {"privacy": {"epsilon": 8, "metrics": "noised", "shared_noise": True}},
     "bob": {"privacy": {"epsilon": 4, "metrics": "noised", "shared_noise": True}},
@@ -76,6 +89,11 @@ _BUDGETS = {
 }
 _VALID_FROM = datetime(2020, 1, 1, tzinfo=UTC)
 _VALID_UNTIL = datetime(2220, 1, 1, tzinfo=UTC)
+
+
+def origin_of(mode):
+    """Return the commit and the version of the release that began this federation."""
+    return ("4139465c", "0.6.0") if mode.startswith("language") else ("edd238b4", "0.5.0")
 
 
 def archive_of(mode):
@@ -93,18 +111,18 @@ def run(release, program, verb, mode, folder):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def record():
-    """Write the three archives."""
+def record(mode):
+    """Write a federation's archive."""
+    revision, version = origin_of(mode)
     with tempfile.TemporaryDirectory() as temporary:
-        release = release_of(REVISION, Path(temporary, "release"), version="0.5.0")
-        for mode in MODES:
-            folder = Path(temporary, mode)
-            for stop in STOPS:
-                (folder / stop).mkdir(parents=True)
-            shutil.copy(TRAINER, folder)
-            run(release, shutil.copy(PROGRAM, folder), "begin", mode, folder)
-            with tarfile.open(archive_of(mode), "w:gz") as archive:
-                archive.add(folder, ".", filter=_without_machine)
+        release = release_of(revision, Path(temporary, "release"), version)
+        folder = Path(temporary, mode)
+        for stop in STOPS:
+            (folder / stop).mkdir(parents=True)
+        shutil.copy(TRAINER, folder)
+        run(release, shutil.copy(PROGRAM, folder), "begin", mode, folder)
+        with tarfile.open(archive_of(mode), "w:gz") as archive:
+            archive.add(folder, ".", filter=_without_machine)
 
 
 async def begin(mode, stop):
@@ -153,14 +171,15 @@ def _issue_identities():
 
 
 def _config(mode):
-    return config_of(Path("coordinator"), **_COMMON, **MODES[mode])
+    return config_of(Path("coordinator"), **_COMMON | MODES[mode])
 
 
 def _start_workers(mode, address):
-    policies = _BUDGETS if mode == "private" else _DP_SGD
+    policies = _BUDGETS if mode == "private" else _EXACT_COUNT if mode.startswith("language") else _DP_SGD
     sites = (site_of(Path(), address, name, SitePolicy.model_validate(policies.get(name, {}))) for name in RANKS)
     trainer = (sys.executable, str(TRAINER))
-    return asyncio.gather(*(work(site.model_copy(update={"home": "off"}), trainer) for site in sites))
+    only_rounds = {"home": "off", "compared_prompts": 0}
+    return asyncio.gather(*(work(site.model_copy(update=only_rounds), trainer) for site in sites))
 
 
 def _awaits_late_site(status):
@@ -177,8 +196,8 @@ def _without_machine(member):
 
 
 if __name__ == "__main__":
-    if not sys.argv[1:]:
-        record()
+    if len(sys.argv) == 2:
+        record(sys.argv[1])
     else:
         verb, mode = sys.argv[1:]
         for stop in STOPS:

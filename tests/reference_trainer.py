@@ -13,9 +13,11 @@ import numpy as np
 from statistics_trainer import LAYER, NUM_EXAMPLES, SPEC, _evaluated, predictions_of, statistics_of
 from tiny_trainer import BASE_MODEL_DIGEST
 
-from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors
+from raflora.common.lora.basis_sketch import bounded
 from raflora.common.lora.codec import Layout, WireDtype, decode, encode
 from raflora.common.lora.core_matrix import with_zero_cores
+from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
 from raflora.common.privacy.queries import SLOPE_WEIGHT, Query, gradient_size
@@ -24,8 +26,10 @@ from raflora.worker.trainer_protocol import (
     Collect,
     Collected,
     Evaluate,
+    Evaluated,
     Load,
     Loaded,
+    Sketch,
     Train,
     Trained,
     request_from_line,
@@ -35,39 +39,44 @@ from raflora.worker.trainer_protocol import (
 
 def main():
     folder = Path()
+    spec = SPEC
     num_tasks = 0
     for line in sys.stdin.buffer:
         request = request_from_line(line)
-        if isinstance(request, Train) or (isinstance(request, Collect) and request.query != Query.TEST):
+        if isinstance(request, Train | Sketch) or (isinstance(request, Collect) and request.query != Query.TEST):
             num_tasks += 1
             if (folder / "hang").exists() and int((folder / "hang").read_text()) == num_tasks:
                 signal.pause()
         match request:
             case Load():
                 folder = Path(json.loads(request.config_json)["model"]["path"])
-                answer = _loaded(folder.name)
+                spec = SPEC if request.order.labels else AdapterSpec(SPEC.modules)
+                answer = _loaded(folder.name, spec)
             case Train():
-                answer = _train(folder.name, request)
+                answer = _train(folder.name, spec, request)
+            case Sketch():
+                Path(request.sketch_path).write_bytes(_sketch(folder.name, request))
+                answer = Collected()
             case Collect():
                 Path(request.statistics_path).write_bytes(_collect(folder.name, request))
                 answer = Collected()
             case Evaluate():
-                answer = _evaluated(folder.name, request)
+                answer = _evaluated(folder.name, request) if spec.tensors else _evaluated_texts(folder.name, request)
             case _:
                 continue
         sys.stdout.buffer.write(to_line(answer))
         sys.stdout.buffer.flush()
 
 
-def _loaded(site):
+def _loaded(site, spec):
     modules = tuple((module.name, module.out_features, module.in_features) for module in SPEC.modules)
-    tensors = tuple((tensor.name, tensor.shape) for tensor in SPEC.tensors)
-    summary = DataSummary(NUM_EXAMPLES, (19, 19, 2), num_duplicates=len(site))
+    tensors = tuple((tensor.name, tensor.shape) for tensor in spec.tensors)
+    summary = DataSummary(NUM_EXAMPLES, (19, 19, 2) if spec.tensors else (), num_duplicates=len(site))
     return Loaded(BASE_MODEL_DIGEST, modules, tensors, NUM_EXAMPLES, "cpu", 1 << 30, NUM_EXAMPLES, summary=summary)
 
 
-def _train(site, request):
-    layout = Layout(SPEC, request.lora_rank, WireDtype(request.wire_dtype))
+def _train(site, spec, request):
+    layout = Layout(spec, request.lora_rank, WireDtype(request.wire_dtype))
     given = decode(Path(request.slice_path).read_bytes(), layout, "slice")
     files = (request.remainder and request.remainder.path, request.drift_path)
     random = _generator(site, request.plan.seed, *(Path(file).read_bytes() for file in files if file))
@@ -79,8 +88,28 @@ def _train(site, request):
     cores = with_zero_cores(Adapter(given.modules, {}), request.extra_core_rank).tensors
     if request.privacy is None:  # DP-SGD leaves the core matrices at zero
         cores = {name: moved(core) for name, core in cores.items()}
-    Path(request.update_path).write_bytes(encode(Adapter(modules, {**given.tensors, **cores}), layout.dtype))
+    tensors = {**given.tensors, **cores}
+    for name in modules if request.sends_moments else ():
+        inputs = random.normal(size=(NUM_EXAMPLES, request.extra_core_rank))
+        tensors[name_of_moments(name)] = factor_of(inputs.T @ inputs)
+    Path(request.update_path).write_bytes(encode(Adapter(modules, tensors), layout.dtype))
     return Trained(NUM_EXAMPLES, 1.5, {"train_loss": random.uniform()}, request.privacy is not None)
+
+
+def _sketch(site, request):
+    random = _generator(site, request.plan.seed)
+
+    def of_layer(module):
+        shapes = (request.rank, module.in_features), (module.out_features, request.rank)
+        return bounded(Factors(*(random.normal(size=shape).astype(np.float32) for shape in shapes)))
+
+    sketch = Adapter({module.name: of_layer(module) for module in SPEC.modules}, {})
+    return encode(sketch, WireDtype(request.given.wire_dtype))
+
+
+def _evaluated_texts(site, request):
+    random = _generator(site, Path(request.slice_path).read_bytes())
+    return Evaluated(NUM_EXAMPLES, {"eval_loss": 3 - request.round / 2 + random.uniform(0, 0.1)})
 
 
 def _collect(site, request):

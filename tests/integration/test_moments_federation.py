@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from coordinators import serving
-from releases import RELEASES, release_of
+from releases import release_of
 from task_cases import CASES
 from tiny_models import word_problems
 
@@ -152,8 +152,8 @@ async def test_a_leakage_test_at_all_sites_warns_before_a_whole_epoch(tmp_path, 
 
 @pytest.fixture
 def older(tmp_path):
-    """Run a worker of the last release, with the settings that it knows."""
-    release = release_of(RELEASES[-1], tmp_path / "release", "0.5.0")
+    """Run a worker of 0.5.0, with the settings that it knows."""
+    release = release_of("edd238b4", tmp_path / "release", "0.5.0")
 
     async def start(file):
         newer = ("may_send_input_moments", "may_send_basis_sketch")
@@ -165,7 +165,7 @@ def older(tmp_path):
 
 @pytest.mark.nightly
 @MODES
-async def test_a_worker_of_the_last_release_still_contributes(flags, older, tmp_path, monkeypatch, capsys):
+async def test_a_worker_without_moments_still_contributes(flags, older, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     _, status, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), older, records=96)
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
@@ -175,7 +175,7 @@ async def test_a_worker_of_the_last_release_still_contributes(flags, older, tmp_
 
 
 @pytest.mark.nightly
-async def test_the_last_release_can_join_a_task_that_omits_step_weights(older, tmp_path, monkeypatch, capsys):
+async def test_a_worker_without_moments_can_join_a_task_that_omits_step_weights(older, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     fewer = ("data.max_examples=20",)
     sites = {"a": (), "b": fewer, "c": (), "d": ()}

@@ -1,6 +1,6 @@
-"""The federations that 0.5.0 left in mid-round (tests/reference_runs.py) go on to the same bytes as with 0.5.0.
+"""The federations that a release left in mid-round (tests/reference_runs.py) go on to the same bytes as with it.
 
-Another CPU rounds differently, so no result is stored: 0.5.0 and today's code each finish a copy, and what they wrote
+Another CPU rounds differently, so no result is stored: the release and today's code each finish a copy, and the output
 is compared. That is every journal event, with the digests of all adapters and updates, and every entry of the sites'
 egress logs, refusal logs and privacy ledgers. Only these are left out:
 
@@ -20,11 +20,12 @@ import sqlite3
 import tarfile
 from collections import defaultdict
 from contextlib import closing
+from functools import cache
 from hashlib import sha256
 
 import pytest
 from masking_sites import RANKS
-from reference_runs import MODES, PROGRAM, REVISION, STOPS, archive_of, run
+from reference_runs import MODES, PROGRAM, STOPS, archive_of, origin_of, run
 from releases import TODAY, release_of
 from statistics_trainer import SPEC
 
@@ -41,21 +42,23 @@ CONFIRMING = "confirm"  # the consistency round of a sum with shared noise
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory):
-    """It tells today's version, because the journal records the workers' versions."""
-    return release_of(REVISION, tmp_path_factory.mktemp("release") / REVISION, software_version())
+def release_at(tmp_path_factory):
+    """A release tells today's version, because the journal records the workers' versions."""
+    folder = tmp_path_factory.mktemp("releases")
+    return cache(lambda revision: release_of(revision, folder / revision, software_version()))
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release, tmp_path):
+def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release_at, tmp_path):
+    revision, version = origin_of(mode)
     for copy in ("stored", "then", "today"):
         with tarfile.open(archive_of(mode)) as archive:
             archive.extractall(tmp_path / copy, filter="tar")
-    run(release, tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
+    run(release_at(revision), tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
     run(TODAY, PROGRAM, "finish", mode, tmp_path / "today")
 
     for stop in STOPS:
-        if MODES[mode].get("adapter__core"):
+        if version == "0.5.0" and MODES[mode].get("adapter__core"):
             correct_tensor_counts(tmp_path / "then" / stop, stored=tmp_path / "stored" / stop)
         num_stored = len(events_in(tmp_path / "stored" / stop))
         expected = written_in(tmp_path / "then" / stop, num_stored, is_private=mode == "private")

@@ -11,7 +11,7 @@ import pytest
 from coordinators import Observer, serving
 from identities import Identities, channel_as
 from masking_sites import RANKS, site_of, stored
-from reference_runs import REVISION, TRAINER, _config, archive_of
+from reference_runs import TRAINER, _config, archive_of, origin_of
 from releases import release_of
 from structlog.testing import capture_logs
 
@@ -77,7 +77,8 @@ async def test_sites_pin_the_keys_that_joining_shows_and_then_share_their_noise(
 @asynccontextmanager
 async def earlier_release(folder, statements):
     """Run statements of an async function with the stored reference run's module `r`, and 0.5.0's code."""
-    release = release_of(REVISION, folder / "release")
+    revision, _ = origin_of("private")
+    release = release_of(revision, folder / "release")
     body = "".join(f"    {line}\n" for line in statements)
     program = f"import asyncio, reference_runs as r\nasync def main():\n{body}asyncio.run(main())"
     environment = release.environment | {"PYTHONPATH": f"{release.source}:{folder}:{release.source / 'tests'}"}
