@@ -56,32 +56,12 @@ class TaskSpec:
     columns: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     minimized: tuple[str, ...] = ()  # metrics besides the loss of which less is better
     sends: str = ""  # what its evaluation sends besides losses and accuracies, in the words of the consent text
-    # Exceptions to the training recipe (common/recipe/)
     corrects_drift: bool = False  # no built-in task does by default; programs for 0.5.0 read this
-    merges_by_moments: bool = False  # `raflora init` turns on input moments and bases from the data
-    splits_epochs: bool = False  # and spreads each epoch over several rounds
 
     @property
     def has_head(self) -> bool:
         """Whether the model has a new output layer, with one output per label."""
         return self.target in (Target.CLASS, Target.TAGS, Target.LABEL_SET, Target.NUMBER)
-
-    @property
-    def muon_batch_size(self) -> int:
-        """The batch size that `raflora init` writes. A written text has many targets, so fewer records suffice."""
-        if self.merges_by_moments:  # whitened steps are longer, so fewer of them suffice
-            return 8
-        return 4 if self.target in (Target.TEXT, Target.PREFERENCE) else 8
-
-    @property
-    def needs_step_weights(self) -> bool:
-        """Whether a mean of the cores needs step weights, as far as benchmarks/README.md has not shown otherwise."""
-        return not (self.target in (Target.NUMBER, Target.PREFERENCE) or self.is_encoder_decoder)
-
-    @property
-    def needs_momentum(self) -> bool:
-        """Whether `raflora init` turns on server momentum, by the same evidence."""
-        return not (self.merges_by_moments or self.target is Target.LABEL_SET)
 
     @property
     def adjusts_logits(self) -> bool:
@@ -153,8 +133,7 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
     TaskSpec("feature-classification", "classification of precomputed features", "classification:FeatureClassification",
              Input.FEATURES, Target.CLASS, "", "", init_metric="balanced_accuracy"),
     TaskSpec("causal-lm", "text generation", "language.causal:CausalLanguageModel",
-             Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers",
-             merges_by_moments=True, splits_epochs=True),
+             Input.PROMPT, Target.TEXT, _LANGUAGE_MODEL, "text-generation", "whole_answers"),
     TaskSpec("token-classification", "named-entity recognition", "entities.recognition:TokenClassification",
              Input.TEXT, Target.TAGS, "AutoModelForTokenClassification", "token-classification", "f1", "macro_f1"),
     TaskSpec("multi-label-classification", "multi-label text classification", "multi_label:TextMultiLabel",
@@ -177,7 +156,7 @@ TASKS: Mapping[str, TaskSpec] = {spec.name: spec for spec in (
              columns={"prompt_column": (*_PROMPTS, "conversations"), "chosen_column": _CHOSEN,
                       "rejected_column": _REJECTED}),
     TaskSpec(IMAGE_TEXT, "answers about images", "vision.image_text:ImageTextToText",
-             Input.PROMPT, Target.TEXT, _VISION_LANGUAGE_MODEL, IMAGE_TEXT, "whole_answers", merges_by_moments=True),
+             Input.PROMPT, Target.TEXT, _VISION_LANGUAGE_MODEL, IMAGE_TEXT, "whole_answers"),
     TaskSpec(CUSTOM, "a custom training script", "", Input.TEXT, Target.UNKNOWN, "", "", init_metric="eval_loss"),
 )}
 # fmt: on

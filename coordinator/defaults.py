@@ -1,4 +1,4 @@
-"""The method and training settings of a new federation.
+"""The settings of a new federation: a row of common/recipe/defaults.py, fitted to the model's size, as TOML.
 
 `raflora init` writes this TOML, and an experiment arm with `preset = "init"` parses and simulates it. The values differ
 from the defaults in config.py, which must not change because existing settings files rely on them.
@@ -9,6 +9,7 @@ import tomllib
 from typing import Any, Literal
 
 from raflora.common.lora.adapter import MAX_NUMBERS
+from raflora.common.recipe.defaults import CUSTOM_SCRIPT, Defaults, defaults_of
 from raflora.common.recipe.versions import FIRST
 from raflora.common.tasks import CUSTOM, WHISPER_TOKENS, Input, task_spec
 from raflora.common.telemetry.metric_names import POOLED
@@ -16,7 +17,7 @@ from raflora.common.telemetry.metric_names import POOLED
 # From this many LoRA parameters per rank, which a model of about 1.5B has, a download with a fine remainder would take
 # about 100 MB. docs/decisions/0040 has the alternatives.
 LARGE_MODEL = 1_000_000
-_DOUBLED_RANK = 256  # for a language model whose download stays below that size; its loss depends on the core's size
+_USUAL_RANK = 128  # a row's higher rank is for a model that is known to be wide enough, and to stay below that size
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
 _ROTATED_RANK = 112  # the same over a language model's rounds and its basis sketch
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
@@ -70,7 +71,7 @@ batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
 _EPOCH_PARTS = """\
-epoch_parts = 3                   # a round trains on a third of a site's records, so updates are merged more often
+epoch_parts = {parts:<19} # rounds that share a pass over a site's records, so updates are merged more often
 """
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it
@@ -93,9 +94,6 @@ final_fraction = 0.3              # the last round's share of the learning rate
 batch_size = 32                   # records at a time; each round reads all of a site's records once
 """,
 }
-_HEAD_ROUNDS = "num_rounds = 8                    # each is one epoch; add more if the test loss is still falling"
-_FEW_ROUNDS = "num_rounds = 4                    # each is one epoch; a language model overfits after a few"
-_SHORT_ROUNDS = "num_rounds = 9                    # three epochs, more at small sites; a language model overfits soon"
 _PRIVATE_ROUNDS = """\
 num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
 evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
@@ -120,53 +118,60 @@ def default_sections(
     The width of the narrowest layer and the number of LoRA parameters per rank limit the global rank; 0 means unknown.
     A large model gets a smaller download, except in a warm start, where that would degrade the given adapter.
     """
-    has_head = task_spec(task).has_head
-    is_large = per_rank >= LARGE_MODEL and not is_warm
-    masks = _MASKED if masked else ""
-    learning_rate = "1e-3"
-    optimizer = _ADAMW
     if method == "core":
-        ranks = _CORE_RANK
-        max_rank = 256
-        aggregation = f'method = "core"\n{masks}'
-        learning_rate = "1e-2"  # the bases are frozen, so a core matrix needs larger steps than LoRA factors
-    else:
-        ranks = _RANKS
-        is_doubled = not is_warm and _doubles_rank(task, narrowest_layer, per_rank)
-        max_rank = _DOUBLED_RANK if is_doubled else 128
-        aggregation = _SHRINKAGE
-        if is_doubled:
-            ranks = _FEW_RECORDS + ranks
-        if task_spec(task).merges_by_moments:
-            ranks += _MOMENTS if is_warm else _MOMENTS + _DATA_BASES
-        if task_spec(task).needs_momentum:
-            aggregation += _MOMENTUM
-        aggregation = f'method = "raflora-factors"\n{masks}{aggregation}' if masked else aggregation
-        optimizer = _MUON.format(batch_size=task_spec(task).muon_batch_size)
-        optimizer += _EPOCH_PARTS if task_spec(task).splits_epochs else ""
-    head = _HEAD if method != "core" and (has_head or not task) else ""
-    rank = _fitting_rank(max_rank, narrowest_layer, per_rank)
-    remainder = _COARSE if is_large else _FINE
-    if is_large and method != "core" and rank > _TERNARY_RANK:
-        has_data_bases = task_spec(task).merges_by_moments
-        rank, remainder = (_ROTATED_RANK, _ROTATED) if has_data_bases else (_TERNARY_RANK, _TERNARY)
+        return _core_sections(masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank)
+    row = defaults_of(task)
+    return render(row, masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank, is_warm=is_warm)
+
+
+def render(
+    row: Defaults, *, masked: bool = False, narrowest_layer: int = 0, per_rank: int = 0, is_warm: bool = False
+) -> dict[str, str]:
+    """Return the sections of `default_sections` for this row."""
+    has_moments = row.merge == "moments"
+    is_small = 0 < per_rank * row.rank < LARGE_MODEL * _USUAL_RANK and narrowest_layer >= row.rank and not is_warm
+    most = row.rank if is_small else min(row.rank, _USUAL_RANK)
+    rank = _fitting_rank(most, narrowest_layer, per_rank)
+    remainder = _COARSE if per_rank >= LARGE_MODEL and not is_warm else _FINE
+    if remainder == _COARSE and rank > _TERNARY_RANK:
+        rank = _ROTATED_RANK if has_moments else _TERNARY_RANK
+        remainder = _ROTATED if has_moments else _TERNARY
+    adapter = (
+        _FEW_RECORDS if most > _USUAL_RANK else "",
+        _RANKS.format(rank=rank, remainder=remainder),
+        _MOMENTS if has_moments else "",
+        _DATA_BASES if has_moments and not is_warm else "",
+        _HEAD if row.head else "",
+        _WIRE_DTYPE,
+    )
+    aggregation = (
+        f'method = "raflora-factors"\n{_MASKED}' if masked else "",
+        _SHRINKAGE,
+        _MOMENTUM if row.momentum else "",
+        _CLIPPING,
+    )
+    training = (
+        _TRAINING.format(rate="1e-3"),
+        _MUON.format(batch_size=row.batch_size),
+        _EPOCH_PARTS.format(parts=row.parts) if row.parts > 1 else "",
+    )
+    return {"adapter": "".join(adapter), "aggregation": "".join(aggregation), "training": "".join(training)}
+
+
+def _core_sections(*, masked: bool, narrowest_layer: int, per_rank: int) -> dict[str, str]:
+    """Return the sections of the method `core`. Its bases are frozen, so it needs larger steps than LoRA factors."""
     return {
-        "adapter": ranks.format(rank=rank, remainder=remainder) + head + _WIRE_DTYPE,
-        "aggregation": aggregation + _CLIPPING,
-        "training": _TRAINING.format(rate=learning_rate) + optimizer,
+        "adapter": _CORE_RANK.format(rank=_fitting_rank(256, narrowest_layer, per_rank)) + _WIRE_DTYPE,
+        "aggregation": f'method = "core"\n{_MASKED if masked else ""}{_CLIPPING}',
+        "training": _TRAINING.format(rate="1e-2") + _ADAMW,
     }
 
 
 def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = "", per_rank: int = 0) -> dict[str, str]:
     """Return the same sections for a private federation."""
     rank = _fitting_rank(32, narrowest_layer, per_rank)
-    head = _HEAD if task_spec(task).has_head or not task else ""
+    head = _HEAD if defaults_of(task).head else ""
     return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
-
-
-def _doubles_rank(task: str, narrowest_layer: int, per_rank: int) -> bool:
-    """Return whether the model is a language model that is known to be small and wide enough for `_DOUBLED_RANK`."""
-    return task_spec(task).merges_by_moments and 0 < 2 * per_rank < LARGE_MODEL and narrowest_layer >= _DOUBLED_RANK
 
 
 def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
@@ -178,12 +183,15 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
 
 def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False) -> str:
     """Return the line of [rounds] that sets their number. A warm start has no closed-form head."""
-    spec = task_spec(task)
-    if method != "core" and spec.has_head and not is_warm:
-        return _HEAD_ROUNDS
-    if method == "core" or not spec.merges_by_moments:
-        return "num_rounds = 40"
-    return _SHORT_ROUNDS if spec.splits_epochs else _FEW_ROUNDS
+    row = defaults_of(task)
+    if method == "core" or (row.head and (is_warm or not task)):
+        row = CUSTOM_SCRIPT  # its rounds suit a head that is trained
+    line = f"num_rounds = {row.rounds}"
+    if row.parts > 1:
+        return f"{line:<33} # {row.rounds / row.parts:g} epochs, more at small sites; a language model overfits soon"
+    if row.merge == "moments":
+        return f"{line:<33} # each is one epoch; a language model overfits after a few"
+    return f"{line:<33} # each is one epoch; add more if the test loss is still falling" if row.head else line
 
 
 def private_rounds(num_classes: int) -> str:
@@ -211,5 +219,9 @@ def default_settings(
     narrowest_layer: int = 0, task: str = "", *, masked: bool = False, per_rank: int = 0
 ) -> dict[str, dict[str, Any]]:
     """Return the parsed sections of a federation that is created without other options."""
-    sections = default_sections(masked=masked, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank)
+    return parsed(default_sections(masked=masked, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank))
+
+
+def parsed(sections: dict[str, str]) -> dict[str, dict[str, Any]]:
+    """Return the values of these TOML sections."""
     return {name: tomllib.loads(text) for name, text in sections.items()}

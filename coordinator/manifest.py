@@ -28,13 +28,14 @@ from raflora.common.lora.statistics_file import StatisticsLayout
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
-from raflora.common.recipe.rules import core_weight_divisor, muon_step, rate_below_head
+from raflora.common.recipe.defaults import defaults_of
+from raflora.common.recipe.rules import rate_below_head
+from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
-from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
@@ -265,7 +266,7 @@ class Manifest:
     @property
     def omits_step_weights(self) -> bool:
         """Whether the recipe weights this task's core matrices by records alone, even without input moments."""
-        needs_them = self.recipe.step_weights_for_all or task_spec(self.model.task).needs_step_weights
+        needs_them = self.recipe.step_weights_for_all or defaults_of(self.model.task).step_weights
         return bool(self.muon_ratio) and not needs_them
 
     @property
@@ -405,10 +406,7 @@ class Manifest:
 
     def core_steps(self, num_examples: int, training: Training | None = None) -> float:
         """Return what divides a site's weight in the mean of the core matrices: its distance under Muon, or 1."""
-        if self.uses_moments or self.omits_step_weights or not self.muon_ratio:
-            return 1.0
-        steps = self.steps(num_examples, training)
-        return core_weight_divisor(self.recipe, steps, corrects_drift=self.corrects_drift)
+        return core_divisor(self.plan(1, ""), self.steps(num_examples, training))
 
     def plan(
         self,
@@ -442,16 +440,20 @@ class Manifest:
             seed=int.from_bytes(seed[:4], "big") >> 1,  # 31 bits: every random generator accepts them
             freezes_lora_A=self.freezes_lora_A,
         )
-        step = muon_step(self.recipe, head.skew_factor * rate, corrected_sites=num_sites if self.corrects_drift else 0)
-        if self.uses_moments or (self.adapter.has_data_bases and head.counted):
-            step *= self.recipe.data_bases_step
+        facts = RoundFacts(
+            task=self.model.task,
+            learning_rate=rate,
+            skew=head.skew_factor,
+            corrected_sites=num_sites if self.corrects_drift else 0,
+            has_data_bases=self.uses_moments or (self.adapter.has_data_bases and bool(head.counted)),
+        )
         return replace(
             plan,
             local_steps=training.local_steps,
             local_epochs=training.local_epochs,
             batch_size=training.batch_size,
             freezes_head=bool(head.statistics_digest),
-            muon_step=step if self.muon_ratio else 0.0,
+            muon_step=planned_step(self.recipe, facts) if self.muon_ratio else 0.0,
             skew_factor=factor if factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
             recipe_name=name_for_sites(self.recipe_name),

@@ -24,6 +24,18 @@ def _update_options(masked: bool) -> Keywords:
     return {"updates": UpdateOptions(masked=masked)}
 
 
+def _defaults_of(spec: Any) -> Any:
+    from raflora.common.recipe.defaults import defaults_of  # noqa: PLC0415 - it imports a module in the table
+
+    return defaults_of(spec.name)
+
+
+def _longest_step(plan: Any) -> float:
+    from raflora.common.recipe.step_size import longest_step  # noqa: PLC0415 - it imports a module in the table
+
+    return longest_step(plan)
+
+
 _CORE_RANK: Mapping[str, Replacement] = {"core_beside": "extra_core_rank"}
 _HAS_CORE: Mapping[str, Replacement] = {"core_beside": "has_extra_core"}
 _PRECISION: Mapping[str, Replacement] = {"is_fine": lambda is_fine: {"precision": "fine" if is_fine else "coarse"}}
@@ -38,6 +50,7 @@ _TLS: Mapping[str, Replacement] = {"papers": "tls_credentials"}
 
 # Current module, without `raflora.`: {function, class or method: {old keyword: replacement}}.
 ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
+    "common.tasks": {"TaskSpec": {"merges_by_moments": None, "splits_epochs": None}},
     "cli.diagnosis.self_test": {"checks_in": {"trouble": "failure"}},
     "cli.joining.preview": {"consent_settings": _HANDSHAKE, "data_lines": _HANDSHAKE, "upload_lines": _HANDSHAKE},
     "cli.planning.budget_costs": {"utility_curve_for": {"has_core_beside": "has_extra_core"}},
@@ -125,7 +138,17 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "worker.trainer_protocol": {"ModelOrder": _CORE_RANK, "Train": _CORE_RANK},
 }
 # The same for methods and attributes that are no keywords: {module: {class: {old name: current name}}}.
-MEMBERS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
+MEMBERS: Mapping[str, Mapping[str, Mapping[str, str | Callable[[Any], object]]]] = {
+    "common.lora.training_plan": {"TrainingPlan": {"longest_muon_step": _longest_step}},
+    "common.tasks": {
+        "TaskSpec": {
+            "merges_by_moments": lambda spec: _defaults_of(spec).merge == "moments",
+            "muon_batch_size": lambda spec: _defaults_of(spec).batch_size,
+            "needs_momentum": lambda spec: _defaults_of(spec).momentum,
+            "needs_step_weights": lambda spec: _defaults_of(spec).step_weights,
+            "splits_epochs": lambda spec: _defaults_of(spec).parts > 1,
+        }
+    },
     "coordinator.federation.state": {"Client": {"standing": "status"}, "State": {"standing_of": "status_of"}},
     "coordinator.initialization": {"CoordinatorContext": {"when_there_is_room": "retry_while_storage_is_blocked"}},
     "coordinator.manifest": {"Manifest": {"core_beside": "extra_core_rank"}},
@@ -149,7 +172,8 @@ def accept_old_arguments(module: ModuleType) -> None:
     """Wrap the module's functions that are in the table. A class also gets its renamed members as properties."""
     key = module.__name__.removeprefix("raflora.")
     for name, members in MEMBERS.get(key, {}).items():
-        _add_aliases(getattr(module, name), members)
+        for old, new in members.items():
+            setattr(getattr(module, name), old, _alias_of(new) if isinstance(new, str) else property(new))
     for path, replacements in ARGUMENTS.get(key, {}).items():
         parent, _, name = path.rpartition(".")
         owner = getattr(module, parent) if parent else module
@@ -163,7 +187,11 @@ def accept_old_arguments(module: ModuleType) -> None:
 def _add_aliases(owner: type, replacements: Mapping[str, Replacement]) -> None:
     for old, new in replacements.items():
         if isinstance(new, str):
-            setattr(owner, old, property(attrgetter(new), partial(_assign, new)))
+            setattr(owner, old, _alias_of(new))
+
+
+def _alias_of(name: str) -> property:
+    return property(attrgetter(name), partial(_assign, name))
 
 
 def _assign(name: str, instance: object, value: object) -> None:

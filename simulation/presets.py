@@ -1,16 +1,24 @@
 """The settings behind an arm's `preset`: what `raflora init` writes, and what an earlier release wrote."""
 
-import tomllib
 from typing import Any, Literal, TypeAlias
 
-from raflora.coordinator.defaults import default_settings, private_sections
+from raflora.common.recipe.defaults import Defaults
+from raflora.common.tasks import CUSTOM, IMAGE_TEXT, task_spec
+from raflora.coordinator.defaults import default_settings, parsed, private_sections, render
 
 Preset: TypeAlias = Literal["init", "init-secure", "init-private", "init-0.5.0", "init-0.3.0"]
 
+# The rows of 0.5.0, in the columns of common/recipe/defaults.py. It had no vision-language task, which gets that of
+# 0.6.0 with momentum.
+_WITH_HEAD_0_5 = Defaults(True, "mean", True, True, 1, 8, 40, 128)
+_WITH_TEXTS_0_5 = Defaults(False, "mean", True, True, 1, 4, 40, 128)
+_OTHERS_0_5 = {
+    CUSTOM: Defaults(False, "mean", True, True, 1, 8, 40, 128),
+    IMAGE_TEXT: Defaults(False, "moments", True, True, 1, 8, 4, 256),
+}
 _LANGUAGE_MODELS_0_5: dict[str, dict[str, Any]] = {
     "adapter": {"core_merge": "mean", "bases": "random"},
-    "aggregation": {"momentum": "auto"},
-    "training": {"batch_size": 4, "drift_correction": True, "final_fraction": 0.4},
+    "training": {"drift_correction": True, "final_fraction": 0.4},
 }
 
 
@@ -19,16 +27,12 @@ def preset_settings(
 ) -> dict[str, dict[str, Any]]:
     """Return the sections [adapter], [aggregation] and [training]. The layers' sizes, if known, limit the rank."""
     if preset == "init-private":
-        sections = private_sections(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank)
-        return {name: tomllib.loads(text) for name, text in sections.items()}
-    if preset == "init-0.5.0" and task == "causal-lm":
-        current = default_settings(narrowest_layer, task, per_rank=per_rank)
-        del current["training"]["epoch_parts"]
-        current["adapter"]["global_rank"] = min(128, current["adapter"]["global_rank"])
-        return {name: current[name] | earlier for name, earlier in _LANGUAGE_MODELS_0_5.items()}
+        return parsed(private_sections(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank))
     if preset == "init-0.5.0":
-        current = default_settings(narrowest_layer, task, per_rank=per_rank)
-        return current | {"aggregation": current["aggregation"] | {"momentum": "auto"}}
+        usual = _WITH_TEXTS_0_5 if task and not task_spec(task).has_head else _WITH_HEAD_0_5
+        settings = parsed(render(_OTHERS_0_5.get(task, usual), narrowest_layer=narrowest_layer, per_rank=per_rank))
+        further = _LANGUAGE_MODELS_0_5 if task == "causal-lm" else {}
+        return {name: values | further.get(name, {}) for name, values in settings.items()}
     if preset != "init-0.3.0":
         return default_settings(narrowest_layer, task, masked=preset == "init-secure", per_rank=per_rank)
     rank = min(128, narrowest_layer or 128)

@@ -5,6 +5,7 @@ A checker takes parsed sources and returns violations with file and line. Nothin
 """
 
 import ast
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -96,6 +97,9 @@ IMPURE = frozenset(
     {"asyncio", "datetime", "io", "logging", "os", "pathlib", "random", "secrets", "shutil", "socket"}
     | {"sqlite3", "subprocess", "tempfile", "threading", "time", "uuid"}
 )
+
+STEP_SIZE_NAME = re.compile(r"(\w+\.)*muon_step|(longest_step|planned_step)\(.*\)")
+STEP_SIZE_IN = ("common/recipe/*", "worker/trainer/self_test/references.py")  # the latter is an independent check
 
 PEFT_KEY_PREFIX = "base_model." + "model"
 PEFT_KEYS_IN = "worker/peft_format.py"
@@ -337,6 +341,17 @@ def assignment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
                     is_unpacking = any(isinstance(each, ast.Starred) for each in (*targets, *values))
                     if not is_unpacking and assigned.isdisjoint(read):
                         yield Breach(source.path, node.lineno, "write one assignment per line")
+
+
+def step_size_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
+    """Yield arithmetic on Muon's step outside the files that may compute it."""
+    for source in sources:
+        if _matches(source.path, STEP_SIZE_IN):
+            continue
+        for node in ast.walk(source.tree):
+            operands = ast.iter_child_nodes(node) if isinstance(node, ast.BinOp | ast.AugAssign) else ()
+            if any(STEP_SIZE_NAME.fullmatch(ast.unparse(operand)) for operand in operands):
+                yield Breach(source.path, node.lineno, "a factor on Muon's step belongs in common/recipe/step_size.py")
 
 
 def peft_key_breaches(sources: Iterable[Source]) -> Iterator[Breach]:

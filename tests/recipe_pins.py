@@ -28,6 +28,7 @@ from raflora.common.recipe.versions import VERSIONS
 from raflora.common.secure_aggregation.roster import Attempt, Member
 from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.common.tasks import CUSTOM, TASKS
+from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.manifest import Manifest
@@ -37,6 +38,7 @@ from raflora.simulation.engine.federation import Setup, initialize_federation, p
 from raflora.simulation.presets import preset_settings
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.data import load_data
 
 STORED = Path(__file__).with_name("stored") / "recipes"
@@ -198,6 +200,8 @@ def _grouped(found):
 
 def _record():
     torch.set_num_threads(1)
+    silence_libraries()
+    set_up_logs("text", "error")
     adapters = {}
     for case in TRAINED:
         with tempfile.TemporaryDirectory() as folder:

@@ -73,6 +73,10 @@ def test_there_is_one_assignment_per_line() -> None:
     _hold(rules.assignment_breaches(PRODUCT))
 
 
+def test_only_the_recipe_computes_with_the_step_size() -> None:
+    _hold(rules.step_size_breaches(PRODUCT))
+
+
 def test_there_are_no_import_cycles() -> None:
     _hold(rules.circle_breaches(PRODUCT))
 
@@ -288,6 +292,12 @@ def test_a_task_kind_that_sends_or_spends_is_caught(line: str) -> None:
 def test_two_assignments_on_a_line_are_caught_unless_they_depend_on_each_other() -> None:
     planted = parse("common/a.py", "a, b = 1, 2\na, b = b, a\na, b = pair\n")
     assert [breach.line for breach in rules.assignment_breaches([planted])] == [1]
+
+
+def test_arithmetic_on_the_step_size_is_caught_outside_the_recipe() -> None:
+    text = "a = 2 * task.plan.muon_step\nmuon_step /= 2\nb = longest_step(plan) / 2\nc = 2 if plan.muon_step else 1\n"
+    assert sorted(breach.line for breach in rules.step_size_breaches([parse("worker/a.py", text)])) == [1, 2, 3]
+    assert not _sentences(rules.step_size_breaches([parse("common/recipe/a.py", text)]))
 
 
 def test_peft_keys_elsewhere_are_caught_in_f_strings_too() -> None:

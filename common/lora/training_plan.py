@@ -1,8 +1,18 @@
 """The hyperparameters of one round of local training, set by the coordinator and applied by the trainer."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, fields
+from typing import Any
 
 from raflora.common.recipe.versions import Recipe, recipe_named
+
+
+def _since(release: str, default: object) -> Any:
+    """Mark a field with the first release that has it. Its default must be what earlier releases do, and be falsy."""
+    return field(default=default, metadata={"since": _numbers(release)})
+
+
+def _numbers(release: str) -> tuple[int, ...]:
+    return tuple(map(int, release.split(".")))
 
 
 @dataclass(frozen=True)
@@ -19,26 +29,29 @@ class TrainingPlan:
     seed: int
     freezes_lora_A: bool = False  # only lora_B is trained; lora_A is returned unchanged, bit for bit
     lora_dropout: float = 0.0
-    freezes_head: bool = False  # the head is computed in closed form: modules_to_save are not trained
-    muon_step: float = 0.0  # Muon's step size for the core matrices trained with a slice; 0: AdamW trains them
-    skew_factor: float = 0.0  # the factor by which label skew or many layers have lowered learning_rate; 0: none
-    corrects_drift: bool = False  # Muon's steps follow the global adapter's last change (drift.py)
-    recipe_name: str = ""  # see `name_for_sites`
-    uses_moments: bool = False  # a site that sends input moments whitens Muon's steps; no step weights apply
-    epoch_parts: int = 0  # the number of rounds that share an epoch (epoch_parts.py); 0: a round has all examples
-    part_number: int = 0  # of this round's part, counted over all epochs
-    omits_step_weights: bool = False  # cores are weighted by records alone, even without `uses_moments`
+    # The head is computed in closed form: modules_to_save are not trained.
+    freezes_head: bool = _since("0.4.0", False)
+    # Muon's step size for the core matrices trained with a slice (step_size.py); 0: AdamW trains them.
+    muon_step: float = _since("0.4.0", 0.0)
+    # The factor by which label skew or many layers have lowered learning_rate; 0: none.
+    skew_factor: float = _since("0.4.0", 0.0)
+    # Muon's steps follow the global adapter's last change (drift.py).
+    corrects_drift: bool = _since("0.4.0", False)
+    # See `name_for_sites`.
+    recipe_name: str = _since("0.5.0", "")
+    # A site that sends input moments whitens Muon's steps; no step weights apply.
+    uses_moments: bool = _since("0.6.0", False)
+    # The number of rounds that share an epoch (epoch_parts.py); 0: a round has all examples.
+    epoch_parts: int = _since("0.6.0", 0)
+    # The number of this round's part, counted over all epochs.
+    part_number: int = _since("0.6.0", 0)
+    # Cores are weighted by records alone, even without `uses_moments`.
+    omits_step_weights: bool = _since("0.6.0", False)
 
     @property
     def has_parts(self) -> bool:
         """Whether the round trains on a part of the examples."""
         return self.epoch_parts > 1 and self.uses_moments and not self.local_steps
-
-    @property
-    def longest_muon_step(self) -> float:
-        """Muon's step at a site that whitens it, if the plan allows that. All other sites take `muon_step`."""
-        recipe = self.recipe
-        return self.muon_step * (recipe.whitened_step / recipe.data_bases_step if self.uses_moments else 1.0)
 
     @property
     def recipe(self) -> Recipe:
@@ -49,3 +62,8 @@ class TrainingPlan:
     def training(self) -> "TrainingPlan":
         """The plan itself, for programs that read `plan.training.batch_size` as in earlier releases."""
         return self
+
+
+def fields_after(release: str) -> frozenset[str]:
+    """Return the names of the plan's fields that this release lacks."""
+    return frozenset(each.name for each in fields(TrainingPlan) if each.metadata.get("since", ()) > _numbers(release))

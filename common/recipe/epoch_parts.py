@@ -5,11 +5,12 @@ The parts are fixed and disjoint. If two overlapped, the difference of their inp
 
 from dataclasses import replace
 from itertools import pairwise
-from math import ceil, sqrt
+from math import ceil
 
 import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.step_size import step_for_parts
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
 MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
@@ -35,17 +36,13 @@ def part_indices(plan: TrainingPlan, num_examples: int) -> list[int]:
 
 
 def plan_for_site(plan: TrainingPlan, num_examples: int, min_examples: int = 1) -> TrainingPlan:
-    """Return the plan with the site's own number of parts, which is 1 if any would be below `min_examples`.
-
-    A site with fewer parts than planned makes more epochs, so it takes shorter steps in order not to overfit.
-    """
+    """Return the plan with the site's own number of parts, which is 1 if any would be below `min_examples`."""
     if not plan.has_parts:
         return replace(plan, epoch_parts=0)
     parts = parts_of(num_examples, plan.epoch_parts, plan.batch_size)
     count = len(parts) if min(map(len, parts)) >= min_examples else 1
-    factor = sqrt(count / plan.epoch_parts)
-    rate = factor * plan.learning_rate
-    return replace(plan, learning_rate=rate, muon_step=factor * plan.muon_step, epoch_parts=count)
+    rate, step = step_for_parts(plan, count)
+    return replace(plan, learning_rate=rate, muon_step=step, epoch_parts=count)
 
 
 def _current_part(plan: TrainingPlan, num_examples: int) -> range:

@@ -1,73 +1,18 @@
-"""The recipe's rules as pure functions: the step size, the weight of a core, the clipping scale and the momentum.
-
-With the orthogonalized momentum O and S steps in the round, Muon moves a layer's core matrix by
-
-    K -= muon_step  length_factor(S)  layer_factor  min(1, max_slope / slope, slope / min_slope)  O
-
-The coordinator computes the first factor and sends it in the plan. Only the last depends on the site's data
-(worker/trainer/optim/muon.py), so everybody knows how far a round can move a core.
-"""
+"""The recipe's rules for learning rates, momentum, heads and private steps. step_size.py has those for Muon."""
 
 from collections.abc import Sequence
 from math import sqrt
 
 import numpy as np
 
-from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.recipe.versions import Recipe
 
-MAX_MUON_STEP = 10.0  # workers reject a plan with a larger step
 _ONE_BLOCK = 6 * 32 * 32 + 2  # the size of the gradients with which the private step's constants were chosen
-
-
-def muon_step(recipe: Recipe, learning_rate: float, *, corrected_sites: int = 0) -> float:
-    """Return the spectral norm of Muon's step. `corrected_sites` is the cohort's size if it corrects drift."""
-    of_sites = site_factor(corrected_sites, recipe) if corrected_sites else 1.0
-    return min(recipe.muon_ratio * learning_rate * of_sites, MAX_MUON_STEP)
-
-
-def site_factor(num_sites: int, recipe: Recipe = FIRST) -> float:
-    """Return the factor on Muon's step in a round of this many sites that correct drift."""
-    return min(1.0, sqrt(num_sites / recipe.corrected_sites))
-
-
-def length_factor(steps: int, recipe: Recipe = FIRST, *, corrects_drift: bool = False) -> float:
-    """Return the factor on each Muon step of a round with this many steps."""
-    most = recipe.corrected_step if corrects_drift else 1.0
-    return min(most, sqrt(most * recipe.full_steps / steps))
-
-
-def max_slope(recipe: Recipe, num_cores: int, *, is_whitened: bool) -> float:
-    """Return the slope above which Muon's steps shrink.
-
-    Whitened steps of a few layers are nearly unrelated, so their joint effect grows with the root of their number.
-    """
-    return recipe.whitened_slope * sqrt(min(num_cores, recipe.unrelated_cores)) if is_whitened else recipe.max_slope
 
 
 def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:
     """Return the share of the learning rate at which the slice is trained beside Muon."""
     return recipe.corrected_slice_rate if corrects_drift else recipe.slice_rate
-
-
-def full_steps(recipe: Recipe, steps: int, *, corrects_drift: bool) -> float:
-    """Return how many full Muon steps a round amounts to."""
-    return max(1, steps) * length_factor(max(1, steps), recipe, corrects_drift=corrects_drift)
-
-
-def core_weight_divisor(recipe: Recipe, steps: int, *, corrects_drift: bool) -> float:
-    """Return what a site's number of records is divided by in the mean of the cores, as in FedNova (arXiv 2007.07481).
-
-    A large site has more weight and also moves further, so the small sites' data would otherwise hardly be learned.
-    """
-    return full_steps(recipe, steps, corrects_drift=corrects_drift) if recipe.weighs_by_steps else 1.0
-
-
-def core_reach(recipe: Recipe, step: float, steps: int, *, corrects_drift: bool) -> float:
-    """Return a bound on the spectral norm of a core after a round of Muon, for `step` and a `layer_factor` of 1.
-
-    It also bounds every entry. The root mean square of the entries is at most this over sqrt(rank).
-    """
-    return recipe.muon_headroom * step * full_steps(recipe, steps, corrects_drift=corrects_drift)
 
 
 def server_momentum(recipe: Recipe, num_examples: Sequence[int], num_classes: int = 0) -> float:

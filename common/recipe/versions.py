@@ -1,4 +1,4 @@
-"""Every hand-picked number of the training recipe, with its reason. docs/decisions/0037 says how they were chosen.
+"""The constants of the training recipe's rules, with their reasons. docs/decisions/0037 says how they were chosen.
 
 A federation's manifest names its version, so an upgrade cannot change a running federation. Never edit a released
 version: add one to `VERSIONS` that replaces some fields.
@@ -20,7 +20,7 @@ class Recipe:
     # A core is stored as K / core_step, so that AdamW moves it this much faster than a factor. No version changes that.
     core_step: ClassVar[float] = 5.0
 
-    # Muon's step (rules.py)
+    # Muon's step (step_size.py)
     muon_ratio: float = 300.0  # the spectral norm of the largest step, over the learning rate
     full_steps: float = 16.0  # the noise of S steps grows with sqrt(S), so a round with more takes shorter ones
     muon_momentum: float = 0.8  # below Muon's usual 0.95, because a round may have only a few steps
@@ -38,7 +38,7 @@ class Recipe:
 
     # Aggregation
     weighs_by_steps: float = 1.0  # 0: a large site counts twice in the cores, by its weight and by its distance
-    step_weights_for_all: float = 1.0  # 0: only for the tasks with `needs_step_weights` (common/tasks.py)
+    step_weights_for_all: float = 1.0  # 0: only for the tasks with `step_weights` (defaults.py)
     sites_without_momentum: float = 3.0  # so few sites fit their records without it, and overfit with it
     few_classes_sites: float = 3.0  # the same for a closed-form head with fewer than `few_classes` classes
     max_momentum: float = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
@@ -90,34 +90,55 @@ class Recipe:
 
 
 FIRST = Recipe()
+# A head with few classes reads only a few directions. If it weights them heavily, tiny changes of the adapter fit the
+# training records, and the features learn nothing that generalizes.
+_SECOND = replace(FIRST, two_classes_confidence=0.2)
+# Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
+_THIRD = replace(_SECOND, few_classes_sites=10.0)
+_FOURTH = replace(
+    _THIRD,
+    # Between bases from the data, steps without whitening learn little but the directions with the most variance.
+    uses_moments=1.0,
+    # A private step on all blocks is too short to add anything to a head if all of its noise counts.
+    size_power=0.5,
+    min_step_signal=3.0,
+    # On all blocks of an encoder, slices of a high rank destroy the features at the rate that suits two blocks.
+    full_rate_layers=12.0,
+    # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
+    step_weights_for_all=0.0,
+)
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,
-    # A head with few classes reads only a few directions. If it weights them heavily, tiny changes of the adapter fit
-    # the training records, and the features learn nothing that generalizes.
-    "2": replace(FIRST, two_classes_confidence=0.2),
-    # Sites that learn the same few classes move alike, so their mean is hardly shorter, and momentum overshoots.
-    "3": replace(FIRST, two_classes_confidence=0.2, few_classes_sites=10.0),
-    # Between bases from the data, steps without whitening learn little but the directions with the most variance.
-    # A private step on all blocks is too short to add anything to a head if all of its noise counts.
-    # On all blocks of an encoder, slices of a high rank destroy the features at the rate that suits two blocks.
-    # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
-    "4": replace(
-        FIRST,
-        two_classes_confidence=0.2,
-        few_classes_sites=10.0,
-        uses_moments=1.0,
-        size_power=0.5,
-        min_step_signal=3.0,
-        full_rate_layers=12.0,
-        step_weights_for_all=0.0,
-    ),
+    "2": _SECOND,
+    "3": _THIRD,
+    "4": _FOURTH,
 }
 LATEST = "4"
 
+# The constants that no site reads. A version that changes only these needs no upgraded workers.
+_COORDINATOR_ONLY = (
+    "uses_moments",
+    "size_power",
+    "min_step_signal",
+    "full_rate_layers",
+    "step_weights_for_all",
+)
+_KNOWN_TO_0_5 = ("1", "2", "3")
+
 
 def name_for_sites(name: str) -> str:
-    """Return the name in a training plan. Only a coordinator reads what version 4 changes, and 0.5.0 refuses "4"."""
-    return "3" if name == "4" else name
+    """Return the name in a training plan: that of the oldest version with which sites would do the same.
+
+    Workers refuse a version that they do not know. Those of 0.5.0 know up to 3, and compare the name in a secure sum.
+    """
+    if name in _KNOWN_TO_0_5 or name not in VERSIONS:
+        return name
+    candidates = (other for other in VERSIONS if other not in _KNOWN_TO_0_5[:-1])
+    return next(other for other in candidates if _read_by_sites(VERSIONS[other]) == _read_by_sites(VERSIONS[name]))
+
+
+def _read_by_sites(recipe: Recipe) -> dict[str, object]:
+    return {name: value for name, value in vars(recipe).items() if name not in _COORDINATOR_ONLY}
 
 
 @lru_cache(maxsize=64)

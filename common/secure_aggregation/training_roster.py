@@ -7,7 +7,7 @@ from math import sqrt
 from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
 from raflora.common.lora.moments import LARGEST
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.rules import core_reach, core_weight_divisor
+from raflora.common.recipe.step_size import core_divisor, muon_reach
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
@@ -22,16 +22,16 @@ def training_roster(
         return roster
     if not all(member.knows_moments for member in members):  # 0.5.0 must derive the same roster
         plan = replace(plan, uses_moments=False, omits_step_weights=False)
-    divisors = [core_weight_divisor(plan.recipe, each, corrects_drift=plan.corrects_drift) for each in steps]
     limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
-    if plan.has_parts:
-        roster = replace(roster, epoch_part=(plan.part_number, plan.epoch_parts))
-    if plan.uses_moments or plan.omits_step_weights:
-        roster = replace(roster, core_limit=limit, core_divisors=(1.0,) * len(members))
-        # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
-        is_whitened = plan.uses_moments and roster.sums_moments
-        return replace(roster, core_limit=limit / sqrt(LARGEST)) if is_whitened else roster
-    return replace(roster, core_limit=limit, core_divisors=tuple(each if plan.muon_step else 1.0 for each in divisors))
+    roster = replace(
+        roster,
+        core_limit=limit,
+        core_divisors=tuple(core_divisor(plan, each) for each in steps),
+        epoch_part=(plan.part_number, plan.epoch_parts) if plan.has_parts else (),
+    )
+    # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
+    is_whitened = plan.uses_moments and roster.sums_moments
+    return replace(roster, core_limit=limit / sqrt(LARGEST)) if is_whitened else roster
 
 
 def sketch_roster(attempt: Attempt, members: Sequence[Member], global_rank: int, min_organisations: int) -> Roster:
@@ -50,8 +50,3 @@ def steps_in(plan: TrainingPlan, num_examples: int) -> int:
     return steps_of(
         num_examples, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size
     )
-
-
-def muon_reach(plan: TrainingPlan, steps: int) -> float:
-    """Return the plan's `core_reach` after so many steps, which is 0 without Muon."""
-    return core_reach(plan.recipe, plan.longest_muon_step, steps, corrects_drift=plan.corrects_drift)

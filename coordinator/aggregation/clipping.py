@@ -29,8 +29,8 @@ from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.rules import slice_rate
+from raflora.common.recipe.step_size import muon_reach
 from raflora.common.recipe.versions import Recipe
-from raflora.common.secure_aggregation.training_roster import muon_reach
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.updates import Part
 

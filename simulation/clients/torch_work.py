@@ -6,7 +6,7 @@ The model stays loaded across rounds and runs. This module does not sample clien
 import gc
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -32,14 +32,13 @@ from raflora.simulation.clients.local_work import (
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.prepare import PreparedExperiment
-from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
-from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
+from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Diverged, Pruning, TrainerCache, WorkOutcome, evaluate, train
@@ -76,17 +75,18 @@ class TorchWork:
 
     def train(self, task: LocalTask) -> LocalUpdate:
         """See LocalWork."""
-        trains_core = bool(task.extra_core_rank) and task.privacy is None
-        write_adapter(
-            self._model,
-            task.adapter,
+        own = SliceTask(
+            adapter=task.adapter,
             scaling=task.scaling,
             remainder=task.remainder,
-            has_extra_core=trains_core,
             drift=task.drift,
+            plan=task.plan,
+            examples=_Selection(self._examples.train, task.client.train.tolist()),
+            collator=self._examples.collator,
+            extra_core_rank=task.extra_core_rank,
+            uses_dp_sgd=task.privacy is not None,
+            sends_moments=task.sends_moments,
         )
-        if task.sends_moments:
-            collect_moments(self._model.remainder)
         checkpoints: dict[int, Adapter] = {}
 
         def keep(step: int, *_: object) -> None:
@@ -94,13 +94,8 @@ class TorchWork:
                 checkpoints[step] = read_update(self._model, extra_core_rank=task.extra_core_rank)
 
         try:
-            outcome = _training_of(task, self._last)(
-                self._model,
-                _Selection(self._examples.train, task.client.train.tolist()),
-                task.plan,
-                collator=self._examples.collator,
-                memory_batch=None,
-                report=keep,
+            update, outcome = train_slice(
+                self._model, own, _training_of(task, self._last), memory_batch=None, report=keep
             )
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
@@ -108,9 +103,6 @@ class TorchWork:
         if not self._has_trained:
             self._has_trained = True
             _freeze_gc()  # the Trainer exists now and is long-lived too
-        update = read_update(self._model, extra_core_rank=task.extra_core_rank)
-        moments = collected_moments(self._model.remainder, SINGLE_PROCESS.add_up) if task.sends_moments else {}
-        update = replace(update, tensors={**update.tensors, **moments})
         return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()))
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:

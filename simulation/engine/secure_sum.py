@@ -7,9 +7,10 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.modes import TrainedParts
+from raflora.common.recipe.step_size import muon_reach
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
-from raflora.common.secure_aggregation.training_roster import muon_reach, sketch_roster, steps_in, training_roster
+from raflora.common.secure_aggregation.training_roster import sketch_roster, steps_in, training_roster
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
 from raflora.coordinator.manifest import Manifest

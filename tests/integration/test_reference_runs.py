@@ -12,7 +12,11 @@ egress logs, refusal logs and privacy ledgers. Only these are left out:
 - What follows from fresh noise in the private federation. The sum that was open at the stop takes its noise from
   stored secrets, so its result is compared. Of later sums and of noised counts, only the amount of noise is.
 
-One value must differ: 0.5.0 leaves the core matrices beside a slice out of an update's `num_tensors` in the egress log.
+Two values in the egress log must differ: 0.5.0 leaves the core matrices beside a slice out of an update's
+`num_tensors`, and 0.6.0 does not count the layers of a sketch.
+
+The secure language model cannot go on to the same bytes. Its sites hold results that 0.6.0 computed, which describe
+token layers and must not be sent, so the open sum starts again.
 """
 
 import json
@@ -48,7 +52,7 @@ def release_at(tmp_path_factory):
     return cache(lambda revision: release_of(revision, folder / revision, software_version()))
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", [mode for mode in MODES if mode != "language-secure"])
 def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release_at, tmp_path):
     revision, version = origin_of(mode)
     for copy in ("stored", "then", "today"):
@@ -69,6 +73,22 @@ def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release_at, tmp_pat
             for number, (entry, other) in enumerate(zip(found[name], entries, strict=False)):
                 assert entry == other, f"stopped in the {stop}: {name}, entry {number}"
             assert len(found[name]) == len(entries), f"stopped in the {stop}: {name}"
+
+
+def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_release_computed(tmp_path):
+    with tarfile.open(archive_of("language-secure")) as archive:
+        archive.extractall(tmp_path, filter="tar")
+    num_stored = {stop: len(events_in(tmp_path / stop)) for stop in STOPS}
+    run(TODAY, PROGRAM, "finish", "language-secure", tmp_path)
+
+    for stop in STOPS:
+        events = events_in(tmp_path / stop)
+        kinds = [event["event"] for event in events]
+        assert (kinds.count("HeadComputed"), kinds.count("AdapterPublished")) == (1, 3)
+        rounds = [event for event in events if event["event"] == "RoundClosed" and event["number"]]
+        assert [len(event["inputs"]) for event in rounds] == [len(RANKS)] * 3
+        later = kinds[num_stored[stop] :]
+        assert later.index("RoundAborted") < later.index("UpdateAccepted")
 
 
 def correct_tensor_counts(folder, *, stored):
@@ -143,6 +163,9 @@ def drop_fresh_bytes(entry, name):
     counts = entry.get("report", {}).get("noised_counts")
     if counts and counts[-1]:  # the last value is the variance of the others
         counts[:-1] = [None] * (len(counts) - 1)
+    entry.get("report", {}).pop("basis_sketch", None)
+    if not entry.get("report"):
+        entry.pop("report", None)
     if entry["words"] == "work":
         entry["size_bytes"] = None  # the keys are signed, and signatures differ in length
     is_masked = entry["kind"] == "masking" or (entry["words"].startswith("masked") and entry["kind"] != "evaluation")

@@ -54,7 +54,7 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
         ("DP noise", "dp.dp_sgd.normal", lambda count, _: torch.zeros(count).double().numpy()),
         ("Muon", "optim.muon._ITERATIONS", 2),
         ("whitening", "training.moment_sums", lambda _: {}),
-        ("drift correction", "optim.trainer_setup.core_drifts", lambda _: []),
+        ("drift correction", "optim.step.core_drifts", lambda _: []),
         ("drift correction", "optim.drift_correction.DriftCorrection.undo", lambda _: None),
         ("private step", "dp.per_sample_gradients.DenseGradient.dense", lambda self: self.values.mT),
         ("out of memory", "out_of_memory._OUT_OF_MEMORY_TEXTS", ()),

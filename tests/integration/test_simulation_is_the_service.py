@@ -187,6 +187,10 @@ def clipped_in(journal_file: Path) -> list[str]:
 async def test_a_simulated_federation_publishes_the_bytes_of_a_real_one(
     method: Mapping[str, Any], per_round: int, num_rounds: int, modules_to_save: tuple[str, ...], tmp_path: Path
 ) -> None:
+    await assert_same_bytes(method, per_round, num_rounds, modules_to_save, tmp_path)
+
+
+async def assert_same_bytes(method, per_round, num_rounds, modules_to_save, tmp_path):
     plan = plan_of(method, per_round, num_rounds)
     base = tmp_path / "base"
     material = material_in(base, modules_to_save)

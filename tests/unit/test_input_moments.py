@@ -11,6 +11,7 @@ from raflora.common.lora.codec import Layout
 from raflora.common.lora.core_matrix import slice_and_core_spec
 from raflora.common.lora.moments import FLOOR, core_from_means, factor_of, merged_core, triangle_of, with_moments
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.step_size import longest_step
 from raflora.common.secure_aggregation.training_roster import training_roster
 from raflora.coordinator.aggregation.secure_aggregation import mean_change
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
@@ -159,7 +160,7 @@ def test_whitened_cores_are_summed_more_precisely(tmp_path):
         return error_on(inputs_of(2), found, plain_core(roster, [True] * 5))
 
     whitened = replace(PLAN, uses_moments=True)
-    assert error_with(whitened) < error_with(replace(PLAN, muon_step=whitened.longest_muon_step)) / 2
+    assert error_with(whitened) < error_with(replace(PLAN, muon_step=longest_step(whitened))) / 2
 
 
 @pytest.mark.parametrize("field", ["uses_moments", "omits_step_weights"])

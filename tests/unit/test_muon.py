@@ -16,6 +16,7 @@ from raflora.common.lora.adapter import (
 from raflora.common.lora.drift import NO_DRIFT
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.families import layer_factor
+from raflora.common.recipe.step_size import StepFactors
 from raflora.common.recipe.versions import FIRST
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
@@ -109,13 +110,13 @@ def test_steps_that_overflow_leave_no_trace_in_the_next():
     def core_after(overflows):
         core = torch.zeros(3, 3, requires_grad=True)
         products = torch.zeros(3, 3)
-        optimizer = muon.Muon({"q": core}, 0.1, FIRST, muon.Damping(), InputWhitening({core: products}, SINGLE_PROCESS))
+        optimizer = muon.Muon({"q": core}, FIRST, muon.Damping(), InputWhitening({core: products}, SINGLE_PROCESS))
         for _ in range(overflows):
             core.grad = torch.full((3, 3), torch.nan)
-            optimizer.step()
+            optimizer.step(StepFactors(0.1), loss=float)
         products[0, 0] = 1.0
         core.grad = torch.eye(3)
-        optimizer.step()
+        optimizer.step(StepFactors(0.1), loss=float)
         return core.detach()
 
     torch.testing.assert_close(core_after(4), core_after(0))
@@ -252,12 +253,12 @@ def test_a_regression_does_not_overshoot_a_small_error(tmp_path):
 
 def test_a_core_stays_in_place_while_its_layer_is_skipped():
     cores = {name: torch.zeros(4, 4, requires_grad=True) for name in ("used", "skipped")}
-    optimizer = muon.Muon(cores, 0.1, FIRST, muon.Damping())
+    optimizer = muon.Muon(cores, FIRST, muon.Damping())
     for core in cores.values():
         core.grad = torch.eye(4)
-    optimizer.step()
+    optimizer.step(StepFactors(0.1), loss=float)
     after_one_step = cores["skipped"].detach().clone()
     cores["skipped"].grad = None
-    optimizer.step()
+    optimizer.step(StepFactors(0.1), loss=float)
     assert torch.equal(cores["skipped"], after_one_step)
     assert cores["used"].norm() > 1.5 * after_one_step.norm() > 0

@@ -106,6 +106,14 @@ def test_renamed_members_are_read_under_their_old_names() -> None:
     assert (order.core_beside, order.extra_core_rank) == (8, 8)
 
 
+def test_a_task_and_a_plan_keep_the_members_that_moved_to_the_recipe() -> None:
+    spec = released("common.tasks:TASKS")["causal-lm"]
+    assert (spec.muon_batch_size, spec.merges_by_moments, spec.needs_momentum) == (8, True, False)
+    assert replace(spec, splits_epochs=True) == spec
+    plan = TrainingPlan(0.01, 3, 1.0, 4, 0.0, 1.0, 0, 7, muon_step=0.6, uses_moments=True)
+    assert plan.longest_muon_step == pytest.approx(1.6)
+
+
 def test_renamed_arguments_keep_their_meaning() -> None:
     layout = Layout(AdapterSpec((ModuleShape("q", 2, 2),), ()), 1, WireDtype.FLOAT32)
     with pytest.raises(WrongSize):

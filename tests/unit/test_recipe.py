@@ -10,9 +10,12 @@ from raflora.common.errors import ConfigError, CorruptStore
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import prepare_for_core_training
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.recipe.families import layer_factor
-from raflora.common.recipe.rules import full_steps, rate_below_head
-from raflora.common.recipe.versions import FIRST, recipe_named
+from raflora.common.recipe.rules import rate_below_head
+from raflora.common.recipe.step_size import full_steps, longest_step
+from raflora.common.recipe.versions import FIRST, VERSIONS, name_for_sites, recipe_named
+from raflora.common.tasks import TASKS
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import coefficient_of
@@ -73,9 +76,20 @@ def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_
     assert (manifest.recipe_name, plan.recipe_name) == ("4", "3"), "workers of 0.5.0 know only the latter"
     assert (plan.uses_moments, manifest.rules.has_data_bases) == (True, True)
     assert (plan.corrects_drift, manifest.rules.has_momentum, manifest.core_steps(800)) == (False, False, 1)
-    assert (plan.muon_step, plan.longest_muon_step) == pytest.approx((0.18, 0.48)), "0.5.0 cannot whiten"
-    coordinators_fields = ("uses_moments", "size_power", "min_step_signal", "full_rate_layers", "step_weights_for_all")
-    assert plan.recipe == replace(manifest.recipe, **{name: getattr(FIRST, name) for name in coordinators_fields})
+    assert (plan.muon_step, longest_step(plan)) == pytest.approx((0.18, 0.48)), "0.5.0 cannot whiten"
+
+
+@pytest.mark.parametrize(
+    ("version", "change", "sent"),
+    [("4", {"muon_momentum": 0.9}, "4"), ("5", {"muon_momentum": 0.9}, "5"), ("5", {"size_power": 0.9}, "3")],
+)
+def test_a_changed_constant_reaches_the_sites_that_read_it(monkeypatch, version, change, sent):
+    monkeypatch.setitem(VERSIONS, version, replace(VERSIONS["4"], **change))
+    assert name_for_sites(version) == sent
+
+
+def test_every_task_has_a_row_of_defaults():
+    assert BY_TASK.keys() == TASKS.keys()
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
 
+from raflora.common.lora.training_plan import fields_after
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.messages import Blob, Task
@@ -31,10 +32,7 @@ _VOLATILE_FIELDS = (
     *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
 )
 # Plan fields that older releases lack. They are left out of the work digest when unset.
-_NEWER_PLAN_FIELDS = frozenset(
-    {"freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments"}
-    | {"epoch_parts", "part_number", "omits_step_weights"}
-)
+_NEWER_PLAN_FIELDS = fields_after("0.1.0")
 _MAX_FILES = 20_000  # data with more files gets no stamp
 
 

@@ -18,6 +18,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypeVar
@@ -28,6 +29,7 @@ from raflora.common.errors import ConfigError, InvalidRequest, RafloraError
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, output_layer_for
+from raflora.common.lora.moments import split_moments
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
@@ -78,6 +80,7 @@ if TYPE_CHECKING:
     from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.dry_run import DryRunSetup
     from raflora.worker.trainer.model.adapter import AdaptedModel
+    from raflora.worker.trainer.slice_training import SliceTask
     from raflora.worker.trainer.tasks.data import LocalData
     from raflora.worker.trainer.tasks.site_records import SiteRecords
     from raflora.worker.trainer.tasks.task import Preparation
@@ -310,36 +313,26 @@ class _Trainer:
     def _train(self, request: Train) -> Trained:
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
-        from raflora.worker.trainer.model.adapter import read_adapter, read_update  # noqa: PLC0415
-        from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments  # noqa: PLC0415
+        from raflora.worker.trainer.model.adapter import read_adapter  # noqa: PLC0415
+        from raflora.worker.trainer.slice_training import train_slice  # noqa: PLC0415
 
         session = self._session_for(request)
         if session.config.evaluator:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
         train = training_for(request.privacy, session.data)
+        if request.privacy is None:
+            train = partial(train, decays=request.decays, class_counts=session.data.class_counts)
         session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
-        options: dict[str, object] = {"decays": True} if request.decays else {}
-        if request.privacy is None:
-            options["class_counts"] = session.data.class_counts
+        group = self._group or SINGLE_PROCESS
 
-        def from_the_slice(micro_batch: int) -> "WorkOutcome":
-            self._load_slice(request)  # on every attempt: one that ran out of memory may have changed the adapter
-            if request.sends_moments:
-                collect_moments(session.model.remainder)
-            return train(
-                session.model,
-                session.data.train,
-                self._plan_for(request, session),
-                collator=session.preparation.collator,
-                memory_batch=micro_batch,
-                report=progress,
-                group=self._group or SINGLE_PROCESS,
-                **options,
-            )
+        def from_the_slice(micro_batch: int) -> "tuple[Adapter, WorkOutcome]":
+            self._prepare_model(session)
+            task = self._slice_task(request, session)
+            return train_slice(session.model, task, train, memory_batch=micro_batch, report=progress, group=group)
 
         try:
-            outcome, micro_batch = session.training.fit(
+            (update, outcome), micro_batch = session.training.fit(
                 self._synchronized(from_the_slice),
                 batch_size=max(1, request.plan.batch_size // self._size),  # `train` rejects a batch that is too small
                 doing=f"training at LoRA rank {request.lora_rank}",
@@ -350,23 +343,34 @@ class _Trainer:
                 made = codec.encode(read_adapter(session.model), codec.WireDtype(request.wire_dtype))
                 write_durably(Path(f"{request.update_path}.{progress.step}"), made)
             raise
-        adapter = read_update(session.model, extra_core_rank=request.extra_core_rank)
-        group = self._group or SINGLE_PROCESS
-        moments = {}
-        if request.sends_moments:  # Muon's whitening collects them also at a site that withholds them
-            group.agree()
-            moments = collected_moments(session.model.remainder, group.add_up)
-        update = replace(adapter, tensors={**adapter.tensors, **moments})
         content = codec.encode(update, codec.WireDtype(request.wire_dtype))
         reach("result.writing")
         if self._is_first:
             given = read_slice(request, session.model.spec)
-            warn_if_unchanged(given, adapter, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
+            trained, _ = split_moments(update)
+            warn_if_unchanged(given, trained, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
             Path(request.update_path).write_bytes(content)
         reach("result.written")
         metrics = {**outcome.metrics, "micro_batch": float(micro_batch)}
         is_private = request.privacy is not None
         return Trained(session.data.num_examples, outcome.seconds, metrics, is_private, progress.total_steps)
+
+    def _slice_task(self, request: Train, session: _Session) -> "SliceTask":
+        from raflora.worker.trainer.slice_training import SliceTask  # noqa: PLC0415
+
+        spec = session.model.spec
+        return SliceTask(
+            adapter=read_slice(request, spec),
+            scaling=request.scaling,
+            remainder=read_remainder(request, spec),
+            drift=read_drift(request, spec),
+            plan=self._plan_for(request, session),
+            examples=session.data.train,
+            collator=session.preparation.collator,
+            extra_core_rank=request.extra_core_rank,
+            uses_dp_sgd=request.privacy is not None,
+            sends_moments=request.sends_moments,
+        )
 
     def _plan_for(self, request: Train, session: _Session) -> TrainingPlan:
         """Return the plan with its batch size in examples. DP-SGD samples whole records itself."""
@@ -547,12 +551,22 @@ class _Trainer:
             write_durably(Path(request.page_path), page, mode=0o600)
         return Collected()
 
-    def _load_slice(self, request: Train | Evaluate) -> _Session:
+    def _load_slice(self, request: Evaluate) -> _Session:
         """Load the adapter from the request's file into the model."""
-        from raflora.worker.trainer.accelerator import limit_memory  # noqa: PLC0415
-        from raflora.worker.trainer.model.adapter import add_reference, write_adapter  # noqa: PLC0415
+        from raflora.worker.trainer.model.adapter import write_adapter  # noqa: PLC0415
 
         session = self._session_for(request)
+        self._prepare_model(session)
+        model = session.model
+        own = read_slice(request, model.spec)
+        write_adapter(model, own, scaling=request.scaling, remainder=read_remainder(request, model.spec))
+        return session
+
+    def _prepare_model(self, session: _Session) -> None:
+        """Apply the memory limit, and add the federation's reference model if it has one."""
+        from raflora.worker.trainer.accelerator import limit_memory  # noqa: PLC0415
+        from raflora.worker.trainer.model.adapter import add_reference  # noqa: PLC0415
+
         model = session.model
         limit_memory(model.device)
         if session.has_reference and (found := locate_reference(session.config.state_dir)) not in session.reference:
@@ -561,12 +575,6 @@ class _Trainer:
             for hook in session.reference.popitem()[1] if session.reference else ():  # the site's rank has changed
                 hook.remove()
             session.reference[found] = add_reference(model, own, scaling=found.scaling, remainder=remainder)
-        own = read_slice(request, model.spec)
-        remainder = read_remainder(request, model.spec)
-        trains_core = isinstance(request, Train) and bool(request.extra_core_rank) and request.privacy is None
-        drift = read_drift(request, model.spec)
-        write_adapter(model, own, scaling=request.scaling, remainder=remainder, has_extra_core=trains_core, drift=drift)
-        return session
 
     def _session_for(self, request: Train | Evaluate) -> _Session:
         if self._session is None:

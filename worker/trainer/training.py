@@ -37,7 +37,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set
 from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sums
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
-from raflora.worker.trainer.optim.trainer_setup import RecordsLosses, muon_for_cores
+from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.tasks.data import Example
@@ -136,7 +136,7 @@ def train(
     seed = plan.seed % MAX_SEED
     if trainer is None:
         arguments = _arguments(model, **settings, seed=seed, data_seed=seed, learning_rate=plan.learning_rate)
-        kind = type("RoundTrainer", (RecordsLosses, for_group(model.task.trainer_class, group)), {})
+        kind = for_group(model.task.trainer_class, group)
         trainer = _trainer(model, arguments, collator, [_ProgressCallback(report)], kind, train_dataset=examples)
     else:
         trainer.begin_anew(model.live, examples, seed=seed, learning_rate=plan.learning_rate)
@@ -153,7 +153,15 @@ def train(
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         adjusted as full_loss,
-        muon_for_cores(trainer, model.live, plan, full_loss, is_squared_error=is_squared_error, whitening=whitening),
+        muon_for_cores(
+            trainer,
+            model.live,
+            plan,
+            full_loss,
+            is_squared_error=is_squared_error,
+            whitening=whitening,
+            slows_slice=True,
+        ),
     ):
         result = _run(trainer, tensor_cores(model.device)(trainer.train))
     seconds = time.monotonic() - started

@@ -14,6 +14,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import InvalidRequest
+from raflora.common.lora.training_plan import fields_after
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import (
     CONFIRMS,
@@ -47,11 +48,11 @@ from raflora.worker.agent.secure_aggregation.vector import KeptTraining, write_v
 from raflora.worker.config import SitePolicy
 
 _VECTOR = "masked-update"
+# Plan fields that 0.5.0 lacks. The roster's digest covers them, or what follows from them, if all members know them.
+_COMPARED_IN_ROSTER = fields_after("0.5.0")
 # Plan fields that members compare only in a federation with core matrices, because earlier releases lack them. In any
 # other, none can isolate a site: a frozen head is replaced by noise (vector.py), and the rest concerns only the cores.
-_COMPARED_WITH_CORES = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name")
-# Plan fields that 0.5.0 lacks. The roster's digest covers them, or what follows from them, if all members know them.
-_COMPARED_IN_ROSTER = ("uses_moments", "epoch_parts", "part_number", "omits_step_weights")
+_COMPARED_WITH_CORES = fields_after("0.3.0") - _COMPARED_IN_ROSTER
 
 log = structlog.get_logger()
 

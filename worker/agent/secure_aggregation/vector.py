@@ -45,7 +45,7 @@ class KeptTraining:
     max_change: float = 0.0  # clipping threshold, as a multiple of `usual`; 0: no clipping
     freezes_head: bool = False
     update_layout: Layout | None = None  # if the update also holds core matrices; None: `layout`
-    muon_reach: float = 0.0  # see `core_reach`
+    muon_reach: float = 0.0  # see `step_size.muon_reach`
 
     @classmethod
     def of_sketch(cls, sketch: Path | Adapter, layout: Layout) -> "KeptTraining":

@@ -14,9 +14,10 @@ from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
 from raflora.common.recipe.epoch_parts import plan_for_site
+from raflora.common.recipe.step_size import muon_reach
 from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
-from raflora.common.secure_aggregation.training_roster import muon_reach, steps_in
+from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.system.failpoints import reach
 from raflora.worker import egress
 from raflora.worker.agent.drift_store import DriftStore

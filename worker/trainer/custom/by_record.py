@@ -9,8 +9,8 @@ from math import fsum, isclose
 from typing import Any
 
 from raflora.common.telemetry.metric_names import SHARES
+from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.custom.metrics import Metrics
-from raflora.worker.trainer.custom.plan_overrides import override_attributes
 
 _MAX_RECORDS = 2000  # a metric may take milliseconds per record
 _TOLERANCE = 1e-4  # tolerance between a metric and the mean of its per-record values

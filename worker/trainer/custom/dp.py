@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from transformers import Trainer
 
-from raflora.worker.trainer.custom.plan_overrides import override_attributes
+from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.custom.record_gradients import RecordGradients
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate

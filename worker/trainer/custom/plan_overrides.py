@@ -3,7 +3,7 @@
 Only the settings that the plan controls, and those that would stop a round early or reinitialize the model, change.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import MISSING, fields, replace
 from math import isclose
@@ -15,8 +15,9 @@ from transformers import EarlyStoppingCallback, set_seed
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import slice_rate
+from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.model.core_with_slice import named_cores
-from raflora.worker.trainer.optim.trainer_setup import muon_for_cores
+from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
 
@@ -71,21 +72,6 @@ def overridden_settings(trainer: Any, plan: TrainingPlan) -> list[str]:
         found.append(f"lr={trainer.optimizer_cls_and_kwargs[1]['lr']!r} of optimizer_cls_and_kwargs")
     found += ["model_init"] * (trainer.model_init is not None)
     return found + [type(callback).__name__ for callback in _callbacks(trainer) if _stops_early(callback)]
-
-
-@contextmanager
-def override_attributes(thing: Any, values: Mapping[str, Any]) -> Iterator[None]:
-    """Set attributes on an object within the context, then restore its previous instance or class attributes."""
-    before = {name: vars(thing)[name] for name in values if name in vars(thing)}
-    for name, value in values.items():
-        setattr(thing, name, value)
-    try:
-        yield
-    finally:
-        for name in values:
-            delattr(thing, name)
-        for name, value in before.items():
-            setattr(thing, name, value)
 
 
 def _arguments(args: Any, plan: TrainingPlan, at_most: int) -> dict[str, Any]:

@@ -1,32 +1,27 @@
 """The trainer's part of drift correction (common/lora/drift.py)."""
 
 from collections.abc import Iterable
-from typing import Any
 
 import torch
-from transformers import TrainerCallback, TrainerState
 
 from raflora.common.lora.adapter import Array
 from raflora.common.recipe.versions import Recipe
 
 
-class DriftCorrection(TrainerCallback):
-    """A callback that adds the drift to the cores in equal parts, one after each step."""
+class DriftCorrection:
+    """The drift of the cores, which is added in equal parts, one after each step."""
 
     def __init__(self, cores: Iterable[torch.Tensor], drifts: list[Array]) -> None:
         pairs = zip(cores, drifts, strict=True) if drifts else ()
         self._drifts = [(core, core.new_tensor(drift) / Recipe.core_step) for core, drift in pairs]
         self._added = 0.0
 
-    def on_optimizer_step(self, args: Any, state: TrainerState, control: Any, **kwargs: Any) -> None:  # noqa: ARG002
-        """Add one step's part."""
-        self._add(1.0 / state.max_steps)
-
     def undo(self) -> None:
         """Remove what was added, so that the cores hold only the site's own steps."""
-        self._add(-self._added)
+        self.add(-self._added)
 
-    def _add(self, part: float) -> None:
+    def add(self, part: float) -> None:
+        """Add this share of the drift."""
         self._added += part
         if self._drifts:
             cores, drifts = zip(*((core.detach(), drift.to(core.device)) for core, drift in self._drifts), strict=True)

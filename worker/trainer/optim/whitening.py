@@ -5,7 +5,7 @@ others would hardly be learned. With the moments M at a mean eigenvalue of 1, an
 
     orthogonalized(G L^-T) L^-1
 
-L^-1 lengthens no vector, so the bounds on a core (common/recipe/rules.py) still hold.
+L^-1 lengthens no vector, so the bounds on a core (common/recipe/step_size.py) still hold.
 """
 
 from collections.abc import Mapping, Sequence

@@ -8,7 +8,7 @@ import torch
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SLOPE_WEIGHT
-from raflora.common.recipe.rules import length_factor, max_slope
+from raflora.common.recipe.step_size import length_factor, longest_step, max_slope
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.tasks.data import Example
@@ -30,7 +30,7 @@ def first_muon_step(
         values = 3.4445 * values - 4.7750 * values**3 + 2.0315 * values**5
     directions: torch.Tensor = left * values[:, None] @ right @ whitening
     slope = float((of_cores * directions).sum())
-    step = plan.longest_muon_step * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
+    step = longest_step(plan) * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
     steepest = max_slope(recipe, len(of_cores), is_whitened=bool(products))
     return -step * min(1.0, steepest / slope, slope / recipe.min_slope) * directions
 

@@ -1,0 +1,62 @@
+"""The defaults of a new federation, with one row for each kind of task. benchmarks/README.md has the evidence.
+
+`raflora init` and the simulation's presets render a row as settings (coordinator/defaults.py), which a federation then
+keeps. Only `step_weights` is no setting: running federations read it here, so it cannot change within a recipe version.
+"""
+
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from raflora.common.tasks import CUSTOM, IMAGE_TEXT, SEQ2SEQ
+
+
+@dataclass(frozen=True)
+class Defaults:
+    """How a kind of task is trained without a privacy budget, by rank slices with a core matrix."""
+
+    head: bool  # the head is computed in closed form
+    merge: Literal["mean", "moments"]  # of the core matrices; with "moments", the bases come from the data
+    step_weights: bool  # a site's core matrices count less the further its steps have moved them
+    momentum: bool  # at the coordinator
+    parts: int  # the rounds that share an epoch
+    batch_size: int
+    rounds: int
+    rank: int  # the largest global rank; a model that is narrow or large gets less
+
+
+# A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
+# A language model overfits after a few epochs, and its loss depends on the size of the core matrices.
+# fmt: off
+#                         head   merge      step     momen- parts batch rounds rank
+#                                           weights  tum
+CLASSIFIER =     Defaults(True,  "mean",    True,    True,  1,    8,    8,     128)
+MULTI_LABEL =    Defaults(True,  "mean",    True,    False, 1,    8,    8,     128)
+REGRESSION =     Defaults(True,  "mean",    False,   True,  1,    8,    8,     128)
+LANGUAGE_MODEL = Defaults(False, "moments", True,    False, 3,    8,    9,     256)
+IMAGES_TO_TEXT = Defaults(False, "moments", True,    False, 1,    8,    4,     256)
+TEXT_TO_TEXT =   Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
+PREFERENCES =    Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
+CUSTOM_SCRIPT =  Defaults(False, "mean",    True,    True,  1,    8,    40,    128)
+# fmt: on
+
+BY_TASK = {
+    "sequence-classification": CLASSIFIER,
+    "image-classification": CLASSIFIER,
+    "feature-classification": CLASSIFIER,
+    "token-classification": CLASSIFIER,
+    "multi-label-classification": MULTI_LABEL,
+    "image-multi-label-classification": MULTI_LABEL,
+    "regression": REGRESSION,
+    "image-regression": REGRESSION,
+    "causal-lm": LANGUAGE_MODEL,
+    IMAGE_TEXT: IMAGES_TO_TEXT,
+    SEQ2SEQ: TEXT_TO_TEXT,
+    "speech-to-text": TEXT_TO_TEXT,
+    "dpo": PREFERENCES,
+    CUSTOM: CUSTOM_SCRIPT,
+}
+
+
+def defaults_of(task: str) -> Defaults:
+    """Return a task's row. Without a task, a head is computed if the model turns out to have one."""
+    return BY_TASK.get(task, CUSTOM_SCRIPT) if task else replace(CUSTOM_SCRIPT, head=True)
