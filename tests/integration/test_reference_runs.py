@@ -16,7 +16,7 @@ Two values in the egress log must differ: 0.5.0 leaves the core matrices beside 
 `num_tensors`, and 0.6.0 does not count the layers of a sketch.
 
 The secure language model cannot go on to the same bytes. Its sites hold results that 0.6.0 computed, which describe
-token layers and must not be sent, so the open sum starts again.
+token layers and must not be sent. The sites compute their sketches again, and the open round starts again.
 """
 
 import json
@@ -88,7 +88,9 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         rounds = [event for event in events if event["event"] == "RoundClosed" and event["number"]]
         assert [len(event["inputs"]) for event in rounds] == [len(RANKS)] * 3
         later = kinds[num_stored[stop] :]
-        assert later.index("RoundAborted") < later.index("UpdateAccepted")
+        assert ("RoundAbandoned" in later[: later.index("UpdateAccepted")]) == (stop == "round")
+    for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
+        assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
 
 
 def correct_tensor_counts(folder, *, stored):

@@ -11,7 +11,6 @@ from raflora.common.reports.quantities import BASIS_SKETCH
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt
 from raflora.worker import egress
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining
-from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.head_statistics import check_distinct
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
@@ -51,11 +50,10 @@ class BasisSketch(UploadKind):
         return Summand(identity, self._site.num_reported_examples)
 
     async def load_summand(self, identity: str) -> tuple[KeptTraining, Description]:  # noqa: ARG002
-        """See UploadKind."""
-        try:
-            await asyncio.to_thread(check_file, self._path, self._layout, "own basis sketch")
-        except FileNotFoundError:
-            raise TaskFailed("update_lost", "the basis sketch is gone, or from before an upgrade") from None
+        """See UploadKind. After an upgrade, the sketch is computed again; no second vector gets the same masks."""
+        if not await asyncio.to_thread(self._path.exists):
+            await self._collect()
+        await asyncio.to_thread(check_file, self._path, self._layout, "own basis sketch")
         return KeptTraining.of_sketch(self._path, self._layout), await asyncio.to_thread(self._describe, egress.MASKED)
 
     async def _collect(self) -> None:
