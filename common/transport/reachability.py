@@ -226,7 +226,7 @@ def _context(files: Tls | Pem) -> ssl.SSLContext:
 
 def _fetch_certificate(route: _Route) -> CertificateDescription | None:
     """Fetch a server's certificate without verifying it. No data is sent after the handshake."""
-    context = ssl.create_default_context()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
     with (

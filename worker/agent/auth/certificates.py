@@ -143,7 +143,7 @@ def certificate_in(folder: IdentityFolder) -> Certificate:
 def check_files(tls: Tls) -> None:
     """Raise ConfigError unless the CA file is valid and the certificate and key are readable and match."""
     tls.read()
-    context = ssl.create_default_context()
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # a default context would first parse all of the system's CAs
     try:
         if tls.ca_file is not None:
             context.load_verify_locations(tls.ca_file)
