@@ -55,9 +55,10 @@ def _environment_as_it_was() -> Iterator[None]:
     """Restore the environment. Commands set variables that silence libraries, and a mismatch prevents forking."""
     before = dict(os.environ)
     yield
-    if dict(os.environ) != before:
-        os.environ.clear()
-        os.environ.update(before)
+    after = dict(os.environ)
+    for name in after.keys() - before.keys():
+        del os.environ[name]
+    os.environ.update(before.items() - after.items())
 
 
 @pytest.fixture(autouse=True)
@@ -65,8 +66,9 @@ def _logs_as_they_were() -> Iterator[None]:
     level = logging.root.level
     disabled = logging.root.manager.disable
     yield
-    logging.root.setLevel(level)
-    logging.disable(disabled)
+    if (logging.root.level, logging.root.manager.disable) != (level, disabled):  # each call visits every logger
+        logging.root.setLevel(level)
+        logging.disable(disabled)
     structlog.reset_defaults()
 
 
