@@ -55,13 +55,13 @@ RECORDS ?= runs/tests
 RUN_TIER = PATH="$$PATH:$(CURDIR)/.tools/bin" $(BIN)/python -m pytest --numprocesses $(JOBS) --maxprocesses 4 \
   --dist loadfile --no-loadscope-reorder $(addprefix --ignore=,$(CHECKS)) --record="$(RECORDS)/$@.jsonl"
 test: setup  ## the quick tests, without a GPU or Docker: make test JOBS=2
-	$(RUN_TIER) -m "not search and not nightly and not rivals" --slowest-files 10 $(PYTEST)
+	$(RUN_TIER) -m "not search and not nightly and not rivals" --in-memory --slowest-files 10 $(PYTEST)
 
 search: setup  ## the long tests that CI runs: whole federations, a kill at every step, the fault matrix
-	$(RUN_TIER) -m "search and not nightly" --slowest-files 20 $(PYTEST)
+	$(RUN_TIER) -m "search and not nightly" --in-memory --slowest-files 20 $(PYTEST)
 
 test-and-search: setup  ## both in one run, as in CI, which collects the tests and loads the fork servers only once
-	$(RUN_TIER) -m "not nightly and not rivals" --slowest-files 30 $(PYTEST)
+	$(RUN_TIER) -m "not nightly and not rivals" --in-memory --slowest-files 30 $(PYTEST)
 
 nightly: setup  ## the tests that CI omits; resumes an interrupted run: make nightly FILES=tests/scenarios/test_kills.py
 	@.ci/install nightly

@@ -98,3 +98,21 @@ def test_files_are_reported_slowest_first() -> None:
     results = [("a.py::x", "passed", 3), ("b.py::x", "passed", 2), ("b.py::y", "failed", 2)]
     lines = tiers.format_files(tiers.Result(*result, code="") for result in results)
     assert lines == ["     4 s  b.py: 1 failed, 1 passed", "     3 s  a.py: 1 passed"]
+
+
+@pytest.mark.parametrize("processes", ["-n0", "-n1"])
+def test_a_run_in_memory_leaves_nothing_there(project: Path, processes: str) -> None:
+    source = "def test(tmp_path):\n with open('runs/calls', 'w') as calls: calls.write(str(tmp_path))\n 1 / 0\n"
+    (project / "test_a.py").write_text(source)
+    assert run_pytest(project, "--in-memory", processes).returncode == 1
+    [folder] = map(Path, read_calls(project))
+    assert folder.is_relative_to(tiers.MEMORY) == tiers.has_room(tiers.MEMORY)
+    assert folder.exists() != folder.is_relative_to(tiers.MEMORY)
+
+
+def test_files_with_long_tests_run_first(project: Path) -> None:
+    (project / "test_b.py").write_text(
+        "import pytest\ndef test_short(): ...\n@pytest.mark.search\ndef test_long(): ..."
+    )
+    order = run_pytest(project, "--collect-only", "-q").stdout.split()[:3]
+    assert order == ["test_b.py::test_short", "test_b.py::test_long", "test_a.py::test_first"]

@@ -2,7 +2,10 @@
 
 import hashlib
 import json
+import os
+import shutil
 import subprocess
+import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable
 from dataclasses import asdict, dataclass
@@ -27,6 +30,8 @@ EXPECTED_SKIPS = (
     "DeepSpeed is",  # `make test-deepspeed` has an environment of its own
     "RAFLORA_DATA",
 )
+MEMORY = Path("/dev/shm")
+MIN_MEMORY_BYTES = 8 << 30  # the files of all tests stay until the run ends
 _OUTCOMES = ("failed", "skipped", "passed")  # of a test's setup, call and teardown, the first in this order counts
 
 
@@ -45,10 +50,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--record", type=Path, help="write each test's outcome and duration to this file; report by file")
     group.addoption("--resume", action="store_true", help="omit the tests that --record lists as passed on this code")
     group.addoption("--slowest-files", type=int, help="report only this many files")
+    group.addoption("--in-memory", action="store_true", help=f"keep tmp_path in {MEMORY} if it has room, and delete it")
     group.addoption("--strict-skips", action="store_true", help="fail a test that is skipped for a missing program")
 
 
+@pytest.hookimpl(tryfirst=True)  # before pytest reads `basetemp`
 def pytest_configure(config: pytest.Config) -> None:
+    # The product syncs every file that it writes, and a disk makes the tests wait for that.
+    if config.option.in_memory and not config.option.basetemp and has_room(MEMORY):
+        config.option.basetemp = folder = tempfile.mkdtemp(prefix="pytest-", dir=MEMORY)
+        config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
     if config.option.resume and not config.option.record:
         raise pytest.UsageError("--resume needs --record")
     if config.option.record and not hasattr(config, "workerinput"):
@@ -151,6 +162,13 @@ def format_files(results: Iterable[Result]) -> list[str]:
         counts = ", ".join(f"{outcomes[file][outcome]} {outcome}" for outcome in _OUTCOMES if outcomes[file][outcome])
         lines.append(f"{seconds[file]:6.0f} s  {file}: {counts}")
     return lines
+
+
+def has_room(folder: Path) -> bool:
+    """Whether the tests' files fit into the folder, and the programs among them may run there."""
+    if not os.access(folder, os.W_OK):
+        return False
+    return shutil.disk_usage(folder).free >= MIN_MEMORY_BYTES and not os.statvfs(folder).f_flag & os.ST_NOEXEC
 
 
 def _fail_unexpected_skip(config: pytest.Config, report: pytest.TestReport | pytest.CollectReport) -> None:
