@@ -3,12 +3,12 @@
 import ast
 import re
 import subprocess
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 from faults.matrix import HELD_BY
+from trainer_fork_server import with_torch
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "explanation" / "reliability.md"
@@ -68,7 +68,7 @@ def test_a_fault_names_its_tests(fault: str, tests: Sequence[str]) -> None:
 @pytest.mark.search
 def test_every_fault_has_a_test_that_ci_runs() -> None:
     files = {match[1] for tests in HELD_BY.values() for test in tests if (match := _TEST.fullmatch(test))}
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "not nightly", *sorted(files)]
+    command = with_torch("pytest", "--collect-only", "--assert=plain", "-q", "-m", "not nightly", *sorted(files))
     collected = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     in_ci = {match[0] for match in _TEST.finditer(collected)}
     tested = {fault: tests for fault, tests in HELD_BY.items() if not _NOT_TESTED.fullmatch(tests[0])}

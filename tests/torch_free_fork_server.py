@@ -14,7 +14,13 @@ from raflora.common.settings import quiet_grpc_core, read_at_import
 from raflora.common.system.fork_server import serve
 
 PID_FILE_VARIABLE = "FORKED_PID_FILE"  # where a child writes its id, because its caller only knows that of the proxy
-_PRELOADED = ("raflora.cli.main", "raflora.cli.run.coordinator", "tests.tiny_trainer")
+_PRELOADED = (
+    "raflora.cli.main",
+    "raflora.cli.run.coordinator",
+    "tests.tiny_trainer",
+    "sqlalchemy.dialects.sqlite",
+    "cryptography.hazmat.backends.openssl",
+)
 
 
 def main() -> None:

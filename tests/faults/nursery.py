@@ -14,14 +14,19 @@ import selectors
 import signal
 import sys
 import traceback
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from faults.roles import ROLES, Order
 
+_IMPORTED_LATE = ("sqlalchemy.dialects.sqlite", "cryptography.hazmat.backends.openssl")  # otherwise by every child
+
 
 def main() -> None:
     """Serve requests until the input closes."""
+    for module in _IMPORTED_LATE:
+        import_module(module)
     nursery = _Nursery()
     gc.freeze()  # so that a child's garbage collector does not copy shared pages
     os.set_blocking(0, False)

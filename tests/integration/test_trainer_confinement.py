@@ -23,7 +23,7 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape, TensorShape, i
 from raflora.common.lora.codec import encode
 from raflora.v1 import federation_pb2 as pb
 from raflora.worker.agent.run import work
-from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.supervision.process import DEFAULT_COMMAND, TaskFailed
 
 pytestmark = [
     pytest.mark.torch,
@@ -39,11 +39,6 @@ SYSTEM_CALLS = (
 async def real_site(folder: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WatchedSite]:
     """A site with a real tiny model and data full of canaries."""
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", f"{CANARY}-environment")
-    monkeypatch.setenv("OMP_NUM_THREADS", "1")
-    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
-    monkeypatch.setenv("TMPDIR", str(folder / "tmp"))
-    (folder / "tmp").mkdir()
     async with watched_site(folder) as site:
         save_bert(folder / "model")
         rows = [{"text": f"{CANARY} very good film {n}", "label": MOODS[n % len(MOODS)]} for n in range(20)]
@@ -85,7 +80,7 @@ async def work_for_real(site: WatchedSite, *under: str) -> None:
     site.state_dir.mkdir()
     await work(
         config.model_copy(update={"model": model, "threads": 1}),
-        (*under, sys.executable, "-m", "raflora.worker.trainer"),
+        (*under, *DEFAULT_COMMAND),
         site.time.clock,
     )
 
@@ -117,6 +112,11 @@ HAS_IPV6 = re.compile(r'\bbind\(\d+, \{sa_family=AF_INET6, sin6_port=htons\(0\).
 async def test_a_task_connects_to_nobody_executes_nothing_and_writes_in_its_own_folders_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
+    (tmp_path / "tmp").mkdir()
     async with real_site(tmp_path, monkeypatch) as site:
         trace = tmp_path / "trace"
         await work_for_real(
