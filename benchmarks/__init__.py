@@ -17,6 +17,7 @@
     masked_sums.py     the cost of secure aggregation
     broken_site.py     the effect of update clipping on honest and faulty sites
     leakage.py         what the default leaks on the real sources
+    token_recovery.py  which tokens can be read from a site's sketch, moments and update
     bleu.py            BLEU of a simulated federation on E2E
     large_model.py     what a rank-4 site needs for a 3B or 8B model
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem

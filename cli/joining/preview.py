@@ -16,7 +16,7 @@ from raflora.common.reports.counts import CountsStatus, class_names, explain_sta
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.reports.leakage import MIN_TEST_UNITS
-from raflora.common.reports.quantities import DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Wording
+from raflora.common.reports.quantities import BASIS_SKETCH, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Wording
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
@@ -37,6 +37,10 @@ from raflora.worker.trainer_protocol import Preview
 
 _MAX_LISTED = 30  # classes
 _USED_UP = 0.97  # of a budget
+_DESPITE_THE_SUM = {
+    DATA_SUMMARY: ", except for the test records' digest",
+    BASIS_SKETCH: ", which still shows the words",
+}
 
 
 async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
@@ -225,7 +229,7 @@ def _sums(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
     for one, status in offer.statuses.items():
         seen = "; ".join(filter(None, ("the coordinator can read this", one.left_out(limits))))
         if fewest and (one.is_uploaded or is_summed):
-            seen = disclosure.SUMMED.format(fewest) + ", except for the test records' digest" * (one is DATA_SUMMARY)
+            seen = disclosure.SUMMED.format(fewest) + _DESPITE_THE_SUM.get(one, "")
         sent = f"{one.words(wording)}; {seen} (to decline: --set policy.{one.setting}=false)"
         yield sent if status is CountsStatus.SENT else f"no {one.title}: {explain_status(status)}"
 

@@ -85,7 +85,7 @@ INPUT_MOMENTS = Quantity(
     mark="; offers input moments",
     words=lambda _: disclosure.INPUT_MOMENTS,
     switch="Whether to send input moments with each update, if the federation merges core matrices by them. They "
-    "reveal what is typical of the site's inputs, such as frequent words and topics.",
+    "reveal the topics of the site's inputs and some of their words, even rare ones.",
     follows=(HEAD_STATISTICS.setting,),
     is_uploaded=True,
 )
@@ -94,7 +94,7 @@ BASIS_SKETCH = Quantity(
     mark="; offers a basis sketch",
     words=lambda _: disclosure.BASIS_SKETCH,
     switch="Whether to send a basis sketch before round 1, if the federation starts its bases from the data. It "
-    "reveals what is typical of the site's inputs and targets, such as frequent words and topics.",
+    "reveals most words of up to 256 records, including names and numbers that occur only once.",
     follows=(HEAD_STATISTICS.setting, INPUT_MOMENTS.setting),
     is_uploaded=True,
 )

@@ -9,12 +9,13 @@ HEAD_STATISTICS = (
     "how the features vary together"
 )
 INPUT_MOMENTS = (
-    "in each round, input moments: how the inputs of each adapted layer vary together over the round's records, from "
-    "which their frequent words, topics or image styles can be inferred"
+    "in each round, input moments: how the inputs of the adapted layers vary together over the round's records, "
+    "from which their topics or image styles can be inferred, and some of their words, even rare ones"
 )
 BASIS_SKETCH = (
-    "once, a basis sketch: the main directions of each adapted layer's inputs and gradients over the training records, "
-    "from which the frequent words and topics of both inputs and targets can be inferred; again after a retraining"
+    "once, a basis sketch: the main directions of the adapted layers' inputs and gradients over up to 256 training "
+    "records, from which most words of their inputs and targets can be listed, including names and numbers that occur "
+    "only once; again after a retraining"
 )
 CLASS_COUNTS = (
     "with each evaluation, class counts: the confusion matrix of the test records, and histograms of each class's "

@@ -87,6 +87,8 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     )
     for words in ("in each round, input moments", "once, a basis sketch"):
         assert (words in consents["a"], words in consents["b"]) == (False, True)
+    assert "including names and numbers that occur only once" in consents["b"]
+    assert ("which still shows the words" in consents["b"]) == bool(flags)
     assert "no input moments: withheld by the site's policy" in consents["a"]
     assert (sent_by("a"), sent_by("b"), sent_by("f")) == ((0, 0), (1, 2), (0, 0))
     without, with_moments = (

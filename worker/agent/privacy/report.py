@@ -167,7 +167,7 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, unit: Privac
         summed = ", only as part of a secure sum" if left.masked_head_statistics == left.head_statistics else ""
         found.append(f"head statistics: the number of records and the mean features of each class{summed}")
     if left.basis_sketches:
-        found.append("a basis sketch: the main directions of the training records' inputs and gradients")
+        found.append("a basis sketch: it reveals most words of a sample of the training records")
     if left.updates_with_moments:
         found.append(f"updates that hold or reveal the moments of the records' inputs: {left.updates_with_moments}")
     if left.joins_without_noise or policy is None or policy.num_examples == "exact":
