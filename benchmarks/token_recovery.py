@@ -219,7 +219,7 @@ def mean_inputs(model: AdaptedModel, candidates: torch.Tensor) -> dict[str, torc
     for _ in range(_CONTEXTS):
         shuffled = torch.randperm(len(candidates), generator=generator)
         texts = torch.cat([shuffled, shuffled[: -len(shuffled) % _CONTEXT_TOKENS]]).view(-1, _CONTEXT_TOKENS)
-        for places in torch.cat([texts[:, -1:], texts], dim=1).split(16):
+        for places in torch.split(torch.cat([texts[:, -1:], texts], dim=1), 16):
             with ExitStack() as hooks, evaluation_mode(model.live), adapters_off(model.live):
                 for name in total:
                     hooks.enter_context(model.layers[name].register_forward_pre_hook(partial(add, name, places)))
