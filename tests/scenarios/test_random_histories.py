@@ -133,6 +133,7 @@ class Histories(RuleBasedStateMachine):
         self.state = State()
         self.now = 0.0
         self.journal: list[Entry] = []
+        self.folds: dict[tuple[int, str], tuple[int, State]] = {}  # by snapshot: how far it is folded, and to what
         self.snapshot: tuple[int, str] = (0, snapshot_of(State()))
         self.asked: list[Request] = []  # for repetitions
         self.acknowledged: dict[tuple[int, int, str], str] = {}  # round, attempt, client: digest
@@ -357,6 +358,7 @@ class Histories(RuleBasedStateMachine):
     @rule()
     def restart(self) -> None:
         self.state = self.folded(*self.snapshot)
+        del self.folds[self.snapshot]  # the served state is never compared with itself
 
     @rule()
     def save_snapshot(self) -> None:
@@ -433,9 +435,11 @@ class Histories(RuleBasedStateMachine):
     # ------------------------------------------------------------ little helpers
 
     def folded(self, sequence: int, snapshot: str) -> State:
-        state = state_of(snapshot)
-        for entry in self.journal[sequence:]:
+        """Fold the journal from a snapshot on. The journal only grows, so a fold continues where it stopped."""
+        done, state = self.folds.get((sequence, snapshot)) or (sequence, state_of(snapshot))
+        for entry in self.journal[done:]:
             state = evolve(state, event_of(entry))
+        self.folds[sequence, snapshot] = (len(self.journal), state)
         return state
 
     def a_round(self, twist: str) -> tuple[int, int]:
