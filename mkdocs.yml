@@ -83,6 +83,7 @@ nav:
           - GPU memory and QLoRA: how-to/gpu-memory.md
           - Multi-GPU training: how-to/multi-gpu.md
           - GPU time-sharing: how-to/gpu-sharing.md
+          - Slow sites and time limits: how-to/slow-sites.md
           - Python and custom training: how-to/python.md
       - Evaluate and deploy:
           - how-to/evaluation.md

@@ -21,10 +21,11 @@ from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import ADJUSTABLE, training_of
-from raflora.coordinator.settings_checks import check_secure_aggregation
+from raflora.coordinator.settings_checks import check_secure_aggregation, check_time_limit
 
 NUM_ROUNDS = "rounds.num_rounds"
-KEYS = (*(f"training.{name}" for name in ADJUSTABLE), NUM_ROUNDS)
+FINISH_IN = "rounds.finish_in"
+KEYS = (*(f"training.{name}" for name in ADJUSTABLE), NUM_ROUNDS, FINISH_IN)
 STEP_SETTINGS = ("local_steps", "local_epochs", "batch_size")
 _MAX_BATCH_SIZE = 1 << 16  # workers reject a larger one
 _MAX_STEPS = (1 << 32) - 1  # the most that a task can carry
@@ -39,7 +40,7 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
         raise InvalidRequest(f"{found}; expected one of {', '.join(KEYS)}")
     initial = training_of(config.training)
     current = {name: value for name, value in asdict(state.training or initial).items() if name in ADJUSTABLE}
-    wanted: dict[str, Any] = {key.removeprefix("training."): given[key] for key in KEYS[:-1] if key in given}
+    wanted: dict[str, Any] = {name: given[f"training.{name}"] for name in ADJUSTABLE if f"training.{name}" in given}
     if "local_epochs" in wanted and current["local_steps"]:
         wanted.setdefault("local_steps", 0)  # otherwise the epochs would have no effect
     training = _validated("training", config.training, {**current, **wanted})
@@ -55,7 +56,15 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
     num_rounds = 0
     if NUM_ROUNDS in given:
         num_rounds = _validated("rounds", config.rounds, {"num_rounds": given[NUM_ROUNDS]}).num_rounds
-    return ChangeTraining(initial, {name: getattr(training, name) for name in wanted}, num_rounds)
+    finish_in = ""
+    if FINISH_IN in given:
+        rounds = _validated("rounds", config.rounds, {"finish_in": given[FINISH_IN]})
+        try:
+            check_time_limit(config.model_copy(update={"rounds": rounds}))
+        except ConfigError as error:
+            raise InvalidRequest(str(error)) from None
+        finish_in = rounds.finish_in
+    return ChangeTraining(initial, {name: getattr(training, name) for name in wanted}, num_rounds, finish_in)
 
 
 def budget_warning(transition: Transition, request: ChangeTraining) -> str:
@@ -141,4 +150,5 @@ def _validated(name: str, section: Settings, values: Mapping[str, Any]) -> Setti
         return section.model_validate({**section.model_dump(), **values})
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
-        raise InvalidRequest(f"{name}.{first['loc'][0]} = {plain(str(first['input']), 80)}: {first['msg']}") from None
+        why = first["msg"].removeprefix("Value error, ")
+        raise InvalidRequest(f"{name}.{first['loc'][0]} = {plain(str(first['input']), 80)}: {why}") from None

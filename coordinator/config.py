@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, ValidationInfo, field_validator, model_validator
+from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
 
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.remainder import Precision
@@ -22,6 +22,7 @@ from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import LogFormat
 from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
+from raflora.common.text.durations import NO_LIMIT, parse_duration
 from raflora.coordinator.aggregation.method import MethodOptions, Shrinkage
 from raflora.coordinator.federation.state import RankPolicy
 from raflora.coordinator.tasks import Task, default_loss_metric, labels_error
@@ -227,6 +228,11 @@ class AdapterConfig(Section):
         return layers
 
 
+def _checked_duration(text: str) -> str:
+    parse_duration(text)
+    return text
+
+
 class RoundsConfig(Section):
     """Round scheduling: the number of rounds, client sampling, quorum, timeouts and retries."""
 
@@ -250,7 +256,13 @@ class RoundsConfig(Section):
     be enough."""
     round_deadline_seconds: float = Field(default=3600.0, gt=0)
     """Round timeout in seconds. At the deadline, a round that has its quorum closes without waiting for stragglers. A
-    round without a quorum is extended once and then restarted."""
+    round without a quorum is extended once and then restarted. A site that would be late uploads a partial update."""
+    max_wait_seconds: float = Field(default=0.0, ge=0, le=1e8)
+    """How long after its deadline a round waits for sites that are making progress. A site is dropped once it has made
+    none for `round_deadline_seconds`. 0: do not wait. `raflora init` writes 72000, which is 20 hours."""
+    finish_in: Annotated[str, AfterValidator(_checked_duration)] = NO_LIMIT
+    """The time for all rounds, such as "12h", counted from the first task. Each round gets an equal share of the time
+    left, and slow sites upload partial updates. `raflora set rounds.finish_in=12h` counts from then on."""
     rejoin_seconds: float = Field(default=120.0, ge=0)
     """After a stall or a pause, the time in seconds that the next round waits for the previous round's clients to
     reconnect. 0: do not wait."""

@@ -90,6 +90,7 @@ class Engine:
         self._queue: asyncio.Queue[_PendingRequest] = asyncio.Queue(MAX_QUEUE)
         self._changes = ChangeNotifier()
         self._heard_at: dict[str, float] = {}
+        self._progress_at: dict[str, float] = {}
         self._unheard: set[str] = set()
         # Every active client has been heard from since this time, and no lost client has.
         self._all_heard_since = -inf
@@ -165,6 +166,14 @@ class Engine:
         client = self.state.clients.get(client_id)
         if client is not None and client.membership is Membership.LOST:
             self._all_heard_since = -inf
+
+    def note_progress(self, client_id: str) -> None:
+        """Record, in memory only, that the client's task has moved on."""
+        self._progress_at[client_id] = self.now
+
+    def progress_at(self, client_id: str) -> float:
+        """Return when the client's task last moved on. After a restart, it has yet to show whether it does."""
+        return self._progress_at.get(client_id, self._started_at)
 
     def silent_seconds(self, client_id: str) -> float:
         """Return the time since the client was last heard from, by this process or the one that marked it as lost."""
@@ -258,7 +267,7 @@ class Engine:
         now = self.now
         for waiting in batch:
             try:
-                transition = step(state, waiting.request, now, self._full_at)
+                transition = step(state, waiting.request, now, self._full_at, self.progress_at)
             except RafloraError as error:
                 _refuse(waiting, error)
                 continue

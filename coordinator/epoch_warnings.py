@@ -1,5 +1,6 @@
 """What an operator must know when each round trains on a part of a site's records."""
 
+from raflora.common.reports.leakage import UNTRAINED_RECORDS
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.manifest import Manifest
@@ -23,12 +24,12 @@ def overlap_warning(manifest: Manifest, state: State) -> str:
 
 
 def coverage_warning(manifest: Manifest, state: State) -> str:
-    """Return a warning for a leakage test if the global adapter has not been trained on every part, or else ""."""
+    """Return a warning for a leakage test if the global adapter has not been trained on every record, or else ""."""
+    rounds = state.lineage_of(state.adapter_round)
+    if cut := sum(each.update.partial is not None for n in rounds for each in state.history[n - 1].contributions):
+        return f"The adapter holds {cut} partial updates. {UNTRAINED_RECORDS}"
     parts = manifest.epoch_parts
-    covered = len({number % parts for number in state.lineage_of(state.adapter_round)})
+    covered = len({number % parts for number in rounds})
     if covered in {0, parts} or (state.training or manifest.training).local_steps:
         return ""
-    return (
-        f"The adapter's rounds covered {covered} of the {parts} parts of an epoch. Any records that they left out "
-        "count as training records, which understates the leakage."
-    )
+    return f"The adapter's rounds covered {covered} of the {parts} parts of an epoch. {UNTRAINED_RECORDS}"

@@ -48,6 +48,7 @@ from raflora.coordinator.settings_checks import (
     check_private,
     check_ranks,
     check_secure_aggregation,
+    check_time_limit,
 )
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
 from raflora.coordinator.stores.disk import Disk, DiskLimits
@@ -312,6 +313,7 @@ def check_settings(config: CoordinatorConfig) -> None:
         check_private(config)
     if config.aggregation.masked:
         check_secure_aggregation(config)
+        check_time_limit(config)
 
 
 def read_spec(config: CoordinatorConfig, path: Path) -> tuple[AdapterSpec, str]:

@@ -37,6 +37,7 @@ from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.telemetry.metric_names import LOSS, POOLED
+from raflora.common.text.durations import parse_duration
 from raflora.common.text.text_files import read_text
 from raflora.coordinator.aggregation.closed_form_head import with_identity_hidden_layers
 from raflora.coordinator.aggregation.methods import make_method
@@ -52,8 +53,9 @@ from raflora.coordinator.config import (
     TrainingConfig,
 )
 from raflora.coordinator.federation.head import Head
+from raflora.coordinator.federation.rounds import PartialSteps
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Recovery, Rules, StoppingRules
+from raflora.coordinator.federation.state import Recovery, Rules, StoppingRules, Timing
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
@@ -76,6 +78,8 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "max_clients",
         "first_round_seconds",
         "continue_schedule",
+        "max_wait_seconds",
+        "finish_in",
     },
 }
 
@@ -394,9 +398,14 @@ class Manifest:
         rate = self.learning_rate(round_number, num_rounds=num_rounds, training=training)
         return limit_of(rate, self.steps(num_examples, training))
 
-    def steps(self, num_examples: int, training: Training | None = None) -> int:
-        """Return the number of optimizer steps of a round that trains on this many examples."""
+    def steps(self, num_examples: int, training: Training | None = None, partial: PartialSteps | None = None) -> int:
+        """Return the number of optimizer steps of a round that trains on this many examples.
+
+        A partial update has fewer examples (`partial_weight`), which says nothing if the plan has a fixed number.
+        """
         training = training or training_of(self.training)
+        if partial is not None and training.local_steps:
+            return min(partial.steps, training.local_steps)
         return steps_of(
             num_examples,
             local_steps=training.local_steps,
@@ -504,6 +513,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     tries = source.recovery.max_rollbacks
     usual = source.recovery.usual_learning_rate
     return Rules(
+        timing=_timing_of(rounds),
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,
         is_warm=isinstance(source, Manifest) and source.warm_start is not None,
@@ -547,6 +557,11 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
             fallback_metric=LOSS if has_fallback else "",
         ),
     )
+
+
+def _timing_of(rounds: RoundsConfig) -> Timing | None:
+    timing = Timing(rounds.max_wait_seconds, parse_duration(rounds.finish_in))
+    return timing if timing.max_wait_seconds or timing.finish_in_seconds else None
 
 
 def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:

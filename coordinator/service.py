@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import isfinite
 
 import structlog
@@ -45,6 +46,7 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State, part_of
 from raflora.coordinator.federation.step import Command, Transition
+from raflora.coordinator.federation.transitions.deadlines import upload_by
 from raflora.coordinator.federation.transitions.members import enrolled, member
 from raflora.coordinator.global_adapter.noised_sums import sum_request
 from raflora.coordinator.global_adapter.publishing import PublishedAdapter, Publisher
@@ -71,6 +73,7 @@ from raflora.coordinator.stores.replay import Replayed
 MAX_POLL_SECONDS = 45.0
 MAX_FAILURE_CHARS = 500
 _LARGE_COHORT = 100
+_SHORTEST_LIMIT_SECONDS = 1e-3  # for a task whose time is already over, since 0 stands for no limit
 
 log = structlog.get_logger()
 
@@ -84,6 +87,7 @@ class Progress:
     total_steps: int = 0
     train_loss: float = 0.0  # 0: withheld
     waiting_seconds: float = 0.0  # spent waiting for a device that is shared with the site's other federations
+    is_advancing: bool = False  # since the report before; an earlier release shows that only by its step
 
 
 @dataclass
@@ -116,6 +120,7 @@ class Task:
     rank_reason: str = field(default="", kw_only=True)  # why the rank is below the granted one, if it is
     sum_request: SumRequest | None = field(default=None, kw_only=True)  # in a private federation
     quantity: str = field(default="", kw_only=True)  # as in RoundOpened
+    time_limit_seconds: float = field(default=0.0, kw_only=True)  # see `upload_by`; 0: none
 
 
 @dataclass(frozen=True)
@@ -296,6 +301,9 @@ class CoordinatorService:
         """Record a worker's progress, and return whether its lease is still valid."""
         opened = self.engine.state.open
         assignment = opened.assignment_of(client_id) if opened else None
+        before = self.counters.progress.get(client_id, Progress())
+        if progress.is_advancing or (progress.activity, progress.step) != (before.activity, before.step):
+            self.engine.note_progress(client_id)
         self.counters.progress[client_id] = progress
         return (
             assignment is not None
@@ -447,11 +455,8 @@ class CoordinatorService:
         slices = self.context.slices
         reference = await slices.slice_of(state.start_digest, assignment.rank)
         is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
-        remainder = None
-        if not is_exchange:
-            remainder = await slices.remainder_of(
-                state.start_digest, assignment.rank, takes_configured=takes_configured
-            )
+        rest = partial(slices.remainder_of, state.start_digest, assignment.rank, takes_configured=takes_configured)
+        remainder = None if is_exchange else await rest()
         request = None
         if manifest.protection is Protection.PRIVATE:
             request = await asyncio.to_thread(self._sum_request, state, opened)
@@ -468,6 +473,7 @@ class CoordinatorService:
             self._spend(client_id)
             self.sessions.note_lease(client_id, session, lease_token)
         self.counters.progress[client_id] = Progress("fetching")
+        self.engine.note_progress(client_id)
         plan = manifest.plan(
             state.round + 1 if is_exchange else opened.number,
             client_id,
@@ -493,7 +499,12 @@ class CoordinatorService:
             rank_reason=rare_rank_reason(state.known_rules, state.clients[client_id].rank, assignment.rank),
             sum_request=request,
             quantity=opened.quantity,
+            time_limit_seconds=self._time_limit(transition.state, now_open),
         )
+
+    def _time_limit(self, state: State, opened: OpenRound) -> float:
+        seconds = upload_by(state, opened) - self.engine.now
+        return max(_SHORTEST_LIMIT_SECONDS, seconds) if isfinite(seconds) else 0.0
 
     def _sum_request(self, state: State, opened: OpenRound) -> SumRequest:
         digest = state.head.statistics_digest if state.head and opened.kind is Kind.STATISTICS else ""

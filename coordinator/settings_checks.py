@@ -3,11 +3,13 @@
 from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_BATCHES, largest_roster
 from raflora.common.tasks import CUSTOM
+from raflora.common.text.durations import parse_duration
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig, RanksConfig
 from raflora.coordinator.manifest import rules_of
 
+NO_PARTIAL_SUMS = "a private federation cannot have a time limit, because each of its sums reads all records"
 _SUM_ONLY_METHODS = ("raflora-factors", "core")  # the methods that need only sums of updates
 
 
@@ -65,6 +67,12 @@ def check_private(config: CoordinatorConfig) -> None:
     }
     if missing := [what for what, holds in needs.items() if not holds]:
         raise ConfigError(f"aggregation.epsilon: a private federation needs {missing[0]}")
+
+
+def check_time_limit(config: CoordinatorConfig) -> None:
+    """Raise ConfigError if `rounds.finish_in` is set although no site could keep it."""
+    if config.aggregation.epsilon and parse_duration(config.rounds.finish_in):
+        raise ConfigError(f"rounds.finish_in: {NO_PARTIAL_SUMS}")
 
 
 def check_secure_aggregation(config: CoordinatorConfig) -> None:

@@ -90,6 +90,7 @@ PURE_MAY_USE = frozenset(
     {"raflora.common.errors", "raflora.common.text.formatting", "raflora.common.secure_aggregation.roster"}
     | {"raflora.common.telemetry.metric_names", "raflora.common.reports.sums", "raflora.common.tasks"}
     | {f"raflora.common.reports.{name}" for name in ("counts", "curves", "data_summary", "preprocessing", "report")}
+    | {"raflora.common.text.durations"}
     | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
 )
 # Standard library modules that a pure function must not use.

@@ -11,6 +11,7 @@ from raflora.coordinator.federation.events import (
     RoundOpened,
     evolve,
 )
+from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Evaluation, Kind
 from raflora.coordinator.federation.state import Phase, State, StoppingRules
 
@@ -61,6 +62,14 @@ class BestModel:
         if not told or not (state.round or state.known_rules.is_warm):
             return
         value = sum(each * examples for each, examples in told) / sum(examples for _, examples in told)
+        if self.best is not None and self._asks_the_same(stopping):
+            now = {part.client_id for part in opened.assignments if _is_of(part.evaluation, stopping)}
+            now = {NO_NAME if state.clients[name].membership == "withdrawn" else name for name in now}
+            records = [each for each in (state.initial, *state.history) if each and each.evaluations]
+            earlier = {r.number: {name for name, _, one in r.evaluations if _is_of(one, stopping)} for r in records}
+            if earlier[self.best[0]] - now and earlier[self.best[0]] == earlier[records[-1].number]:
+                return  # sites are missing for the first time
+            self.best = self.best if now == earlier[self.best[0]] else None
         sign = 1 if stopping.is_larger_better else -1
         if self.best is None or not self._asks_the_same(stopping) or sign * (value - self.best[1]) > stopping.min_delta:
             self.best = (state.round, value, 0)
@@ -90,6 +99,10 @@ class BestModel:
     def _is_patience_over(self, state: State) -> bool:
         stopping = state.known_rules.stopping
         return self.best is not None and self._asks_the_same(stopping) and 0 < stopping.patience <= self.best[2]
+
+
+def _is_of(evaluation: Evaluation | None, stopping: StoppingRules) -> bool:
+    return evaluation is not None and evaluation.is_central == stopping.is_central
 
 
 def check_tasks(state: State) -> None:

@@ -12,7 +12,7 @@ from trainer_fork_server import with_torch
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs" / "explanation" / "reliability.md"
-FAULTS = 30  # rows; one that is dropped must be dropped here too
+FAULTS = 31  # rows; one that is dropped must be dropped here too
 _TEST = re.compile(r"(tests/[\w/]+\.py)::(\w+)")
 _NOT_TESTED = re.compile(r"not tested: \S.{10,}")
 

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.data_summary import DataSummary, summary_from
 from raflora.common.reports.preprocessing import Preprocessing, preprocessing_from
@@ -109,6 +110,7 @@ class Train:
     keeps_steps: bool = False
     drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
     sends_moments: bool = False  # the update also contains the cores' input moments (common/lora/moments.py)
+    time_limit: TimeLimit | None = None  # None: take all steps
 
 
 @dataclass(frozen=True)
@@ -246,6 +248,7 @@ class Trained:
     metrics: Mapping[str, float] = field(default_factory=dict)
     is_private: bool = False  # trained with DP-SGD as specified by Train.privacy
     steps: int = 0  # optimizer steps; 0: not reported
+    planned_steps: int = 0  # if the time limit ended the training before these; 0: it did not
 
 
 @dataclass(frozen=True)
@@ -341,7 +344,10 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - 
             remainder = _remainder(content)
             privacy = _privacy(content)
             examples = tuple(content.pop("examples", ()))
-            return Train(plan=plan, remainder=remainder, privacy=privacy, examples=examples, **content)
+            limit = TimeLimit(**fields) if (fields := content.pop("time_limit", None)) else None
+            return Train(
+                plan=plan, remainder=remainder, privacy=privacy, examples=examples, time_limit=limit, **content
+            )
         case "Evaluate":
             return _evaluate(content)
         case "Collect":

@@ -23,12 +23,13 @@ from raflora.cli.support.output import Format, open_table, print_screen, stderr_
 from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import in_standard_units
-from raflora.common.reports.leakage import MIN_TEST_UNITS, Findings, Verdict, attack_of, findings_of
+from raflora.common.reports.leakage import MIN_TEST_UNITS, UNTRAINED_RECORDS, Findings, Verdict, attack_of, findings_of
 from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE
 from raflora.common.transport.connection import reach
 from raflora.v1 import admin_pb2, admin_pb2_grpc
+from raflora.worker import egress
 from raflora.worker.agent.local_audit import Export, measure_at_site
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
 from raflora.worker.agent.privacy.ledger import unit_to_report
@@ -184,6 +185,9 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measuremen
         yield "There is no result per person, because neither data.group_column nor data.group_by is set."
     if budget := settings.policy.privacy:
         yield _what_the_budget_covers(report_on(settings.state_dir, budget, unit=unit_to_report(settings)))
+    sent = egress.read_entries(settings.state_dir)[0]
+    if cut := sum("planned_steps" in entry.get("report", ()) for entry in sent):
+        yield f"This site has sent {cut} partial updates. {UNTRAINED_RECORDS}"
     if data.opt_out:
         yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
     if data.test:
@@ -196,10 +200,8 @@ def _before_a_whole_epoch(past: TrainingHistory, given: Export | None) -> Iterat
     plans = [plan for number, plan in past.plans.items() if plan.epoch_parts and (not given or number <= given.round)]
     trained = {plan.part_number % plan.epoch_parts for plan in plans}
     if plans and len(trained) < plans[0].epoch_parts:
-        yield (
-            f"This site's rounds covered {len(trained)} of the {plans[0].epoch_parts} parts of an epoch. Any records "
-            "that they left out count as training records, which understates the leakage."
-        )
+        covered = f"{len(trained)} of the {plans[0].epoch_parts}"
+        yield f"This site's rounds covered {covered} parts of an epoch. {UNTRAINED_RECORDS}"
 
 
 def _what_the_budget_covers(report: PrivacyReport) -> str:

@@ -17,6 +17,7 @@ from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.reports.leakage import MIN_TEST_UNITS
 from raflora.common.reports.quantities import BASIS_SKETCH, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Wording
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
@@ -112,6 +113,8 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
                 fewest=handshake.min_organisations,
             )
         )
+        if policy.privacy is None:
+            yield disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES)
     if handshake.protection.is_masked:
         yield disclosure.MASKING
     yield from () if is_private else _sums(config, handshake)

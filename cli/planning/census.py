@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raflora.cli.planning.cost import MAX_SITES, PlannedSite
@@ -17,6 +17,7 @@ from raflora.worker.config import WorkerConfig
 
 _GROUP = re.compile(r"([0-9]{1,4})x([0-9]{1,6})")
 _SITE = re.compile(r"([A-Za-z0-9][A-Za-z0-9._-]{0,99})=([0-9]{1,4})(?::([0-9]{1,12}))?")
+_SPEED = re.compile(r"(.+)=([0-9]{1,9}(?:\.[0-9]{1,9})?)")
 _UNKNOWN_EXAMPLES = 1
 _DEFAULT_STATE_DIR = WorkerConfig.model_fields["state_dir"].default.name
 
@@ -30,6 +31,8 @@ class Census:
     probes: tuple[Path, ...] = ()
     examples: int | None = None  # for each site without its own number of examples
     is_private: bool = False  # all sites train with differential privacy
+    tokens_per_second: tuple[str, ...] = ()  # NAME=NUMBER, in place of a probe's speed
+    tokens: int = 1  # of an example
 
     @property
     def named_ones(self) -> frozenset[str]:
@@ -71,6 +74,7 @@ def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
         notes.append(
             "Sites with unknown num_examples use the mean of the others. Pass --examples or --site NAME=RANK:EXAMPLES."
         )
+    candidates = _with_speeds(candidates, census)
     rules = rules_of(config)
     sites = tuple(_granted(rules, each, order) for order, each in enumerate(candidates))
     unnamed = sites[len(census.named_ones) :] if census.groups else ()  # the others' table gives a reason
@@ -78,6 +82,18 @@ def sites_of(config: CoordinatorConfig, census: Census) -> ResolvedSites:
         changes = ", ".join(f"{asked} to {granted}" for asked, granted in lowered)
         notes.append(f"The settings under [ranks] and adapter.global_rank lower rank {changes}.")
     return ResolvedSites(sites, sites[: len(census.named_ones)], tuple(notes))
+
+
+def _with_speeds(candidates: list[_Candidate], census: Census) -> list[_Candidate]:
+    by_name = {candidate.name: candidate for candidate in candidates}
+    for text in census.tokens_per_second:
+        match = _SPEED.fullmatch(text)
+        if match is None or match[1] not in by_name or not float(match[2]):
+            raise ConfigError(f"--tokens-per-second: {text!r}; expected a site's NAME=NUMBER, for example clinic=400")
+        known = by_name[match[1]]
+        profile = replace(known.profile, examples_per_second=float(match[2]) / census.tokens)
+        by_name[known.name] = replace(known, profile=profile)
+    return list(by_name.values())
 
 
 def _granted(rules: Rules, candidate: _Candidate, order: int) -> PlannedSite:

@@ -5,7 +5,7 @@ Pure arithmetic on settings, layer shapes and a list of sites. It uses no files,
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from math import ceil, prod
+from math import ceil, inf, prod
 
 from raflora.cli.planning.footprint import (
     BaseFacts,
@@ -24,7 +24,8 @@ from raflora.common.lora.moments import with_moments
 from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
-from raflora.common.recipe.epoch_parts import parts_of
+from raflora.common.recipe import partial_training
+from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS, parts_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
@@ -33,7 +34,7 @@ from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_fa
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.state import Profile, part_of
-from raflora.coordinator.manifest import remainder_bytes
+from raflora.coordinator.manifest import remainder_bytes, rules_of
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.worker.config import SitePolicy
 
@@ -137,6 +138,15 @@ class Traffic:
 
 
 @dataclass(frozen=True)
+class SitePace:
+    """What a site will complete."""
+
+    name: str
+    round_seconds: float  # its training and transfers, if it took all steps
+    passes: float  # over its records, in all rounds
+
+
+@dataclass(frozen=True)
 class FederationPlan:
     """The result of planning a federation."""
 
@@ -148,6 +158,7 @@ class FederationPlan:
     partitions: tuple[PlannedPartition, ...]
     forecast: CollapseForecast
     warnings: tuple[str, ...]
+    paces: tuple[SitePace, ...] = ()  # of the sites whose speed and records are known, the slowest first
 
 
 def plan_federation(inputs: PlanInputs) -> FederationPlan:
@@ -163,6 +174,11 @@ def plan_federation(inputs: PlanInputs) -> FederationPlan:
     slowest = max((level.transfer_seconds + level.training_seconds for level in levels), default=0.0)
     is_known = all(level.training_seconds for level in levels)
     round_seconds = slowest + aggregation if is_known else 0.0  # requires the speed at every rank
+    longest = max(
+        level.transfer_seconds + min(level.training_seconds, _allowed_seconds(inputs, level)) for level in levels
+    )
+    by_rank = {level.rank: level for level in levels}
+    paces = [_pace(inputs, site, by_rank[site.rank], cohort) for site in sites if site.knows_examples]
     partitions = _partitions(inputs, cohort)
     census = [(site.rank, weight) for site, weight in zip(sites, weights_of(sites), strict=True)]
     return FederationPlan(
@@ -170,11 +186,32 @@ def plan_federation(inputs: PlanInputs) -> FederationPlan:
         traffic=_traffic(inputs, levels, cohort),
         cohort=cohort,
         aggregation_seconds=aggregation,
-        round_seconds=round_seconds,
+        round_seconds=round_seconds and longest + aggregation,
+        paces=tuple(sorted(filter(None, paces), key=lambda pace: -pace.round_seconds)),
         partitions=partitions,
         forecast=forecast_collapse(census, cohort),
         warnings=(*_warnings(inputs, partitions, round_seconds), *_above_default_policy(levels)),
     )
+
+
+def _allowed_seconds(inputs: PlanInputs, level: LevelPlan) -> float:
+    """Return how long a site trains before it uploads a partial update, which one with a privacy budget never does."""
+    rules = rules_of(inputs.config)
+    limit = rules.round_deadline_seconds + rules.max_wait_seconds
+    limit = min(limit, rules.finish_in_seconds / rules.num_rounds or inf)
+    left = limit - level.transfer_seconds
+    fewest = level.training_seconds / MAX_EPOCH_PARTS if inputs.config.aggregation.masked else 0.0
+    allowed = max(fewest, partial_training.training_seconds(limit, left=left, upload_seconds=0.0))
+    return inf if inputs.setting.is_private else allowed
+
+
+def _pace(inputs: PlanInputs, site: PlannedSite, level: LevelPlan, cohort: int) -> SitePace | None:
+    config = inputs.config
+    if not (seconds := training_seconds(config, site)):
+        return None
+    examples = min(seconds, _allowed_seconds(inputs, level)) * site.profile.examples_per_second
+    rounds = config.rounds.num_rounds * cohort / len(inputs.sites)
+    return SitePace(site.name, seconds + level.transfer_seconds, rounds * examples / site.profile.num_examples)
 
 
 def _cohort_bytes(inputs: PlanInputs, cohort: int, size_of: Callable[[PlanInputs, int], int]) -> int:
@@ -392,10 +429,11 @@ def _warnings(inputs: PlanInputs, partitions: Sequence[PlannedPartition], round_
     if not floor and not masked and any(partition.sites == 1 for partition in partitions):
         warnings.append("add a second site for each of these ranks, or set aggregation.weight_floor (for example, 0.3)")
     warnings += [why for site in inputs.sites for why in _too_large(site, inputs.config.ranks.memory_share)]
-    if round_seconds > rounds.round_deadline_seconds:
+    if round_seconds > rounds.round_deadline_seconds + rounds.max_wait_seconds:
         warnings.append(
             f"a round takes about {round_seconds:,.0f} s, but rounds.round_deadline_seconds is "
-            f"{rounds.round_deadline_seconds:,.0f}: it would close without the slowest sites, or not at all"
+            f"{rounds.round_deadline_seconds:,.0f}: the slowest sites would upload partial updates, or miss the round; "
+            "raise rounds.max_wait_seconds"
         )
     return tuple(warnings)
 

@@ -96,6 +96,17 @@ class Bandwidth:
 
 @Parameter(name="*")
 @dataclass(frozen=True)
+class Speeds:
+    """Options for the training speed of sites that have no --probe."""
+
+    tokens_per_second: tuple[str, ...] = ()
+    """A site's training speed as NAME=NUMBER. Repeatable."""
+    tokens: PositiveInt | None = None
+    """The mean number of tokens in an example, for those speeds. Default: --max-length."""
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
 class PrivacyOptions:
     """Options for differential privacy at every site."""
 
@@ -138,6 +149,7 @@ def plan(
     examples: Annotated[
         PositiveInt | None, Parameter(help="The number of training examples per site, unless --site gives one.")
     ] = None,
+    speeds: Speeds = Speeds(),
     subject: PlannedModel = PlannedModel(),
     step: SiteStep = SiteStep(),
     links: Bandwidth = Bandwidth(),
@@ -164,12 +176,16 @@ def plan(
     spec, base = _shapes(config, subject.model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
-    census = sites_of(config, Census(sites, site, probe, examples, is_private=budget is not None))
+    setting = replace(_setting_of(config, base, step, worker), is_private=budget is not None)
+    given = Census(
+        sites, site, probe, examples, budget is not None, speeds.tokens_per_second, speeds.tokens or setting.tokens
+    )
+    census = sites_of(config, given)
     inputs = PlanInputs(
         config=config,
         spec=spec,
         base=base,
-        setting=replace(_setting_of(config, base, step, worker), is_private=budget is not None),
+        setting=setting,
         sites=census.sites,
         links=Links(links.mbit, links.coordinator_mbit),
         records_per_person=promised.records_per_person,

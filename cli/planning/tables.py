@@ -100,12 +100,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
                 "down_bytes": traffic.down_total,
                 "up_bytes": traffic.up_total,
             },
-            "time": {
-                "basis": ESTIMATED,
-                "aggregation_seconds_round": plan.aggregation_seconds,
-                "seconds_round": plan.round_seconds or None,
-                "seconds": plan.round_seconds * rounds.num_rounds or None,
-            },
+            "time": _time_json(plan, rounds.num_rounds),
         },
         "partitions": [
             {
@@ -121,6 +116,18 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
         ],
         "forecast": plan.forecast.sentence,
         "warnings": list(plan.warnings),
+    }
+
+
+def _time_json(plan: FederationPlan, num_rounds: int) -> dict[str, Any]:
+    return {
+        "basis": ESTIMATED,
+        "aggregation_seconds_round": plan.aggregation_seconds,
+        "seconds_round": plan.round_seconds or None,
+        "seconds": plan.round_seconds * num_rounds or None,
+        "sites": [
+            {"name": each.name, "passes": each.passes, "seconds_round": each.round_seconds} for each in plan.paces
+        ],
     }
 
 
@@ -180,6 +187,11 @@ def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]
     )
     if plan.round_seconds:
         yield f"Training takes about {_time(plan.round_seconds * num_rounds)}."
+    if plan.round_seconds and plan.paces:
+        passes = [f"{pace.passes:.2g} at {pace.name}" for pace in sorted(plan.paces, key=lambda pace: pace.passes)]
+        yield f"{plan.paces[0].name} is the slowest site. Passes over the sites' records: {named(passes)}."
+        if plan.paces[0].round_seconds > plan.round_seconds:
+            yield "Slow sites run out of time and upload partial updates, for which they keep a tenth of each round."
     if assumed.privacy_cost:
         yield assumed.privacy_cost
 
@@ -233,6 +245,8 @@ def _levels_table(levels: Sequence[LevelPlan], assumed: PlanAssumptions) -> Tabl
 def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
     inputs = assumed.inputs
     base_basis = EXACT if inputs.setting.quantization == "none" else ESTIMATED
+    is_given = any(site.profile.examples_per_second and not site.profile.measured for site in inputs.sites)
+    speed_basis = GIVEN if is_given else MEASURED
     return (
         _Row("sites", lambda level: str(len(level.sites)), GIVEN),
         _Row("LoRA parameters", lambda level: _millions(level.lora_parameters), EXACT),
@@ -251,7 +265,7 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
         _Row("memory, full speed", lambda level: _size(level.footprint.total_bytes), ESTIMATED),
         _Row("memory, probed", lambda level: _size(level.measured_bytes), MEASURED),
         _Row("device memory", lambda level: _size(level.memory_bytes), MEASURED),
-        _Row("training per round", lambda level: _time(level.training_seconds), MEASURED),
+        _Row("training per round", lambda level: _time(level.training_seconds), speed_basis),
         _Row("transfers per round", lambda level: _time(level.transfer_seconds), ESTIMATED),
     )
 
@@ -339,7 +353,7 @@ def _missing_for_time(inputs: PlanInputs, ranks: Sequence[int]) -> list[str]:
     sites = [site for site in inputs.sites if site.rank in ranks]
     missing = []
     if not all(site.profile.examples_per_second for site in sites):
-        missing.append("--probe with the sites' `raflora probe` results")
+        missing.append("--probe with the sites' `raflora probe` results, or --tokens-per-second")
     if not inputs.config.training.local_steps and not all(site.knows_examples for site in sites):
         missing.append("their number of examples with --examples or --site NAME=RANK:EXAMPLES")
     return missing

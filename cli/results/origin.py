@@ -300,7 +300,8 @@ def _contributors(rounds: Sequence[status_pb2.RoundSummary]) -> tuple[Contributo
             last[contribution.client_id] = contribution
             counts[contribution.client_id] = counts.get(contribution.client_id, 0) + 1
     return tuple(
-        Contributor(name, last[name].lora_rank, last[name].num_examples, counts[name]) for name in sorted(last)
+        Contributor(name, last[name].lora_rank, last[name].site_examples or last[name].num_examples, counts[name])
+        for name in sorted(last)
     )
 
 

@@ -76,7 +76,11 @@ def site_rows(sites: Sequence[SiteRecord]) -> list[tuple[str, ...]]:
     """Return a row under SITE_COLUMNS for each site."""
     rows: list[tuple[str, ...]] = []
     for site in sites:
-        held = [f"updates of {site.updates} of its rounds"] * bool(site.updates) + ["head statistics"] * site.is_in_head
+        partial = f", {site.partial_updates} of them partial" if site.partial_updates else ""
+        passes = "" if site.passes is None else f"{partial} (passes over its records: {round(site.passes, 2):g})"
+        held = [f"updates of {site.updates} of its rounds{passes}"] * bool(site.updates) + [
+            "head statistics"
+        ] * site.is_in_head
         held += ["a basis sketch"] * site.is_in_bases
         budget = "none" if site.holds_data else _UNKNOWN
         if site.epsilon is not None:

@@ -17,7 +17,7 @@ from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.privacy.queries import Query
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.common.text.disclosure import SHARED_NOISE
+from raflora.common.text.disclosure import SHARED_NOISE, warn_of_repeating
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.personalization.history import read_history
@@ -67,6 +67,9 @@ def privacy(
         state = existing_folder("state_dir", settings.state_dir, config)
         report = report_on(state, settings.policy.privacy, unit=unit_to_report(settings))
         report = replace(report, not_covered=(*report.not_covered, *caveats))
+    if (past := read_history(state)) and report.left.other_updates:
+        warning = warn_of_repeating(past.federation.load.order.task)
+        report = replace(report, not_covered=(*filter(None, [warning]), *report.not_covered))
     if format == "json":
         print(json.dumps({**asdict(report), "state_dir": str(state.absolute())}, indent=2, allow_nan=False))
     else:

@@ -32,6 +32,7 @@ from raflora.common.errors import ConfigError
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
 from raflora.common.tasks import CUSTOM
+from raflora.common.text.durations import NO_LIMIT, parse_duration
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import (
     default_rounds,
@@ -42,6 +43,7 @@ from raflora.coordinator.defaults import (
 )
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
+from raflora.coordinator.settings_checks import NO_PARTIAL_SUMS
 from raflora.coordinator.stores.object_store.owner import OWNER_FILE, owner_of
 
 _LOCAL_NAMES = ("localhost", "127.0.0.1")
@@ -79,7 +81,8 @@ names = {names}  # host names that workers use to reach this machine
 {rounds}
 min_clients = {fewest}
 quorum = {fewest}                        # updates needed per round; a fraction such as 0.8 also works
-round_deadline_seconds = 1800
+round_deadline_seconds = 1800     # a site that makes no progress for this long is left out of the round
+max_wait_seconds = 72000          # a round waits this much longer for a slow site, which then uploads what it has
 first_round_seconds = 600         # round 1 waits this long for all sites that hold a token
 continue_schedule = true          # added rounds continue from the current learning rate
 
@@ -129,6 +132,9 @@ def init(
     from_adapter: Annotated[
         Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder, which also names the model.")
     ] = None,
+    finish_in: Annotated[
+        str, Parameter(help="Time for all rounds, such as 12h. Slow sites then train on only a part of their records.")
+    ] = NO_LIMIT,
     updates: UpdateOptions = UpdateOptions(),
     subject: ModelOptions = ModelOptions(),
 ) -> None:
@@ -137,6 +143,7 @@ def init(
     Writes a certificate authority (CA), the operator's identity and federation.toml to FOLDER. Existing files are never
     overwritten. Keep FOLDER/authority private: anyone who can read it can issue certificates for the federation.
     """
+    time_limit = _time_limit_line(finish_in, updates)
     given = folder
     folder = folder.resolve()
     parts = authority, operator, settings = tuple(folder / p for p in ("authority", "operator", "federation.toml"))
@@ -158,6 +165,7 @@ def init(
         text = _settings(place, sections, updates)
         note = sections.note
     if text:
+        text = text.replace("\n[rounds]\n", f"\n[rounds]\n{time_limit}", 1)
         note += _SEES_SUMS if tomllib.loads(text)["aggregation"].get("masked") else _SEES_UPDATES
         note += _PROPOSES.format(updates.epsilon) if updates.epsilon else ""
     # Each part is created atomically, so that --if-missing can resume after a crash.
@@ -172,12 +180,7 @@ def init(
     if settings not in found:
         sweep_parts(folder, of=settings.name)
         write_durably(settings, text.encode())
-    settings = given / settings.name
-    missing = "your model" if EXAMPLE in text else "the model's head layers" if UNKNOWN_HEAD in text else ""
-    first = f"set {missing} in {settings}, then: " if missing else ""
-    print(f"{note}1. {first}raflora coordinator --config {settings}")
-    print(f"2. add each site:           raflora site add NAME --folder {given}")
-    print(f"3. monitor the federation:  raflora status --identity {given / operator.name}")
+    _print_next_steps(note, text, given)
 
 
 def proposed_settings(subject: ModelOptions, updates: UpdateOptions) -> dict[str, Any]:
@@ -239,6 +242,29 @@ def _settings(
         fewest=fewest if masked else 2,
         usual_rate=usual_rate,
     )
+
+
+def _time_limit_line(finish_in: str, updates: UpdateOptions) -> str:
+    """Return the line of [rounds] for --finish-in, which is empty without a limit. Raises ConfigError."""
+    try:
+        if not parse_duration(finish_in):
+            return ""
+    except ValueError as error:
+        raise ConfigError(f"--finish-in {finish_in!r}: {error}") from None
+    if updates.epsilon:
+        raise ConfigError(f"--finish-in: {NO_PARTIAL_SUMS}")
+    return (
+        f"finish_in = {json.dumps(finish_in):<21} # for all rounds; slow sites upload what they have trained in time\n"
+    )
+
+
+def _print_next_steps(note: str, text: str, folder: Path) -> None:
+    settings = folder / "federation.toml"
+    missing = "your model" if EXAMPLE in text else "the model's head layers" if UNKNOWN_HEAD in text else ""
+    first = f"set {missing} in {settings}, then: " if missing else ""
+    print(f"{note}1. {first}raflora coordinator --config {settings}")
+    print(f"2. add each site:           raflora site add NAME --folder {folder}")
+    print(f"3. monitor the federation:  raflora status --identity {folder / 'operator'}")
 
 
 def _warm_settings(

@@ -16,10 +16,15 @@ from raflora.common.secure_aggregation.roster import MIN_BATCHES
 MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
 
 
+def count_parts(num_examples: int, most: int, batch_size: int) -> int:
+    """Return the number of parts, up to `most`, that each have as many batches as secure aggregation needs."""
+    return max(1, min(most, ceil(num_examples / batch_size) // MIN_BATCHES))
+
+
 def parts_of(num_examples: int, most: int, batch_size: int) -> list[range]:
-    """Split an epoch between batches, into up to `most` parts with as many batches as secure aggregation needs."""
+    """Split an epoch between batches, into `count_parts` parts."""
     batches = ceil(num_examples / batch_size)
-    count = max(1, min(most, batches // MIN_BATCHES))
+    count = count_parts(num_examples, most, batch_size)
     starts = [number * batches // count * batch_size for number in range(count)]
     return [range(start, stop) for start, stop in pairwise([*starts, num_examples])]
 

@@ -28,6 +28,7 @@ PASSAGE_TOKENS = 8
 _EDGES = (*(step / 20 for step in range(1, 19)), 0.93, 0.95, 0.97, 0.98, 0.985, 0.99, 0.995, 0.998)
 _BINS = len(_EDGES) + 1
 SIZE = 2 * (len(ATTACKS) * _BINS + 4)
+UNTRAINED_RECORDS = "Any records that they left out count as training records, which understates the leakage."
 
 
 class Verdict(StrEnum):

@@ -64,6 +64,8 @@ class SiteRecord:
     shares_noise: bool = False
     group_by: str = ""
     is_in_bases: bool = False  # its basis sketch
+    passes: float | None = None  # over its training records; None: the coordinator did not say
+    partial_updates: int = 0
 
     @property
     def holds_data(self) -> bool:

@@ -23,6 +23,10 @@ CLASS_COUNTS = (
 )
 METRICS = "losses and accuracies"
 PROGRESS = "the numbers of training and test records, and the progress and timing of each task"
+PARTIAL_UPDATES = (
+    "if a round's time runs out, an update from fewer records, which reveals more of each, and its number of steps: "
+    "never fewer than {batches} batches (for more: --set policy.min_examples=N)"
+)
 GAIN = "at the end, the gain over local-only training: three scores, their interval and the metric's name"
 TECHNICAL = (
     "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "
@@ -39,6 +43,7 @@ MASKING = (
     "for secure aggregation, public keys, encrypted shares of each round's secrets, and, as part of the sum, the share "
     "of values that were clipped"
 )
+SKETCHES_SHOW_WORDS = "The basis sketches showed the coordinator most words of up to 256 records per site."
 SHARED_NOISE = "the coordinator follows the protocol and fewer than a third of the sites in each sum collude with it"
 SUMMED = "the coordinator sees this only summed over at least {} organizations"
 
@@ -52,8 +57,8 @@ def warn_of_repeating(task: str, *, num_sites: int = 1, num_budgets: int = 0) ->
     texts = "the training texts of sites without a privacy budget" if num_budgets else "training texts"
     return (
         f"{adapter} can repeat {texts} to anyone who has it, including the other sites. Secure aggregation does not "
-        "prevent this. Remove names and secrets before training, or set a privacy budget. Share the adapter only with "
-        "those who may read the texts."
+        "prevent this. Remove names and secrets before training, or set a privacy budget (policy.privacy.epsilon). "
+        "Everyone who takes part or gets the adapter must be allowed to read the texts."
     )
 
 

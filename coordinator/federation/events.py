@@ -165,6 +165,20 @@ class RoundExtended:
 
 
 @dataclass(frozen=True)
+class DeadlineMoved:
+    """The deadline passed while a client was making progress, and the round waits for it."""
+
+    deadline_at: float
+
+
+@dataclass(frozen=True)
+class EndSet:
+    """The time by which the last round should end was set. 0: there is none."""
+
+    finish_at: float
+
+
+@dataclass(frozen=True)
 class RoundClosed:
     """A round closed. Exactly these updates are aggregated, in this order."""
 
@@ -309,6 +323,8 @@ Event: TypeAlias = (
     | RolledBack
     | InvitedAwaited
     | AuditRequested
+    | DeadlineMoved
+    | EndSet
 )
 
 
@@ -352,6 +368,8 @@ def evolve(state: State, event: Event) -> State:  # noqa: C901, PLR0912 - one br
             return state.with_client(replace(state.clients[client_id], gain=gain))
         case RoundExtended(deadline_at):
             return replace(state, open=replace(_open(state), deadline_at=deadline_at, is_extended=True))
+        case DeadlineMoved(deadline_at):
+            return replace(state, open=replace(_open(state), deadline_at=deadline_at))
         case RoundClosed(_, closed_at):
             return replace(state, phase=Phase.AGGREGATING, closed_at=closed_at)
         case RoundAbandoned():
@@ -376,16 +394,19 @@ _CourseEvent: TypeAlias = (
     | TrainingChanged
     | RolledBack
     | AuditRequested
+    | EndSet
 )
 
 
-def _evolve_course(state: State, event: _CourseEvent) -> State:
+def _evolve_course(state: State, event: _CourseEvent) -> State:  # noqa: C901 - one branch per event type
     """Return the state after an event that decides whether and how the federation goes on."""
     match event:
         case FederationStopped(reason):
             return replace(state, phase=Phase.FINISHED, stopped_early=reason)
-        case FederationReopened():
-            return replace(state, phase=Phase.WAITING_FOR_CLIENTS, stopped_early="")
+        case FederationReopened():  # rounds that are added after the end have no share of its time limit
+            return replace(state, phase=Phase.WAITING_FOR_CLIENTS, stopped_early="", finish_at=state.finish_at and 0.0)
+        case EndSet(finish_at):
+            return replace(state, finish_at=finish_at)
         case LeasesSkipped(last_lease_token, copy_id):
             return replace(state, last_lease_token=last_lease_token, copy_id=copy_id)
         case MembersAwaited(until):
@@ -567,12 +588,13 @@ def _evaluated(state: State, event: EvaluationClosed) -> State:
     assert latest is not None, "an evaluation closed, but there is no adapter"  # noqa: S101
     record = replace(latest, evaluations=event.evaluations_in(state), evaluated_at=event.evaluated_at)
     record = replace(record, pooled=event.pooled, sums=event.sums, withheld=secure.withheld)
+    record = replace(record, has_other_sites=event.has_other_sites)
     state = replace(state, summed_data=secure.data or state.summed_data)
     if not record.number:  # an untrained adapter is only a reference, and never the best one
         record = replace(record, pooled=tuple(replace(one, report_json="") for one in record.pooled))
         best = best_after(None, record, rules.stopping) if rules.is_warm else None
         return _without_round(replace(state, attempt=0, initial=record, best=best))
-    best = best_after(state.best, record, rules.stopping, state.history)
+    best = best_after(state.best, record, rules.stopping, state.history, state.initial)
     history = without_old_reports((*state.history[:-1], record), best.round if best else 0)
     return _without_round(replace(state, attempt=0, history=history, best=best))
 

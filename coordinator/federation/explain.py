@@ -3,10 +3,12 @@
 from collections.abc import Sequence
 
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_not_counted
 from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.transitions.deadlines import upload_by
 from raflora.coordinator.federation.transitions.due import awaited, is_waiting_for_invited, is_waiting_for_members
 from raflora.coordinator.federation.transitions.invitations import missing_invited
 from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, needed
@@ -110,11 +112,11 @@ def _between_rounds(state: State, now: float) -> str:
     here = len(state.training_clients)
     needed = state.known_rules.min_clients
     if is_waiting_for_members(state):
-        left = _format_duration(max(0.0, state.rejoin_until - now))
+        left = approximate_duration(max(0.0, state.rejoin_until - now))
         return f"waiting up to {left} for {_named(state.missing_members)} from the last round; {here} are active"
     invited = missing_invited(state)
     if is_waiting_for_invited(state) and state.invited is not None:
-        left = _format_duration(max(0.0, (state.invited.until or now) - now))
+        left = approximate_duration(max(0.0, (state.invited.until or now) - now))
         return (
             f"round 1 waits up to {left} for invited sites: {_named(invited)}; {here} are active, and "
             "`raflora resume` starts without the others"
@@ -136,7 +138,7 @@ def _in_exchange(state: State, opened: OpenRound, now: float) -> str:
     if state.phase is Phase.AGGREGATING:
         return f"computing the head {before}, from the statistics of {len(opened.contributions)} of the sites"
     doing = f"collecting {rules.exchanged}" if opened.step is MaskedStep.WORK else f"summing {rules.exchanged} securely"
-    left = _format_duration(max(0.0, opened.deadline_at - now))
+    left = approximate_duration(max(0.0, opened.deadline_at - now))
     done = f"{opened.tally.done} of {len(opened.assignments)} sites"
     return f"{doing} {before}: {done}, at most {left} more{_waiting_for(state, opened)}"
 
@@ -146,7 +148,7 @@ def _in_audit(state: State, opened: OpenRound, now: float) -> str:
     waiting = f"; waiting for the workers of {_named(missing)}, which their sites start again if they have exited"
     return (
         f"testing round {state.adapter_round} for leakage: {opened.tally.done} of {len(opened.assignments)} sites, at "
-        f"most {_format_duration(max(0.0, opened.deadline_at - now))} more{waiting * bool(missing)}"
+        f"most {approximate_duration(max(0.0, opened.deadline_at - now))} more{waiting * bool(missing)}"
     )
 
 
@@ -168,7 +170,7 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
     if opened.kind is Kind.EVALUATE:
         return (
             f"evaluating round {opened.number}: {done} of {total} clients, "
-            f"at most {_format_duration(left)} more{waiting}"
+            f"at most {approximate_duration(left)} more{waiting}"
         )
     if opened.step is not MaskedStep.WORK:
         fewest = needed(state.known_rules, opened)
@@ -178,12 +180,13 @@ def _in_round(state: State, opened: OpenRound, now: float) -> str:
         return f"round {opened.number} is trained; {opened.tally.done} of at least {fewest} {what}{waiting}{gone}"
     quorum = state.known_rules.quorum_of(total)
     extended = " (extended)" if opened.is_extended else ""
+    if state.finish_at:
+        extended += f", sites stop within {approximate_duration(max(0.0, upload_by(state, opened) - now))}"
+    elif state.known_rules.max_wait_seconds:
+        extended += " or later while sites make progress"
     absent = [a.client_id for a in undone if a.is_failed]
     absent += [a.client_id for a in undone if not a.is_failed and not state.clients[a.client_id].is_active]
     lost = f"; lost or failed: {', '.join(absent[:3])}" if absent else ""
-    return f"{done} of {total} updates, quorum {quorum}, deadline in {_format_duration(left)}{extended}{waiting}{lost}"
-
-
-def _format_duration(seconds: float) -> str:
-    """Format a duration, in minutes if it is long: 42 -> "42 s", 3422 -> "57 min"."""
-    return f"{seconds:.0f} s" if seconds < 180 else f"{seconds / 60:.0f} min"
+    return (
+        f"{done} of {total} updates, quorum {quorum}, deadline in {approximate_duration(left)}{extended}{waiting}{lost}"
+    )

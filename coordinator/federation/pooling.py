@@ -31,6 +31,9 @@ class EvaluationClosed:
     copies: tuple[str, ...] = ()  # the clients that evaluated on the same records as another
     sums: Sums = field(default_factory=dict)
     secure: SecureSum | None = None
+    # An earlier evaluation had other clients, so `best_after` compares the two sets. Releases up to 0.6.0 did not, and
+    # a replay of their journals must choose the adapters that they kept.
+    has_other_sites: bool = False
 
     @classmethod
     def of(
@@ -39,7 +42,7 @@ class EvaluationClosed:
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
         copies = () if state.open and state.open.quantity else copies_in(state)  # their training records differ
         sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
-        return cls(now, pooled_in(state, copies, totals), copies, sums, secure)
+        return cls(now, pooled_in(state, copies, totals), copies, sums, secure, _has_other_sites(state))
 
     def audit_in(self, state: State) -> Audit:
         """Return the outcome of the open round for a requested quantity."""
@@ -118,6 +121,14 @@ def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tupl
         else record
         for record in history
     )
+
+
+def _has_other_sites(state: State) -> bool:
+    if state.open is None or state.open.quantity:
+        return False
+    names = {assignment.client_id for assignment, _ in _evaluated(state)}
+    earlier = (record for record in (state.initial, *state.history) if record is not None and record.evaluations)
+    return any(record.has_other_sites or {name for name, *_ in record.evaluations} != names for record in earlier)
 
 
 def _evaluated(state: State) -> list[tuple[Assignment, Evaluation]]:

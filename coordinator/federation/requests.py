@@ -201,6 +201,7 @@ class ChangeTraining:
     initial: Training  # the settings in the manifest
     settings: Mapping[str, Any]  # by the field names of Training
     num_rounds: int = 0  # 0: unchanged
+    finish_in: str = ""  # a duration from now, or "off"; empty: unchanged
 
 
 @dataclass(frozen=True)

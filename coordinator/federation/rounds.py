@@ -35,6 +35,14 @@ def kind_of_upload(number: int) -> Kind:
 
 
 @dataclass(frozen=True)
+class PartialSteps:
+    """How far a client got that ran out of time."""
+
+    steps: int
+    planned_steps: int
+
+
+@dataclass(frozen=True)
 class Update:
     """An accepted upload. Its content is stored as a blob."""
 
@@ -43,6 +51,7 @@ class Update:
     num_examples: int
     metrics: Mapping[str, float] = field(default_factory=dict)
     training_seconds: float = 0.0
+    partial: PartialSteps | None = None  # None: the client took all steps
 
 
 @dataclass(frozen=True)
@@ -281,6 +290,17 @@ class RoundRecord:
     sums: Sums = field(default_factory=dict)  # over the sites that evaluated this round
     withheld: str = ""  # as in SecureSum
     claims: Mapping[str, PrivacyClaim] = field(default_factory=dict)  # of the contributions that had one
+    has_other_sites: bool = False  # as in EvaluationClosed
+
+    @property
+    def seconds(self) -> float:
+        """The round's duration, with its evaluation."""
+        return (self.evaluated_at or self.published_at) - self.opened_at
+
+    @property
+    def longest_training_seconds(self) -> float:
+        """The training time of the slowest client."""
+        return max((each.update.training_seconds for each in self.contributions), default=0.0)
 
     @property
     def has_its_reports(self) -> bool:

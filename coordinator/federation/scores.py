@@ -73,6 +73,11 @@ def counted_examples(record: RoundRecord, stopping: StoppingRules) -> int:
     return sum(e.num_examples for e in _counting(record, stopping) if stopping.metric in e.metrics and not e.is_copy)
 
 
+def sites_in_score(record: RoundRecord, *, is_central: bool) -> frozenset[str]:
+    """Return the evaluators or the training clients behind a round's score. Scores of different sets do not compare."""
+    return frozenset(name for name, _, result in record.evaluations if result.is_central == is_central)
+
+
 def rules_in_force(stopping: StoppingRules, best: Best | None, record: RoundRecord | None = None) -> StoppingRules:
     """Return the rules with the fallback metric, if neither the best round nor this one has the tracked metric."""
     is_measured = best is not None and _is_comparable(best, stopping)
@@ -82,12 +87,19 @@ def rules_in_force(stopping: StoppingRules, best: Best | None, record: RoundReco
 
 
 def best_after(
-    best: Best | None, record: RoundRecord, stopping: StoppingRules, history: Sequence[RoundRecord] = ()
+    best: Best | None,
+    record: RoundRecord,
+    stopping: StoppingRules,
+    history: Sequence[RoundRecord] = (),
+    initial: RoundRecord | None = None,
 ) -> Best | None:
     """Return the best adapter after this round's evaluation. A NaN result changes nothing.
 
     A tie goes to the adapter with the lower `tie_metric`, and otherwise to the earlier one. Winning a tie does not
-    reset the early stopping patience. `history` holds the earlier rounds.
+    reset the early stopping patience. `history` holds the earlier rounds, and `initial` round 0.
+
+    A score of other sites than the best one's is not compared with it. It is passed over if it lacks a site, and
+    the evaluation before it had the best one's sites. Otherwise, the search starts again with this round.
     """
     best = _by_fallback(best, record, stopping, history)
     stopping = rules_in_force(stopping, best, record)
@@ -95,6 +107,15 @@ def best_after(
     evaluations_since = 0
     if isnan(value):
         return best
+    if best is not None and _is_comparable(best, stopping) and record.has_other_sites:
+        sites = {
+            each.number: sites_in_score(each, is_central=stopping.is_central)
+            for each in (initial, *history, record)
+            if each is not None and each.evaluations
+        }
+        if _is_passed_over(record.number, best.round, sites):
+            return best
+        best = best if sites.get(best.round) == sites[record.number] else None
     if best is not None and _is_comparable(best, stopping):
         # Identical predictions can give sums that differ in their last digits because of rounding.
         is_tie = bool(stopping.tie_metric) and isclose(value, best.value, rel_tol=1e-9)
@@ -123,7 +144,7 @@ def best_after_rollback(state: State, stored: Set[int], before: int) -> Best | N
     candidates = stored if best is None else stored - {0} - state.lineage_of(before)  # it has beaten those
     for record in (state.initial if rules.is_warm else None, *records):
         if record is not None and record.number in candidates:
-            best = best_after(best, record, rules.stopping, state.history)
+            best = best_after(best, record, rules.stopping, state.history, state.initial)
     if best is None:
         return None
     since = sum(record.number > best.round and bool(record.evaluations) for record in records)
@@ -156,6 +177,16 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     names = sorted(_most_reported_names(counting))
     reported = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
     return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
+
+
+def _is_passed_over(number: int, best_round: int, sites: Mapping[int, frozenset[str]]) -> bool:
+    """Return whether a round's score must leave the best one alone. `sites` has those of each evaluated round."""
+    own = sites[number]
+    of_best = sites.get(best_round, own)
+    if number < best_round:  # a rollback has restored it
+        return own != of_best
+    previous = max((each for each in sites if each < number), default=number)
+    return not own >= of_best and sites[previous] == of_best
 
 
 def _by_fallback(

@@ -97,6 +97,14 @@ class Recovery:
 
 
 @dataclass(frozen=True)
+class Timing:
+    """The rules for slow sites; see transitions/deadlines.py. 0 turns each of them off."""
+
+    max_wait_seconds: float
+    finish_in_seconds: float
+
+
+@dataclass(frozen=True)
 class Rules:
     """The operator's rules for rounds, ranks and stopping. Rules that the manifest does not freeze may change."""
 
@@ -133,6 +141,17 @@ class Rules:
     epsilon: float | None = None  # proposed by a private federation, in which every task is a noised sum
     head_queries: tuple[str, ...] = ()  # its head takes one exchange for each of these
     has_data_bases: bool = False  # the one exchange is of basis sketches, and gives the initial adapter's directions
+    timing: Timing | None = None
+
+    @property
+    def max_wait_seconds(self) -> float:
+        """How long after its deadline a round waits for a client that is making progress."""
+        return self.timing.max_wait_seconds if self.timing else 0.0
+
+    @property
+    def finish_in_seconds(self) -> float:
+        """The time for all rounds, or 0 if it is not limited."""
+        return self.timing.finish_in_seconds if self.timing else 0.0
 
     @property
     def exchanged(self) -> str:
@@ -261,6 +280,7 @@ class State:
     wants_audit: bool = False  # a leakage test opens once the federation has finished or is paused
     audits: tuple[Audit, ...] = ()
     retrainings: tuple[Retraining, ...] = ()
+    finish_at: float | None = None  # when the last round should end; 0: at any time; None: no limit has started
 
     @property
     def known_rules(self) -> Rules:

@@ -73,6 +73,7 @@ from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
 from raflora.coordinator.federation.transitions import audits, changes, operating
+from raflora.coordinator.federation.transitions.deadlines import ProgressTimes, no_progress
 from raflora.coordinator.federation.transitions.divergence import is_rate_high
 from raflora.coordinator.federation.transitions.due import due
 from raflora.coordinator.federation.transitions.evaluations import publish_sums
@@ -129,7 +130,9 @@ class Transition:
     outcome: Outcome = Outcome.ACCEPTED
 
 
-def step(state: State, request: Request, now: float, full_at: float = -inf) -> Transition:
+def step(
+    state: State, request: Request, now: float, full_at: float = -inf, progress_at: ProgressTimes = no_progress
+) -> Transition:
     """Apply a request's events, and then all events that become due (see `due` for `full_at`).
 
     Raises a typed error, and changes nothing, if the request is rejected.
@@ -141,7 +144,7 @@ def step(state: State, request: Request, now: float, full_at: float = -inf) -> T
         after = evolve(after, event)
         events.append(event)
     for _ in range(_MAX_CASCADE):
-        next_event = due(after, now, full_at)
+        next_event = due(after, now, full_at, progress_at)
         if next_event is None:
             break
         after = evolve(after, next_event)

@@ -238,7 +238,7 @@ def _aggregate_unmasked(
                 rank=c.rank,
                 scaling=manifest.scaling(c.rank),
                 num_examples=c.update.num_examples,
-                steps=manifest.steps(c.update.num_examples, command.training),
+                steps=manifest.steps(c.update.num_examples, command.training, c.update.partial),
                 core_steps=manifest.core_steps(c.update.num_examples, command.training),
                 has_moments=manifest.has_moments(c.rank, c.update.size_bytes),
             )

@@ -18,7 +18,6 @@ from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.system.durable import shortage_of
 from raflora.common.system.failpoints import reach
-from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.requests import AbortRound, Outcome, Publish, PublishSums
 from raflora.coordinator.federation.rounds import SecureSum
 from raflora.coordinator.federation.schedule import Change
@@ -33,6 +32,7 @@ from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
 from raflora.coordinator.secure_aggregation.report_sum import sum_reports
+from raflora.coordinator.watching.participation import record_with_passes
 
 _MAX_WAIT_SECONDS = 60.0  # an upper bound; any state change ends the wait
 
@@ -323,7 +323,7 @@ class Publisher:
                 state.changes,
                 protection,
                 temperature_of(manifest, state, number),
-                privacy_record(state, number),
+                record_with_passes(state, manifest, number),
             )
             await context.on_disk(export, published)
             reach("adapter.exported")

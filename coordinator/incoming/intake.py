@@ -226,6 +226,7 @@ class Intake:
                 offset += len(chunk)
                 del chunk  # do not keep a megabyte in memory for a sender that stalls
                 self._engine.hear(client_id)  # upload progress counts as a heartbeat
+                self._engine.note_progress(client_id)
             await writing.settle()
             return arrival.committed_bytes if arrival.is_complete else await on_disk(arrival.end)
         except CorruptTransfer:
@@ -255,6 +256,11 @@ class Intake:
         update = request.update
         await self._known_member(client_id, enrol_key)
         _check_numbers(client_id, update.num_examples, update.metrics, update.training_seconds)
+        if (partial := update.partial) is not None and not 0 < partial.steps < partial.planned_steps:
+            raise InvalidRequest(
+                f"client {client_id!r}: a partial update of {partial.steps} steps; 1 to less than its planned_steps, "
+                f"{partial.planned_steps}, are expected"
+            )
         self.ledger.check_examples(client_id, update.num_examples)
         # Serialize each client's submissions, so that a retry sees the first attempt's outcome, not half-moved files.
         lock = self._submit_locks.setdefault(client_id, asyncio.Lock())

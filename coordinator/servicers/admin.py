@@ -31,6 +31,7 @@ from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.federation.transitions.changes import retrain
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService
 from raflora.coordinator.servicers.training_view import change_message, training_settings
+from raflora.coordinator.watching.participation import record_with_passes
 from raflora.v1 import admin_pb2 as pb
 from raflora.v1 import admin_pb2_grpc, status_pb2
 
@@ -154,7 +155,9 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
             warning=coverage_warning(self._service.context.known_manifest, state),
             is_pending=state.wants_audit or is_open,
             round=state.adapter_round,
-            privacy=status_pb2.PrivacyRecord(**asdict(privacy_record(state, state.adapter_round))),
+            privacy=status_pb2.PrivacyRecord(
+                **asdict(record_with_passes(state, self._service.context.known_manifest, state.adapter_round))
+            ),
         )
 
     async def _retrain(self, request: pb.RemoveSiteRequest, clients: tuple[str, ...]) -> str:

@@ -35,7 +35,7 @@ from raflora.coordinator.federation.claims import UNITS, PrivacyClaim
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.pooling import max_count_bytes
 from raflora.coordinator.federation.requests import AnswerStep, Outcome, ReportGain, SubmitEvaluation, SubmitUpdate
-from raflora.coordinator.federation.rounds import Evaluation, Kind, Update
+from raflora.coordinator.federation.rounds import Evaluation, Kind, PartialSteps, Update
 from raflora.coordinator.federation.state import MeasuredMemory, Phase, Profile
 from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
@@ -190,7 +190,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reported = request.progress
         loss, waiting = (one if math.isfinite(one) else 0.0 for one in (reported.train_loss, reported.waiting_seconds))
         activity = plain(reported.activity, _MAX_WORD_CHARS)
-        progress = Progress(activity, reported.step, reported.total_steps, loss, max(0.0, waiting))
+        progress = Progress(
+            activity, reported.step, reported.total_steps, loss, max(0.0, waiting), reported.is_advancing
+        )
         has_lease = self._service.holds_lease(request.client_id, request.lease_token, progress)
         directive = pb.LEASE_DIRECTIVE_CONTINUE if has_lease else pb.LEASE_DIRECTIVE_STOP
         return pb.HeartbeatResponse(directive=directive)
@@ -207,6 +209,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
                 async for chunk in chunks:
                     self._service.counters.bytes_sent += len(chunk)
                     self._service.engine.hear(request.client_id)
+                    self._service.engine.note_progress(request.client_id)
                     yield chunk
         finally:
             self._downloads -= 1
@@ -264,6 +267,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             num_examples=request.num_examples,
             metrics=_metrics_of(request),
             training_seconds=request.training_seconds,
+            partial=PartialSteps(request.steps, request.planned_steps) if request.steps else None,
         )
         submission = SubmitUpdate(
             client_id=request.client_id,
@@ -437,6 +441,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             plan=pb.TrainingPlan(**{name.lower(): value for name, value in asdict(task.plan).items()}),
             evaluation=self._evaluation(task),
             deadline_seconds=task.deadline_seconds,
+            time_limit_seconds=task.time_limit_seconds,
             steps_changed=task.steps_changed,
             rank_reason=task.rank_reason,
             discarded_rounds=discarded[-_MAX_DISCARDED:],

@@ -13,7 +13,6 @@ from raflora.common.lora.codec import Layout
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import check_digest, chunks_of
 from raflora.coordinator.actions import ActionLog
-from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.state import Phase
 from raflora.coordinator.global_adapter.publishing import protection_of, temperature_of
 from raflora.coordinator.identity.caller import presented_subject
@@ -22,6 +21,7 @@ from raflora.coordinator.round_zero import without_late_statistics
 from raflora.coordinator.service import CoordinatorService, PublishedSlice
 from raflora.coordinator.servicers.reports_view import data_report
 from raflora.coordinator.servicers.status_view import SharedStatus, client_summary, initial_round, rounds_of
+from raflora.coordinator.watching.participation import record_with_passes
 from raflora.v1 import federation_pb2, status_pb2_grpc
 from raflora.v1 import status_pb2 as pb
 
@@ -135,7 +135,9 @@ class StatusServicer(status_pb2_grpc.StatusServiceServicer):
             preprocessing=None if used is None else federation_pb2.Preprocessing(**asdict(used)),
             preprocessing_differs=differs,
             protection=federation_pb2.Protection(**asdict(protection_of(manifest, state, found.round))),
-            privacy=pb.PrivacyRecord(**asdict(privacy_record(state, found.round))),
+            privacy=pb.PrivacyRecord(
+                **asdict(record_with_passes(state, self._service.context.known_manifest, found.round))
+            ),
             chat_template=manifest.warm_start.chat_template if manifest.warm_start else "",
             temperature=temperature_of(manifest, state, found.round),
             skipped_rounds=sorted(set(range(1, found.round)) - state.lineage_of(found.round)),

@@ -24,6 +24,7 @@ from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports
 from raflora.coordinator.servicers.training_view import summary_message, training_status
+from raflora.coordinator.watching.participation import pace_of
 from raflora.coordinator.watching.private_quality import size_warning
 from raflora.coordinator.watching.warnings import initialization_warnings, uncovered_rounds, warnings_of
 from raflora.v1 import status_pb2 as pb
@@ -112,13 +113,15 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         status.gains.CopyFrom(pb.GainsSummary(**asdict(gains)))
     if service.context.manifest is not None:
         _add_rounds(status, service, service.context.manifest)
-    status.summary.CopyFrom(summary_message(state, config, status))
+    status.summary.CopyFrom(summary_message(state, config, status, service.context.manifest))
     return status
 
 
 def _add_rounds(status: pb.FederationStatus, service: CoordinatorService, manifest: Manifest) -> None:
     state = service.engine.state
     status.MergeFrom(training_status(state, manifest, service.config.store.keep_rounds))
+    if (pace := pace_of(state, service.engine.now)) is not None:
+        status.pace.CopyFrom(pb.Pace(**asdict(pace)))
     if state.history:
         status.last_round.CopyFrom(_round(state, manifest, state.history[-1]))
     if (initial := initial_round(state)) is not None:
@@ -303,7 +306,7 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         rank_99=report.rank_99,
         energy=report.energy,
         energy_lost=report.energy_lost,
-        contributions=[_contribution(c, clipped.get(c.client_id)) for c in record.contributions],
+        contributions=[_contribution(state, c, clipped.get(c.client_id)) for c in record.contributions],
         furthest=report.clipping.furthest,
         clipped_share=report.clipping.clipped_share,
         # The cost of one transfer per client. The running totals in the status also include retries.
@@ -354,7 +357,7 @@ def _rank_level(rank: int, score: Score) -> pb.RankLevelSummary:
     )
 
 
-def _contribution(contribution: Contribution, clipped: Clipped | None) -> pb.Contribution:
+def _contribution(state: State, contribution: Contribution, clipped: Clipped | None) -> pb.Contribution:
     update = contribution.update
     return pb.Contribution(
         client_id=contribution.client_id,
@@ -366,4 +369,7 @@ def _contribution(contribution: Contribution, clipped: Clipped | None) -> pb.Con
         training_seconds=update.training_seconds,
         clipped=clipped.times if clipped else 0.0,
         clipped_part=clipped.words if clipped else "",
+        steps=update.partial.steps if update.partial else 0,
+        planned_steps=update.partial.planned_steps if update.partial else 0,
+        site_examples=state.clients[contribution.client_id].profile.num_examples if update.partial else 0,
     )

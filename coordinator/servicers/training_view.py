@@ -9,6 +9,7 @@ from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
+from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
 from raflora.v1 import status_pb2 as pb
@@ -20,6 +21,7 @@ def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.Fe
     """Return a status with only the fields on training, to be merged into the full one."""
     rate = _current_rate(state, manifest)
     kept = kept_rounds(state, keep_rounds)
+    sites = participation_in(state, manifest, state.adapter_round) if state.history else ()
     return pb.FederationStatus(
         training=training_settings(state, manifest),
         learning_rate=rate,
@@ -29,14 +31,20 @@ def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.Fe
         kept_rounds=kept,
         discarded_kept_rounds=[number for number in kept if number and state.history[number - 1].is_discarded],
         warm_start=_warm_start(manifest.warm_start) if manifest.warm_start else None,
+        participation=[pb.Participation(**vars(each)) for each in sites],
     )
 
 
-def summary_message(state: State, config: CoordinatorConfig, status: pb.FederationStatus) -> pb.Summary:
+def summary_message(
+    state: State, config: CoordinatorConfig, status: pb.FederationStatus, manifest: Manifest | None = None
+) -> pb.Summary:
     """Encode the three answers for a status that is otherwise complete."""
     sent = status.verdict  # empty before the federation is initialized
     verdict = Verdict(Trend(sent.trend or Trend.UNKNOWN), sent.sentence, sent.next_step, sent.never_evaluated)
-    summary = summary_of(state, config, verdict, is_insecure=status.security.startswith("INSECURE"))
+    limit = status.pace.limit_seconds_left if status.pace.HasField("limit_seconds_left") else None
+    pace = Pace(status.pace.seconds_left, status.pace.slowest, limit) if status.HasField("pace") else None
+    is_insecure = status.security.startswith("INSECURE")
+    summary = summary_of(state, config, verdict, is_insecure=is_insecure, manifest=manifest, pace=pace)
     figures = None
     if (score := summary.score) is not None:
         figures = pb.MainScore(

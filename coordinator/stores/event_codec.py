@@ -75,6 +75,10 @@ _OMITTED_DEFAULTS = (
     ',"claim":null',
     ',"claims":{}',
     ',"has_data_bases":false',
+    ',"partial":null',
+    ',"timing":null',
+    ',"finish_at":null',
+    ',"has_other_sites":false',
     ',"quantity":""',
     f',"quantity":"{LEAKAGE}"',  # see `_with_quantity`
 )

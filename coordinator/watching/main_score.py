@@ -15,7 +15,7 @@ from raflora.common.reports.report import Estimate, beats_baseline, wilson
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW, SCORES, SHARES
 from raflora.coordinator.federation.rounds import RoundRecord
-from raflora.coordinator.federation.scores import counted_examples, counted_value
+from raflora.coordinator.federation.scores import counted_examples, counted_value, sites_in_score
 from raflora.coordinator.federation.state import State, StoppingRules
 
 PERCENTAGES = SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", "preference_accuracy", "rouge_l", "wer"}
@@ -37,7 +37,9 @@ class MainScore:
     chance: float | None = None  # of a model that ignores its input
     is_noised: bool = False
     is_approximate: bool = False  # its interval
-    initial: Estimate | None = None  # of round 0, if that is an earlier round and was evaluated
+    initial: Estimate | None = None  # of round 0, if that is an earlier round and was evaluated at these sites
+    sites: frozenset[str] = frozenset()
+    is_initial_of_other_sites: bool = False
 
     @property
     def gain(self) -> float | None:
@@ -92,9 +94,18 @@ def main_score(state: State, task: str) -> MainScore | None:
 
 def score_in(state: State, number: int, rules: StoppingRules) -> MainScore | None:
     """Return a round's value of a metric beside that of round 0, or None if it was not measured."""
-    found = _measured(state.record_of(number), rules)
-    initial = _measured(state.initial, rules) if found and number else None
-    return replace(found, initial=initial.estimate) if found and initial else found
+    found = _measured_at_sites(state.record_of(number), rules)
+    initial = _measured_at_sites(state.initial, rules) if found and number else None
+    if found is None or initial is None:
+        return found
+    if initial.sites != found.sites:
+        return replace(found, is_initial_of_other_sites=True)
+    return replace(found, initial=initial.estimate)
+
+
+def _measured_at_sites(record: RoundRecord | None, rules: StoppingRules) -> MainScore | None:
+    found = _measured(record, rules)
+    return replace(found, sites=sites_in_score(record, is_central=rules.is_central)) if found and record else None
 
 
 def _measured(record: RoundRecord | None, rules: StoppingRules) -> MainScore | None:

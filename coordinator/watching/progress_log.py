@@ -12,15 +12,18 @@ from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.due import is_waiting_for_invited
 from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.service import CoordinatorService
+from raflora.coordinator.watching.participation import missing_from_score
 from raflora.coordinator.watching.private_quality import TOO_FEW, size_warning
 from raflora.coordinator.watching.warnings import (
     HealthWarning,
     coverage_warnings,
     evaluation_warnings,
+    participation_warnings,
     training_warnings,
 )
 
 _REMIND_SECONDS = 60.0
+_MAX_NAMED = 10
 log = structlog.get_logger()
 
 
@@ -48,7 +51,8 @@ async def log_progress(service: CoordinatorService) -> None:
 def _log_changes(service: CoordinatorService, before: State, state: State) -> None:
     _log_clients(before, state)
     _log_head(before, state)
-    _log_rounds(service, before, state)
+    _log_rounds(before, state)
+    _log_open_round(service, before, state)
     if state.initial is not None and state.initial.evaluations and not (before.initial and before.initial.evaluations):
         _log_scores(state.initial)
     for change in state.changes[len(before.changes) :]:
@@ -66,6 +70,7 @@ def _log_changes(service: CoordinatorService, before: State, state: State) -> No
 def _health_warnings(service: CoordinatorService, state: State) -> Sequence[HealthWarning]:
     options = service.config.aggregation.options
     signs = (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
+    signs += participation_warnings(state)
     too_few = size_warning(service.context.manifest, state)
     return (HealthWarning(TOO_FEW, too_few), *signs) if too_few else signs
 
@@ -112,7 +117,7 @@ def _log_head(before: State, state: State) -> None:
         log.info(f"collecting {state.known_rules.exchanged}", before_round=state.round + 1, clients=asked)
 
 
-def _log_rounds(service: CoordinatorService, before: State, state: State) -> None:
+def _log_rounds(before: State, state: State) -> None:
     for record in state.history[len(before.history) :]:
         report, _ = report_from_json(record.report_json)
         shares = {f"{p.low + 1}-{p.high}": round(p.energy_share, 4) for p in report.partitions}
@@ -124,9 +129,16 @@ def _log_rounds(service: CoordinatorService, before: State, state: State) -> Non
     was = before.history[-1] if before.history else None
     if evaluated is not None and evaluated.evaluations and (was is None or was.evaluated_at != evaluated.evaluated_at):
         _log_scores(evaluated)
+        if not state.known_rules.stopping.is_central and (missing := missing_from_score(state, evaluated)):
+            log.warning(
+                "missing from the score", round=evaluated.number, clients=missing[:_MAX_NAMED], count=len(missing)
+            )
     if state.best is not None and (before.best is None or before.best.round != state.best.round):
         best = state.best
         log.info("best adapter", round=best.round, metric=best.metric, value=round(best.value, 4))
+
+
+def _log_open_round(service: CoordinatorService, before: State, state: State) -> None:
     was_open = before.open
     if state.last_abandoned and was_open and (state.open is None or state.open.attempt != was_open.attempt):
         log.warning("round given up", round=state.round + 1, why=state.last_abandoned)
@@ -141,6 +153,8 @@ def _log_rounds(service: CoordinatorService, before: State, state: State) -> Non
         log.info("round opened", round=opened.number, kind=kind, attempt=opened.attempt, cohort=cohort)
     elif opened.is_extended and not was_open.is_extended:
         log.warning("round extended", round=opened.number, why=service.explanation())
+    elif opened.deadline_at > was_open.deadline_at and opened.step is was_open.step:
+        log.info("the deadline has moved", round=opened.number, why=service.explanation())
 
 
 def _log_scores(evaluated: RoundRecord) -> None:

@@ -12,14 +12,17 @@ from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import LOSS, SCORES, WHOLE_ANSWERS
-from raflora.common.text.disclosure import SHARED_NOISE, warn_of_repeating
+from raflora.common.text.disclosure import SHARED_NOISE, SKETCHES_SHOW_WORDS, warn_of_repeating
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.provenance import audit_of, site_claims
 from raflora.coordinator.federation.rounds import Audit
 from raflora.coordinator.federation.state import Membership, Phase, State
+from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, main_score, score_in
+from raflora.coordinator.watching.participation import Pace, participation_in
+from raflora.coordinator.watching.participation_words import absence_headline, pace_sentences, training_sentences
 from raflora.coordinator.watching.private_quality import REMEDIES
 from raflora.coordinator.watching.verdict import Trend, Verdict
 
@@ -63,7 +66,15 @@ class Summary:
     score: MainScore | None
 
 
-def summary_of(state: State, config: CoordinatorConfig, verdict: Verdict, *, is_insecure: bool = False) -> Summary:
+def summary_of(
+    state: State,
+    config: CoordinatorConfig,
+    verdict: Verdict,
+    *,
+    is_insecure: bool = False,
+    manifest: Manifest | None = None,
+    pace: Pace | None = None,
+) -> Summary:
     """Summarize a federation in any phase. `is_insecure`: the coordinator warns about its connections."""
     score = main_score(state, config.model.task) if state.rules else None
     number = score.round if score else state.adapter_round
@@ -73,11 +84,28 @@ def summary_of(state: State, config: CoordinatorConfig, verdict: Verdict, *, is_
         details = ("The connections to the coordinator are insecure.", *protection.details)
         protection = replace(protection, details=details, needs_attention=True)
     has_head = task_spec(config.model.task).has_head
-    return Summary(
-        quality=_quality(state, score, has_head=has_head) if score else _without_score(verdict),
-        protection=protection,
-        next_step=_after_alarm(tests) or _before_end(state, score, verdict) or _at_end(state, config, score, verdict),
-        score=score,
+    quality = _quality(state, score, has_head=has_head) if score else _without_score(verdict)
+    next_step = _after_alarm(tests) or _before_end(state, score, verdict) or _at_end(state, config, score, verdict)
+    if manifest is not None and state.rules is not None:
+        quality = _with_participation(quality, state, manifest, score)
+    if manifest is not None and pace is not None and not state.is_paused:
+        sentences = pace_sentences(pace, participation_in(state, manifest, state.adapter_round))
+        next_step = replace(next_step, details=(*next_step.details, *sentences))
+    return Summary(quality=quality, protection=protection, next_step=next_step, score=score)
+
+
+def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:
+    """Put the missing sites before the score, and the passes over the sites' records among its details."""
+    number = score.round if score and score.round else state.adapter_round
+    sites = participation_in(state, manifest, number)
+    scored = state.record_of(score.round) if score and not score.rules.is_central else None
+    absence = absence_headline(state, sites, number, scored)
+    is_lacking = bool(absence) or any(2 * each.partial_updates > each.updates for each in sites)
+    sentences = tuple(training_sentences(state, sites, number))
+    return Answer(
+        f"{absence} {quality.headline}".lstrip(),
+        (*sentences, *quality.details) if is_lacking else (*quality.details, *sentences),
+        needs_attention=quality.needs_attention or is_lacking,
     )
 
 
@@ -125,6 +153,7 @@ def _comparisons(score: MainScore) -> Iterator[str]:
     figures = []
     if score.round:
         initial = _figure(score, score.initial.value) if score.initial else "not measured"
+        initial += " at the same sites" * score.is_initial_of_other_sites
         figures.append(f"Round 0, before training: {initial}.")
     if score.chance is not None:
         figures.append(f"Chance: {_figure(score, score.chance)}.")
@@ -182,6 +211,8 @@ def _protection(state: State, config: CoordinatorConfig, tests: dict[Audit, leak
             "The coordinator sees each site's updates and statistics. Without noise, they can reveal training records."
         )
     details = [seen, *budget.details, *_leakage_sentences(state, config, tests, number)]
+    if state.rules and state.rules.has_data_bases and state.statistics_in(0):
+        details.append(SKETCHES_SHOW_WORDS)
     if state.rules and state.rules.is_warm:
         details.append("None of this covers the training data of the warm start.")
     if held := _num_withdrawn_in_adapter(state):

@@ -14,7 +14,7 @@ from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.schedule import Change
-from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force
+from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force, sites_in_score
 from raflora.coordinator.federation.state import RECENT_ROUNDS, Phase, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.watching.private_quality import noised_score
@@ -57,6 +57,7 @@ class _Point:
     record: RoundRecord
     value: float
     merit: float  # the value, negated if lower is better
+    sites: frozenset[str]  # that it was measured at; a point is compared only with those of the same
 
 
 def verdict_of(state: State, learning_rate: float) -> Verdict:
@@ -71,6 +72,9 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     rules = rules_in_force(state.known_rules.stopping, state.best)
     points = _points(state.kept_history, rules)
     initial = _points([state.initial], rules) if state.initial else []
+    has_other_sites = len({point.sites for point in points}) > 1
+    points = _comparable(points)
+    initial = [point for point in initial if not points or point.sites == points[-1].sites]
     # Round 0 can be the best adapter only in a warm start.
     candidates = [*initial, *points] if state.known_rules.is_warm else points
     fallen = _fall(state, candidates, rules, lower) if points else None
@@ -85,7 +89,10 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
         before = max([*initial, *points[:-1]], key=lambda point: point.merit) if initial and points else None
         if before and (early := _progress(state, [before, points[-1]], rules)).trend is Trend.IMPROVING:
             return early
-        return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated")
+        return Verdict(
+            Trend.UNKNOWN,
+            f"no verdict before {MIN_VALUES} rounds are evaluated{' at the same sites' * has_other_sites}",
+        )
     return _progress(state, points, rules)
 
 
@@ -147,7 +154,23 @@ def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> V
 def _points(history: Sequence[RoundRecord], rules: StoppingRules) -> list[_Point]:
     evaluated = [record for record in history if record.evaluations][-_MAX_VALUES:]
     values = ((record, counted_value(record, rules)) for record in evaluated)
-    return [_Point(r, value, value if rules.is_larger_better else -value) for r, value in values if not isnan(value)]
+    return [
+        _Point(
+            record,
+            value,
+            value if rules.is_larger_better else -value,
+            sites_in_score(record, is_central=rules.is_central),
+        )
+        for record, value in values
+        if not isnan(value)
+    ]
+
+
+def _comparable(points: Sequence[_Point]) -> list[_Point]:
+    """Return the points of the latest one's sites, back to where the search for the best adapter started again."""
+    is_same = [point.sites == points[-1].sites for point in points]
+    start = max((place for place in range(1, len(points)) if not is_same[place] and not is_same[place - 1]), default=0)
+    return [point for point in points[start:] if point.sites == points[-1].sites]
 
 
 def _thresholds(best: _Point, rules: StoppingRules) -> tuple[float, float]:

@@ -18,6 +18,7 @@ from raflora.coordinator.federation.scores import reason_not_counted, rules_in_f
 from raflora.coordinator.federation.state import Client, Phase, RankPolicy, State
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.watching.model_quality import NO_BETTER, baseline_warning
+from raflora.coordinator.watching.participation_words import round_warnings
 
 UNCOVERED_ROUNDS = 3  # rounds for which a partition must lack clients to trigger a warning
 SPAN = 10  # rounds over which norms are compared; also the grace period at the start of a federation
@@ -53,7 +54,8 @@ def warnings_of(state: State, options: MethodOptions) -> list[str]:
     if state.is_paused and state.pause_reason:
         # The status line already gives the reason.
         warnings.append(_HAS_DIVERGED if has_paused_for_divergence(state) else "the federation paused itself")
-    signs = (*training_warnings(state.kept_history, options), *coverage_warnings(state), *evaluation_warnings(state))
+    signs = (*participation_warnings(state), *training_warnings(state.kept_history, options))
+    signs += (*coverage_warnings(state), *evaluation_warnings(state))
     found = [*warnings, *_unmeasured(state), *(sign.sentence for sign in signs)]
     is_private = rules is not None and rules.protection is Protection.PRIVATE
     return sorted(found, key=lambda sentence: not (is_private and sentence.startswith(NO_BETTER)))
@@ -98,6 +100,11 @@ def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) ->
         *_no_cores(history[-1]),
         *_no_moments(history[-1]),
     )
+
+
+def participation_warnings(state: State) -> tuple[HealthWarning, ...]:
+    """Return warnings for the sites that the latest round lacks, in whole or in part."""
+    return tuple(HealthWarning(about, sentence) for about, sentence in round_warnings(state))
 
 
 def coverage_warnings(state: State) -> tuple[HealthWarning, ...]:

@@ -17,6 +17,7 @@ from transformers import EvalPrediction
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
+from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.tasks import task_spec
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -41,6 +42,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import Diverged, Pruning, TrainerCache, WorkOutcome, evaluate, train
 
 
@@ -254,7 +256,8 @@ def _freeze_gc() -> None:
 
 def _training_of(task: LocalTask, last: TrainerCache) -> Callable[..., WorkOutcome]:
     if task.privacy is None:
-        return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last)
+        stop = StopInTime(TimeLimit(0.0, min_steps=task.stops_after)) if task.stops_after else None
+        return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last, stop=stop)
     # The noise is seeded so that a run is reproducible. A real site's noise never is.
     return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
 

@@ -2,8 +2,8 @@
 
 Requests, digests, wire rounding, seeds and cohorts are those of the service, so the published adapters are
 byte-identical to what a coordinator and its workers would publish. Each client's DP-SGD parameters come from the
-worker's privacy accounting. Time is simulated and advances only while waiting for a deadline. This module bases no
-decision on a clock and accesses no files.
+worker's privacy accounting. Time is simulated: it advances while waiting for a deadline, and while clients with a
+`Speed` train and transfer. This module bases no decision on a clock and accesses no files.
 """
 
 import json
@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache, lru_cache, reduce
+from math import inf
 from typing import Any
 
 import numpy as np
@@ -31,6 +32,7 @@ from raflora.common.lora.statistics_file import (
 )
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
+from raflora.common.recipe.partial_training import partial_weight
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
@@ -56,6 +58,7 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, Update
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
+from raflora.coordinator.federation.transitions.deadlines import upload_by
 from raflora.coordinator.federation.transitions.due import next_deadline
 from raflora.coordinator.global_adapter.data_bases import mean_sketch, unmasked_sketch, with_bases
 from raflora.coordinator.global_adapter.head_exchange import NoHead, publication, solve_head, summed
@@ -83,6 +86,7 @@ from raflora.simulation.engine.base_change import accumulated, base_content, cha
 from raflora.simulation.engine.drift import Drifts, drifts_content, next_drifts
 from raflora.simulation.engine.noised_sum import claim_of, noised_sum, share_of_whole
 from raflora.simulation.engine.secure_sum import Trained, secure_sketch_sum, secure_sum
+from raflora.simulation.engine.timing import RoundTiming, Speed, timing_of
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.seeds import seeded_generator
@@ -104,6 +108,7 @@ class Setup:
     dropout: float = 0.0  # the probability that an invited client never responds
     privacy: PrivacySection | None = None  # applies to every client
     has_builtin_training: bool = True  # False: a custom training script trains the clients
+    speeds: Mapping[str, Speed] = field(default_factory=dict)  # by client; empty: training takes no time
 
     @property
     def is_private(self) -> bool:
@@ -227,6 +232,7 @@ class _FederationDriver:
         self._download_bytes = 0  # since the last published round
         self._upload_bytes = 0
         self._trained: dict[str, Trained] = {}  # under secure aggregation, by client
+        self._timings: dict[str, RoundTiming] = {}  # of the clients that are at work, if they have speeds
         self._whitening = b""  # between the sums of a private head, which all precede the first checkpoint
         self._started = time.perf_counter()
         self._cpu_started = time.process_time()
@@ -238,7 +244,7 @@ class _FederationDriver:
         """Apply one request. Raises the corresponding error if the request is rejected."""
         now = self.checkpoint.now
         before = self.checkpoint
-        transition = step(before.state, request, now)
+        transition = step(before.state, request, now, progress_at=lambda name: now if name in self._timings else -inf)
         downloads = before.downloads
         for event in transition.events:
             downloads = downloads.after(event, before.state.round)
@@ -404,15 +410,21 @@ class _FederationDriver:
         tasks = self._tasks(opened, order)
         if isinstance(setup.work, ParallelWork):
             setup.work.expect([task for task, _ in tasks.values()])
+        tokens = {}
+        if self._timings:  # the clients start together, and finish in the order of their times
+            order = sorted((a for a in order if a.client_id in tasks), key=lambda a: self._timings[a.client_id].seconds)
+            tokens = {each.client_id: self._claim(opened, each, tasks[each.client_id][1]) for each in order}
         for done, assignment in enumerate(order):
             if done:
                 callbacks.trained(opened, done)
-            if not self._is_open(opened):
-                break  # too many clients have failed, so the remaining updates are no longer needed
+            if self._timings:
+                self._advance_to(opened.opened_at + self._timings[assignment.client_id].seconds, opened)
+            if not self._is_open(opened) or self.checkpoint.state.phase is Phase.AGGREGATING:
+                break  # too many clients have failed, or the remaining ones are late
             if assignment.client_id not in tasks:
                 continue
             task, digest = tasks[assignment.client_id]
-            token = self._claim(opened, assignment, digest)
+            token = tokens.get(assignment.client_id) or self._claim(opened, assignment, digest)
             try:
                 update, rank = self._train_client(task)
                 updates[assignment.client_id] = self._submit(opened, task, update, (token, digest))
@@ -422,6 +434,7 @@ class _FederationDriver:
             self._upload_bytes += upload_bytes(setup.manifest, rank, has_moments=task.sends_moments)
             if rank < assignment.rank:
                 shrunk[assignment.client_id] = rank
+        self._timings = {}
         callbacks.trained(opened, len(opened.assignments))
         return updates, shrunk
 
@@ -455,8 +468,36 @@ class _FederationDriver:
                 drift=self.checkpoint.drifts.get(client_id, {}),
                 sends_moments=setup.sends_moments,
             )
-            tasks[client_id] = task, got.digest
+            tasks[client_id] = self._timed(task, opened) if setup.speeds else task, got.digest
         return tasks
+
+    def _timed(self, task: LocalTask, opened: OpenRound) -> LocalTask:
+        """Note how long the task takes, and return it with the step at which its client runs out of time."""
+        manifest = self._setup.manifest
+        name = task.client.client_id
+        rank = task.adapter.rank
+        sizes = download_bytes(manifest, rank), upload_bytes(manifest, rank, has_moments=task.sends_moments)
+        speed = self._setup.speeds[name]
+        speed = replace(speed, uploads_partial_updates=False) if task.privacy else speed
+        time_limit = upload_by(self.checkpoint.state, opened) - opened.opened_at
+        timing = timing_of(
+            speed,
+            task.plan,
+            task.client.num_examples,
+            transfer_bytes=sizes,
+            time_limit=time_limit,
+            is_masked=manifest.protection.is_masked,
+        )
+        self._timings[name] = timing
+        return replace(task, stops_after=timing.partial.steps if timing.partial else 0)
+
+    def _advance_to(self, moment: float, opened: OpenRound) -> None:
+        """Advance time to a moment, through the deadlines before it, unless one of them ends the round."""
+        while self._is_open(opened) and (deadline := next_deadline(self.checkpoint.state)) is not None:
+            self.checkpoint = replace(self.checkpoint, now=max(self.checkpoint.now, min(deadline, moment)))
+            if moment < deadline:
+                return
+            self.ask(Tick())
 
     def _claim(self, opened: OpenRound, assignment: Assignment, digest: str) -> int:
         client_id = assignment.client_id
@@ -484,19 +525,24 @@ class _FederationDriver:
         content = encode(trained.adapter, manifest.adapter.wire_dtype)
         check_numbers(content, layout, client_id)
         received = decode(content, layout, client_id)
+        timing = self._timings.get(client_id)
+        cut = timing.partial if timing else None
+        examples = task.client.num_examples
+        examples = partial_weight(examples, cut.steps, cut.planned_steps, task.plan.batch_size) if cut else examples
         update = Update(
             digest=digest_of(content),
             size_bytes=len(content),
-            num_examples=task.client.num_examples,
+            num_examples=examples,
             metrics={**trained.metrics, "train_loss": trained.train_loss},
-            training_seconds=trained.seconds,
+            training_seconds=timing.training_seconds if timing else trained.seconds,
+            partial=cut,
         )
         self.ask(SubmitUpdate(client_id, token, opened.number, opened.attempt, slice_digest, update))
         if manifest.protection.is_masked:
-            self._trained[client_id] = task, received
-        examples = task.client.num_examples
+            weighted = replace(task.client, train=task.client.train[:examples])
+            self._trained[client_id] = replace(task, client=weighted), received
         scaling = task.scaling
-        steps = manifest.steps(examples)
+        steps = manifest.steps(examples, partial=cut)
         core_steps = manifest.core_steps(examples)
         adapter, moments = split_moments(effective(received, scaling=scaling))
         return EffectiveUpdate(client_id, adapter, examples, steps, scaling, core_steps, moments)

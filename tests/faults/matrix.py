@@ -68,7 +68,11 @@ HELD_BY: Mapping[str, tuple[str, ...]] = MappingProxyType(
             "tests/unit/test_engine.py::test_an_event_of_a_newer_version_is_refused_by_name",
             "tests/unit/test_journal.py::test_a_journal_of_a_later_version_is_left_alone",
         ),
-        "A straggler submits after the deadline": (
+        "A site cannot finish before the deadline": (
+            "tests/integration/test_slow_sites.py::test_a_new_federation_waits_for_every_site_that_makes_progress",
+            "tests/integration/test_slow_sites.py::test_under_a_time_limit_a_large_site_uploads_its_first_steps",
+        ),
+        "A straggler submits after the round has closed": (
             "tests/integration/test_faults_time.py::test_a_straggler_after_the_deadline_is_told_what_became_of_its_round",
             "tests/unit/test_federation_submissions.py::test_an_update_for_a_closed_round_is_told_so",
         ),

@@ -405,3 +405,17 @@ def test_what_spec_writes_is_what_plan_and_coordinator_read(
     assert level["estimated"]["memory_bytes"] > level["estimated"]["least_memory_bytes"] > 0
     one_by_one = planned(capsys, federation, "--sites", "8x5", "--micro-batch", "1")["levels"][0]["estimated"]
     assert one_by_one["memory_bytes"] == level["estimated"]["least_memory_bytes"]
+
+
+@pytest.mark.parametrize(("finish_in", "hours", "passes"), [("off", 10.4, 3.0), ("3h", 2.7, 0.78)])
+def test_speeds_in_tokens_give_the_duration_the_slowest_site_and_its_passes(finish_in, hours, passes, tmp_path, capsys):
+    rounds = {"rounds__num_rounds": 3, "rounds__min_clients": 2, "rounds__max_wait_seconds": 72_000}
+    epochs = {"training__local_steps": 0, "training__local_epochs": 1}
+    file = write_federation(tmp_path, write_spec(tmp_path), rounds__finish_in=finish_in, **rounds, **epochs)
+    sites = ("--site", "clinic=8:10000", "--site", "lab=8:2000", "--tokens", "500")
+    speeds = ("--tokens-per-second", "clinic=400", "--tokens-per-second", "lab=12000")
+    time = planned(capsys, file, *sites, *speeds)["totals"]["time"]
+    assert time["seconds"] / 3600 == pytest.approx(hours, abs=0.05)
+    assert [(site["name"], round(site["passes"], 2)) for site in time["sites"]] == [("clinic", passes), ("lab", 3.0)]
+    assert main(["plan", str(file), *sites, "--tokens-per-second", "nobody=5"]) != 0
+    assert "expected a site's NAME=NUMBER" in capsys.readouterr().err

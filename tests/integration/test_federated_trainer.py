@@ -65,6 +65,19 @@ async def test_a_trainer_with_a_custom_loss_takes_part(tmp_path: Path) -> None:
     assert (tmp_path / "kept/adapter_model.safetensors").is_file()
 
 
+async def test_a_trainer_that_runs_out_of_time_uploads_what_it_has(tmp_path, caplog):
+    trainer = trainer_of(save_bert(tmp_path / "base"), tmp_path / "out")
+    settings = {"rounds__min_clients": 1, "rounds__finish_in": "0.001s", "training__local_steps": 40}
+    async with (
+        serving(custom_federation(tmp_path, adapter=HEAD, **settings)) as address,
+        observing(address) as observer,
+    ):
+        await beside(partial(raflora.federate, trainer, site_file(tmp_path, "ada", address, 4)))
+        rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
+    assert [(one.steps, one.planned_steps) for each in rounds for one in each.contributions] == [(4, 40)] * 2
+    assert "counts it as a full round" not in caplog.text
+
+
 class Small(Weighted):
     """Simulates a device with memory for two examples."""
 

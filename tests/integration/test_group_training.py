@@ -71,7 +71,8 @@ async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_ba
         rounds__num_rounds=2,
         rounds__min_clients=1,
         rounds__evaluate_every=1,
-        training={"learning_rate": 1e-2, "local_steps": 3, "batch_size": 4},
+        rounds__finish_in="0.001s" if shard_base else "off",
+        training={"learning_rate": 1e-2, "local_steps": 9, "batch_size": 4},
         aggregation={"method": method},
     )
     async with serving(config) as address, observing(address) as observer:
@@ -83,7 +84,8 @@ async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_ba
         rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
     assert len(rounds) == 2
     assert all(summary.energy > 0 for summary in rounds), "the adapter was trained"
-    assert [[one.num_examples for one in summary.contributions] for summary in rounds] == [[21], [21]]
+    sent = [(one.num_examples, one.steps) for summary in rounds for one in summary.contributions]
+    assert sent == [(16, 4) if shard_base else (21, 0)] * 2, "a group that runs out of time stops together"
 
 
 @pytest.mark.nightly

@@ -62,9 +62,9 @@ from raflora.coordinator.federation.requests import (
     Tick,
     Withdraw,
 )
-from raflora.coordinator.federation.rounds import Evaluation, Kind, SecureSum, Update
+from raflora.coordinator.federation.rounds import Evaluation, Kind, PartialSteps, SecureSum, Update
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Membership, Phase, Profile, Recovery, State, StoppingRules
+from raflora.coordinator.federation.state import Membership, Phase, Profile, Recovery, State, StoppingRules, Timing
 from raflora.coordinator.federation.step import SumReports, pending, step
 from raflora.coordinator.federation.transitions.due import awaited, due
 from raflora.coordinator.stores.entry import Entry
@@ -122,6 +122,7 @@ RULE_SETS = st.builds(
     is_warm=st.booleans(),
     has_momentum=st.booleans(),
     first_round_seconds=st.sampled_from([0.0, 100.0]),
+    timing=st.sampled_from([None, Timing(max_wait_seconds=300.0, finish_in_seconds=200.0)]),
 )
 
 
@@ -270,7 +271,8 @@ class Histories(RuleBasedStateMachine):
     @rule(client_id=CLIENTS, digest=st.sampled_from(["one", "two"]), twist=TWISTS)
     def submit_update(self, client_id: str, digest: str, twist: str) -> None:
         number, attempt = self.a_round(twist)
-        update = Update(f"{digest} of {client_id}", 100, 10, {"train_loss": 0.1 + 0.2}, 1e-9)
+        partial = PartialSteps(4, 9) if digest == "two" else None
+        update = Update(f"{digest} of {client_id}", 100, 10, {"train_loss": 0.1 + 0.2}, 1e-9, partial)
         slice_digest = "yesterday's" if twist == "other slice" else self.slice_of(client_id)
         token = self.a_token(client_id, twist)
         self.ask(SubmitUpdate(client_id, token, number, attempt, slice_digest, update))

@@ -8,7 +8,7 @@ from plans import told_plan
 
 from raflora.cli.main import main
 
-PROBE = "--probe with the sites' `raflora probe` results"
+PROBE = "--probe with the sites' `raflora probe` results, or --tokens-per-second"
 EXAMPLES = "their number of examples with --examples or --site NAME=RANK:EXAMPLES"
 
 

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import replace
-from typing import Any, cast
 
 import pytest
 from rounds import after, one_round, started
@@ -40,7 +39,7 @@ def test_the_log_names_the_best_adapter_whatever_its_metric_is_called(metric: st
     before = after(*one_round(), start=started())
     state = replace(before, best=Best(1, "adapter-1", 0.87654, metric=metric))
     with capture_logs() as lines:
-        _log_rounds(cast(Any, None), before, state)
+        _log_rounds(before, state)
     assert lines == [
         {"event": "best adapter", "log_level": "info", "round": 1, "metric": metric, "value": 0.8765},
     ]

@@ -195,23 +195,28 @@ def test_a_federation_of_one_client_has_no_lone_owner() -> None:
 # ---------------------------------------------------------------- untrained partitions and pauses
 
 
+def rank_warnings(state):
+    """Return the warnings besides that of the site which is missing from the latest round."""
+    return [each for each in warnings_of(state, PAPER) if "has no update of cem" not in each]
+
+
 def test_an_untrained_partition_triggers_a_warning() -> None:
     rounds = [record(1, [CEM, CEM]), *(record(number, [ADA, BOB, BOB]) for number in (2, 3))]
-    assert warnings_of(federation(*rounds), PAPER) == []
+    assert rank_warnings(federation(*rounds)) == []
     rounds.append(record(4, [ADA, BOB, BOB]))
     told = "ranks 5-8 were not trained by any client for 3 rounds: cem ({})"
-    assert warnings_of(federation(*rounds), PAPER) == [], "cem may be new or not sampled"
+    assert rank_warnings(federation(*rounds)) == [], "cem may be new or not sampled"
     failing = after(claims(CEM), fails(CEM, "out_of_memory: rank 8"), start=federation(*rounds))
-    assert warnings_of(failing, PAPER) == [told.format("failed: out_of_memory")]
-    assert warnings_of(after(lost(CEM), start=federation(*rounds)), PAPER) == [told.format("lost")]
-    assert warnings_of(after(Leave(CEM), start=federation(*rounds)), PAPER) == [told.format("left")]
+    assert rank_warnings(failing) == [told.format("failed: out_of_memory")]
+    assert rank_warnings(after(lost(CEM), start=federation(*rounds))) == [told.format("lost")]
+    assert rank_warnings(after(Leave(CEM), start=federation(*rounds))) == [told.format("left")]
     assert uncovered_rounds(rounds) == {(0, 2): 0, (2, 4): 0, (4, 8): 3}
 
 
 @pytest.mark.parametrize("act", [evicts(CEM), Revoke(CEM, REVOKED), SetRank(CEM, 4)])
 def test_a_rank_that_no_site_has_triggers_no_warning(act: Request) -> None:
     rounds = [record(1), *(record(number, [ADA, BOB, BOB]) for number in (2, 3, 4))]
-    assert warnings_of(after(act, start=replace(federation(*rounds), open=None, phase=Phase.TRAINING)), PAPER) == []
+    assert rank_warnings(after(act, start=replace(federation(*rounds), open=None, phase=Phase.TRAINING))) == []
 
 
 def test_a_federation_that_paused_itself_triggers_a_warning() -> None:

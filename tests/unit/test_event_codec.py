@@ -12,18 +12,30 @@ from raflora.coordinator.stores.event_codec import entry_of, event_of, snapshot_
 
 WHOLE = TypeAdapter(State)
 UNUSED = {  # the fields that a federation without the newer features does not write
-    **dict.fromkeys(("head", "changes", "initial", "oldest_target", "accepted_members", "invited"), True),
-    "open": {"training": True, "quantity": True, "assignments": {"__all__": {"confirmation", "confirms", "claim"}}},
+    **dict.fromkeys(("head", "changes", "initial", "oldest_target", "accepted_members", "invited", "finish_at"), True),
+    "open": {
+        "training": True,
+        "quantity": True,
+        "assignments": {"__all__": {"confirmation": True, "confirms": True, "claim": True, "update": {"partial"}}},
+    },
     "rules": {
         "exchanges_statistics": True,
         "min_organisations": True,
         "has_data_bases": True,
+        "timing": True,
         **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},
     },
     **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings"), True),
-    "history": {"__all__": {"pooled", "training", "is_discarded", "sums", "withheld", "claims"}},
+    "history": {
+        "__all__": {
+            **dict.fromkeys(
+                ("pooled", "training", "is_discarded", "sums", "withheld", "claims", "has_other_sites"), True
+            ),
+            "contributions": {"__all__": {"update": {"partial"}}},
+        }
+    },
     "clients": {
         "__all__": {
             "profile": {"sends_statistics", "organisation", "data", "preprocessing"},

@@ -1,6 +1,8 @@
 """The recipe's version in the manifest, an experiment's overrides, and clipping under Muon in both directions."""
 
+import re
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,7 +16,7 @@ from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.rules import rate_below_head
 from raflora.common.recipe.step_size import full_steps, longest_step
-from raflora.common.recipe.versions import FIRST, VERSIONS, name_for_sites, recipe_named
+from raflora.common.recipe.versions import _COORDINATOR_ONLY, FIRST, VERSIONS, name_for_sites, recipe_named
 from raflora.common.tasks import TASKS
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
 from raflora.coordinator.aggregation.method import MethodOptions
@@ -86,6 +88,15 @@ def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_
 def test_a_changed_constant_reaches_the_sites_that_read_it(monkeypatch, version, change, sent):
     monkeypatch.setitem(VERSIONS, version, replace(VERSIONS["4"], **change))
     assert name_for_sites(version) == sent
+
+
+def test_no_site_reads_a_constant_that_is_said_to_be_the_coordinators():
+    """A site may be sent an older version, in which such a constant has another value."""
+    root = Path(__file__).parents[2]
+    names = "|".join(_COORDINATOR_ONLY)
+    for folder, recipe in (("worker", "recipe"), ("common", r"plan\.recipe")):
+        for file in (root / folder).rglob("*.py"):
+            assert not re.findall(rf"{recipe}\.(?:{names})\b", file.read_text()), file
 
 
 def test_every_task_has_a_row_of_defaults():

@@ -21,6 +21,7 @@ from raflora.worker.agent.telemetry.metrics import WorkerMetrics
 from raflora.worker.agent.telemetry.tracking import CurveLogger
 from raflora.worker.agent.transport.client import CoordinatorClient
 from raflora.worker.agent.transport.downloads import REMAINDERS, SLICES, SliceCache
+from raflora.worker.agent.transport.link_speed import LinkSpeed
 from raflora.worker.agent.transport.object_store import Transfers
 from raflora.worker.agent.transport.retry import Clock, Retrier
 from raflora.worker.config import WorkerConfig
@@ -90,6 +91,7 @@ class WorkerContext:
     clock: Clock
     curve_logger: CurveLogger = field(default_factory=lambda: CurveLogger(Trackers(())))
     meter: WorkerMetrics = field(default_factory=WorkerMetrics)
+    link: LinkSpeed = field(default_factory=LinkSpeed)
 
     @property
     def slices(self) -> SliceCache:

@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from math import inf
 from typing import Any, TypeVar
 
 from raflora.common.errors import RafloraError, UnknownTask
@@ -37,6 +39,13 @@ class Lease:
         self._heartbeat_seconds = heartbeat_seconds
         self._activity_changed = asyncio.Event()  # set if the activity changed since the last heartbeat
         self._ends_at = clock.now() + task.deadline_seconds if task.deadline_seconds else 0.0
+        self.upload_by = clock.now() + task.time_limit_seconds if task.time_limit_seconds else inf
+        self._has_advanced = False  # since the last heartbeat
+
+    def advance(self, progress: Progress) -> None:
+        """Record that the work has moved on, so that the coordinator can tell a slow site from a hung one."""
+        self.progress = progress
+        self._has_advanced = True
 
     def set_activity(self, progress: Progress) -> None:
         """Start a new activity and report it with an immediate heartbeat."""
@@ -78,8 +87,10 @@ class Lease:
         """
         while True:
             self._activity_changed.clear()
+            progress = replace(self.progress, is_advancing=self._has_advanced)
+            self._has_advanced = False
             try:
-                should_continue = await self._client.heartbeat(self._task.lease_token, self.progress)
+                should_continue = await self._client.heartbeat(self._task.lease_token, progress)
             except UnknownTask:
                 return
             except RafloraError as error:

@@ -71,6 +71,7 @@ from raflora.worker.agent.messages import (
     HandshakeResult,
     JoinDetails,
     JoinResult,
+    Outcome,
     RankProfile,
     Task,
     printable,
@@ -382,6 +383,7 @@ class Agent:
             outcome = await TaskRunner(self._context, terms, task).run()
         except (LeaseLost, LeaseSuperseded) as error:
             log.info("dropped", why=str(error))
+            _warn_if_missed(task)
             return False
         except _WORKER_LEVEL_ERRORS:
             raise
@@ -398,6 +400,8 @@ class Agent:
             return False
         else:
             log.info("submitted", round=task.round, task=task.kind.value, outcome=outcome.value)
+            if outcome in (Outcome.STALE, Outcome.ROUND_CLOSED):
+                _warn_if_missed(task)
         return True
 
     async def _report_failure(self, task: Task, reason: str, message: str, *, is_upload: bool = False) -> None:
@@ -444,6 +448,18 @@ class Agent:
         if status and status != self._last_status:
             log.info("waiting", why=status)
         self._last_status = status
+
+
+def _warn_if_missed(task: Task) -> None:
+    """Warn of a result that was not used. The last steps of a secure sum need only the fastest sites."""
+    if task.masked is None or not task.masked.step.is_unmasking:
+        log.warning(
+            "this site's result was not used",
+            round=task.round,
+            task=task.kind.value,
+            why="the round ended or started again without it; if this site is too slow, the operator can raise "
+            "rounds.max_wait_seconds",
+        )
 
 
 def _message_or_placeholder(message: str) -> str:

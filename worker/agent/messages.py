@@ -264,6 +264,7 @@ class Task:
     reference: Blob | None = None  # DPO's reference, in the form of `adapter`; None: the base model
     reference_remainder: Blob | None = None
     sum_request: SumRequest | None = None  # in a private federation
+    time_limit_seconds: float = field(default=0.0, kw_only=True)  # for training and upload; 0: no partial update
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))
@@ -301,6 +302,7 @@ class Progress:
     total_steps: int = 0
     train_loss: float = 0.0
     waiting_seconds: float = 0.0  # time spent waiting for a time-shared device
+    is_advancing: bool = False  # since the last heartbeat
 
 
 @dataclass(frozen=True)
@@ -312,6 +314,8 @@ class Update:
     num_examples: int
     metrics: Mapping[str, float]
     training_seconds: float
+    steps: int = 0  # of a partial update; 0: it is complete
+    planned_steps: int = 0
 
 
 @dataclass(frozen=True)

@@ -30,6 +30,7 @@ _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", 
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
     *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
+    "time_limit_seconds",
 )
 # Plan fields that older releases lack. They are left out of the work digest when unset.
 _NEWER_PLAN_FIELDS = fields_after("0.1.0")

@@ -1,4 +1,4 @@
-"""Temporary changes to the attributes of a library's object, such as a Trainer."""
+"""Temporary changes to a Trainer, or to another object of a library."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -18,3 +18,13 @@ def override_attributes(thing: Any, values: Mapping[str, Any]) -> Iterator[None]
             delattr(thing, name)
         for name, value in before.items():
             setattr(thing, name, value)
+
+
+@contextmanager
+def with_callback(trainer: Any, callback: Any) -> Iterator[None]:
+    """Add a callback to a Trainer within the context."""
+    trainer.add_callback(callback)
+    try:
+        yield
+    finally:
+        trainer.remove_callback(callback)

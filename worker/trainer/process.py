@@ -315,16 +315,18 @@ class _Trainer:
         from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import read_adapter  # noqa: PLC0415
         from raflora.worker.trainer.slice_training import train_slice  # noqa: PLC0415
+        from raflora.worker.trainer.time_limit import StopInTime  # noqa: PLC0415
 
         session = self._session_for(request)
         if session.config.evaluator:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
         train = training_for(request.privacy, session.data)
+        group = self._group or SINGLE_PROCESS
+        stop = StopInTime(request.time_limit, group.agree) if request.time_limit else None
         if request.privacy is None:
-            train = partial(train, decays=request.decays, class_counts=session.data.class_counts)
+            train = partial(train, decays=request.decays, class_counts=session.data.class_counts, stop=stop)
         session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
-        group = self._group or SINGLE_PROCESS
 
         def from_the_slice(micro_batch: int) -> "tuple[Adapter, WorkOutcome]":
             self._prepare_model(session)
@@ -353,7 +355,8 @@ class _Trainer:
         reach("result.written")
         metrics = {**outcome.metrics, "micro_batch": float(micro_batch)}
         is_private = request.privacy is not None
-        return Trained(session.data.num_examples, outcome.seconds, metrics, is_private, progress.total_steps)
+        steps = (stop.stopped_after, progress.total_steps) if stop and stop.stopped_after else (progress.total_steps,)
+        return Trained(session.data.num_examples, outcome.seconds, metrics, is_private, *steps)
 
     def _slice_task(self, request: Train, session: _Session) -> "SliceTask":
         from raflora.worker.trainer.slice_training import SliceTask  # noqa: PLC0415

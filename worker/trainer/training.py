@@ -31,6 +31,7 @@ from raflora.common.reports.calibration import tempered_losses
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.tasks import task_spec
 from raflora.worker.trainer.accelerator import tensor_cores
+from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
@@ -116,6 +117,7 @@ def train(
     group: Group = SINGLE_PROCESS,
     last: TrainerCache | None = None,
     class_counts: Sequence[int] = (),
+    stop: TrainerCallback | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place. Raises Diverged.
 
@@ -124,6 +126,7 @@ def train(
     includes the regularizer. With `decays`, the learning rate falls linearly to zero after the warmup. In a process
     group, every process calls this function and computes its part of each batch. `last` caches the Trainer for callers
     that train many clients in sequence. `class_counts` saves counting the labels for the logit adjustment.
+    `stop` is a callback that may end the training early.
     """
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
@@ -150,6 +153,7 @@ def train(
     is_squared_error = task_spec(model.task.name).is_squared_error
     whitening = _whitening_for(model, plan, group)
     with (
+        with_callback(trainer, stop) if stop else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         adjusted as full_loss,

@@ -9,7 +9,15 @@ from dataclasses import replace
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.modes import Protection
-from raflora.coordinator.federation.events import RolledBack, RulesChanged, TrainingChanged
+from raflora.common.text.durations import parse_duration
+from raflora.coordinator.federation.events import (
+    EndSet,
+    Event,
+    FederationReopened,
+    RolledBack,
+    RulesChanged,
+    TrainingChanged,
+)
 from raflora.coordinator.federation.head import Head, Retraining
 from raflora.coordinator.federation.provenance import may_return_to, updates_in
 from raflora.coordinator.federation.requests import (
@@ -23,7 +31,7 @@ from raflora.coordinator.federation.requests import (
 )
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Change, Training
-from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.state import Phase, State
 
 
 def next_round(state: State) -> int:
@@ -31,7 +39,7 @@ def next_round(state: State) -> int:
     return state.round + 1 + (state.open is not None and state.open.kind is Kind.TRAIN)
 
 
-def change_training(state: State, request: ChangeTraining, _now: float) -> Decision:
+def change_training(state: State, request: ChangeTraining, now: float) -> Decision:
     """Change the training settings or the number of rounds. An open round keeps the settings that it opened with."""
     current = state.training or request.initial
     before = state.known_rules.num_rounds
@@ -41,23 +49,30 @@ def change_training(state: State, request: ChangeTraining, _now: float) -> Decis
     training = replace(continued, **request.settings)
     if "learning_rate" in request.settings:
         training = replace(training, start_fraction=1.0)
+    ends = (_end_in(parse_duration(request.finish_in), now),) if request.finish_in else ()
     if (training, num_rounds) == (continued, before):
-        return NOTHING
+        if not ends:
+            return NOTHING
+        training = current
     named = [f"training.{name} = {value}" for name, value in request.settings.items()]
     named += [f"rounds.num_rounds = {num_rounds}"] * bool(request.num_rounds)
+    named += [f"rounds.finish_in = {request.finish_in}"] * bool(ends)
     sentence = f"from round {number} on: {', '.join(named)}"
     change = Change(state.round, sentence, training, num_rounds, state.configured_rounds)
-    return Outcome.ACCEPTED, (TrainingChanged(change),)
+    reopens = (FederationReopened(),) if ends and state.phase is Phase.FINISHED and num_rounds > state.round else ()
+    return Outcome.ACCEPTED, (TrainingChanged(change), *reopens, *ends)
 
 
-def change_rules(state: State, request: ChangeRules, _now: float) -> Decision:
+def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
     """Apply the rules that the coordinator was restarted with. An unedited number of rounds overrides no change."""
     rules = request.rules
     before = state.known_rules.num_rounds
     is_edited = rules.num_rounds != state.configured_rounds
     if not is_edited:
         rules = replace(rules, num_rounds=before)
-    events = (RulesChanged(rules),) if rules != state.rules else ()
+    events: tuple[Event, ...] = (RulesChanged(rules),) if rules != state.rules else ()
+    if state.finish_at is not None and rules.finish_in_seconds != state.known_rules.finish_in_seconds:
+        events += (_end_in(rules.finish_in_seconds, now),)
     current = state.training or rules.training
     if is_edited and current is not None and (state.changes or rules.continues_schedule):
         number = next_round(state)
@@ -66,6 +81,10 @@ def change_rules(state: State, request: ChangeRules, _now: float) -> Decision:
         change = Change(state.round, sentence, training, rules.num_rounds, rules.num_rounds)
         return Outcome.ACCEPTED, (*events, TrainingChanged(change))
     return (Outcome.ACCEPTED, events) if events else NOTHING
+
+
+def _end_in(seconds: float, now: float) -> EndSet:
+    return EndSet(now + seconds if seconds else 0.0)
 
 
 def roll_back(state: State, request: RollBack, now: float) -> Decision:

@@ -17,6 +17,7 @@ from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.audits import due_audit
+from raflora.coordinator.federation.transitions.deadlines import ProgressTimes, first_end, moved_deadline, no_progress
 from raflora.coordinator.federation.transitions.divergence import (
     has_divergent_site,
     rollback_after_round,
@@ -29,7 +30,7 @@ from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, ab
 from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
 
 
-def due(state: State, now: float, full_at: float = -inf) -> Event | None:
+def due(state: State, now: float, full_at: float = -inf, progress_at: ProgressTimes = no_progress) -> Event | None:
     """Return the next event that is due without a request, or None.
 
     `full_at` is the last time that the coordinator had no space to store a submission.
@@ -40,7 +41,8 @@ def due(state: State, now: float, full_at: float = -inf) -> Event | None:
     if state.phase is Phase.AGGREGATING:
         return None
     interruption = rollback_in_round(state, state.open, now) or pause_for_other_members(state)
-    return interruption or _due_in_round(state, state.open, now, full_at)
+    waiting = moved_deadline(state, state.open, _awaited(state, state.open), now, progress_at)
+    return interruption or waiting or _due_in_round(state, state.open, now, full_at)
 
 
 def awaited(state: State, opened: OpenRound) -> tuple[Assignment, ...]:
@@ -94,6 +96,8 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
         return None if state.rejoin_until else MembersAwaited(now + rules.rejoin_seconds)
     if missing_invited(state):
         return next_in_wait(state, now)
+    if end := first_end(state, now):
+        return end
     return exchange_before_round(state, now) or _initial_evaluation(state, now) or _next_round(state, now)
 
 

@@ -416,7 +416,7 @@ class Result(_message.Message):
     def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request")
+    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -438,6 +438,7 @@ class Task(_message.Message):
     REFERENCE_REMAINDER_FIELD_NUMBER: _ClassVar[int]
     RANK_REASON_FIELD_NUMBER: _ClassVar[int]
     SUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
+    TIME_LIMIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     kind: TaskKind
     round: int
     attempt: int
@@ -459,7 +460,8 @@ class Task(_message.Message):
     reference_remainder: BlobReference
     rank_reason: str
     sum_request: SumRequest
-    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ...) -> None: ...
+    time_limit_seconds: float
+    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
     __slots__ = ("step", "min_organisations", "members", "offers_confirmation")
@@ -570,18 +572,20 @@ class HeartbeatRequest(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., session: _Optional[str] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("activity", "step", "total_steps", "train_loss", "waiting_seconds")
+    __slots__ = ("activity", "step", "total_steps", "train_loss", "waiting_seconds", "is_advancing")
     ACTIVITY_FIELD_NUMBER: _ClassVar[int]
     STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TRAIN_LOSS_FIELD_NUMBER: _ClassVar[int]
     WAITING_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    IS_ADVANCING_FIELD_NUMBER: _ClassVar[int]
     activity: str
     step: int
     total_steps: int
     train_loss: float
     waiting_seconds: float
-    def __init__(self, activity: _Optional[str] = ..., step: _Optional[int] = ..., total_steps: _Optional[int] = ..., train_loss: _Optional[float] = ..., waiting_seconds: _Optional[float] = ...) -> None: ...
+    is_advancing: bool
+    def __init__(self, activity: _Optional[str] = ..., step: _Optional[int] = ..., total_steps: _Optional[int] = ..., train_loss: _Optional[float] = ..., waiting_seconds: _Optional[float] = ..., is_advancing: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
     __slots__ = ("directive",)
@@ -702,7 +706,7 @@ class QueryUploadResponse(_message.Message):
     def __init__(self, committed_bytes: _Optional[int] = ...) -> None: ...
 
 class SubmitUpdateRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "blob", "slice_digest", "num_examples", "metrics", "training_seconds")
+    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "blob", "slice_digest", "num_examples", "metrics", "training_seconds", "steps", "planned_steps")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -720,6 +724,8 @@ class SubmitUpdateRequest(_message.Message):
     NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     METRICS_FIELD_NUMBER: _ClassVar[int]
     TRAINING_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_STEPS_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     lease_token: int
@@ -730,7 +736,9 @@ class SubmitUpdateRequest(_message.Message):
     num_examples: int
     metrics: _containers.ScalarMap[str, float]
     training_seconds: float
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., blob: _Optional[_Union[BlobReference, _Mapping]] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., training_seconds: _Optional[float] = ...) -> None: ...
+    steps: int
+    planned_steps: int
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., blob: _Optional[_Union[BlobReference, _Mapping]] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., training_seconds: _Optional[float] = ..., steps: _Optional[int] = ..., planned_steps: _Optional[int] = ...) -> None: ...
 
 class SubmitUpdateResponse(_message.Message):
     __slots__ = ("outcome",)

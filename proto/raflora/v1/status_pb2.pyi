@@ -59,7 +59,7 @@ class WatchStatusResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[FederationStatus, _Mapping]] = ...) -> None: ...
 
 class FederationStatus(_message.Message):
-    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "bases", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round", "summary")
+    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "bases", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round", "summary", "pace", "participation")
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -114,6 +114,8 @@ class FederationStatus(_message.Message):
     DISCARDED_KEPT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     RESTORED_ROUND_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    PACE_FIELD_NUMBER: _ClassVar[int]
+    PARTICIPATION_FIELD_NUMBER: _ClassVar[int]
     federation: str
     software_version: str
     phase: Phase
@@ -168,7 +170,33 @@ class FederationStatus(_message.Message):
     discarded_kept_rounds: _containers.RepeatedScalarFieldContainer[int]
     restored_round: RoundSummary
     summary: Summary
-    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., bases: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ...) -> None: ...
+    pace: Pace
+    participation: _containers.RepeatedCompositeFieldContainer[Participation]
+    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., bases: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., participation: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ...) -> None: ...
+
+class Pace(_message.Message):
+    __slots__ = ("seconds_left", "slowest", "limit_seconds_left")
+    SECONDS_LEFT_FIELD_NUMBER: _ClassVar[int]
+    SLOWEST_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_SECONDS_LEFT_FIELD_NUMBER: _ClassVar[int]
+    seconds_left: float
+    slowest: str
+    limit_seconds_left: float
+    def __init__(self, seconds_left: _Optional[float] = ..., slowest: _Optional[str] = ..., limit_seconds_left: _Optional[float] = ...) -> None: ...
+
+class Participation(_message.Message):
+    __slots__ = ("client_id", "passes", "updates", "partial_updates", "expected_passes")
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    PASSES_FIELD_NUMBER: _ClassVar[int]
+    UPDATES_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_UPDATES_FIELD_NUMBER: _ClassVar[int]
+    EXPECTED_PASSES_FIELD_NUMBER: _ClassVar[int]
+    client_id: str
+    passes: float
+    updates: int
+    partial_updates: int
+    expected_passes: float
+    def __init__(self, client_id: _Optional[str] = ..., passes: _Optional[float] = ..., updates: _Optional[int] = ..., partial_updates: _Optional[int] = ..., expected_passes: _Optional[float] = ...) -> None: ...
 
 class Summary(_message.Message):
     __slots__ = ("quality", "protection", "next_step", "mode", "score")
@@ -588,7 +616,7 @@ class RankPartition(_message.Message):
     def __init__(self, low: _Optional[int] = ..., high: _Optional[int] = ..., energy_share: _Optional[float] = ..., contributors: _Optional[int] = ..., effective_contributors: _Optional[float] = ..., rounds_uncovered: _Optional[int] = ..., owners: _Optional[int] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("client_id", "lora_rank", "num_examples", "digest", "size_bytes", "train_loss", "training_seconds", "clipped", "clipped_part")
+    __slots__ = ("client_id", "lora_rank", "num_examples", "digest", "size_bytes", "train_loss", "training_seconds", "clipped", "clipped_part", "steps", "planned_steps", "site_examples")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
@@ -598,6 +626,9 @@ class Contribution(_message.Message):
     TRAINING_SECONDS_FIELD_NUMBER: _ClassVar[int]
     CLIPPED_FIELD_NUMBER: _ClassVar[int]
     CLIPPED_PART_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_STEPS_FIELD_NUMBER: _ClassVar[int]
+    SITE_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     lora_rank: int
     num_examples: int
@@ -607,7 +638,10 @@ class Contribution(_message.Message):
     training_seconds: float
     clipped: float
     clipped_part: str
-    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., num_examples: _Optional[int] = ..., digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., train_loss: _Optional[float] = ..., training_seconds: _Optional[float] = ..., clipped: _Optional[float] = ..., clipped_part: _Optional[str] = ...) -> None: ...
+    steps: int
+    planned_steps: int
+    site_examples: int
+    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., num_examples: _Optional[int] = ..., digest: _Optional[str] = ..., size_bytes: _Optional[int] = ..., train_loss: _Optional[float] = ..., training_seconds: _Optional[float] = ..., clipped: _Optional[float] = ..., clipped_part: _Optional[str] = ..., steps: _Optional[int] = ..., planned_steps: _Optional[int] = ..., site_examples: _Optional[int] = ...) -> None: ...
 
 class RankLevelSummary(_message.Message):
     __slots__ = ("lora_rank", "clients", "num_examples", "metrics")
@@ -848,7 +882,7 @@ class PrivacyRecord(_message.Message):
     def __init__(self, sites: _Optional[_Iterable[_Union[SiteRecord, _Mapping]]] = ..., leakage: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class SiteRecord(_message.Message):
-    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise", "group_by", "is_in_bases")
+    __slots__ = ("client_id", "updates", "is_in_head", "has_withdrawn", "is_tested", "epsilon", "delta", "unit", "shares_noise", "group_by", "is_in_bases", "passes", "partial_updates")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     UPDATES_FIELD_NUMBER: _ClassVar[int]
     IS_IN_HEAD_FIELD_NUMBER: _ClassVar[int]
@@ -860,6 +894,8 @@ class SiteRecord(_message.Message):
     SHARES_NOISE_FIELD_NUMBER: _ClassVar[int]
     GROUP_BY_FIELD_NUMBER: _ClassVar[int]
     IS_IN_BASES_FIELD_NUMBER: _ClassVar[int]
+    PASSES_FIELD_NUMBER: _ClassVar[int]
+    PARTIAL_UPDATES_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     updates: int
     is_in_head: bool
@@ -871,4 +907,6 @@ class SiteRecord(_message.Message):
     shares_noise: bool
     group_by: str
     is_in_bases: bool
-    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ..., group_by: _Optional[str] = ..., is_in_bases: bool = ...) -> None: ...
+    passes: float
+    partial_updates: int
+    def __init__(self, client_id: _Optional[str] = ..., updates: _Optional[int] = ..., is_in_head: bool = ..., has_withdrawn: bool = ..., is_tested: bool = ..., epsilon: _Optional[float] = ..., delta: _Optional[float] = ..., unit: _Optional[str] = ..., shares_noise: bool = ..., group_by: _Optional[str] = ..., is_in_bases: bool = ..., passes: _Optional[float] = ..., partial_updates: _Optional[int] = ...) -> None: ...

@@ -15,6 +15,7 @@ from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.lease import Lease
 from raflora.worker.agent.messages import Blob, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_progress
+from raflora.worker.agent.progress_log import ProgressLog
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import SliceCache
@@ -102,9 +103,9 @@ class TaskContext:
         progress = Progress(report.activity, report.step, report.total_steps, report.train_loss)
         reports_loss = self.task.masked is None  # secure aggregation reveals only the mean loss, as part of the sum
         reported = reported_metrics(self.policy, {"loss": report.train_loss}) if reports_loss else {}
-        self.lease.progress = replace(
-            reported_progress(self.policy, self.task, progress), train_loss=reported.get("loss", 0.0)
-        )
+        told = reported_progress(self.policy, self.task, progress)
+        self.lease.advance(replace(told, train_loss=reported.get("loss", 0.0)))
+        self._progress_log.note(report, math.inf if self.policy.privacy else self.lease.upload_by)
         self.worker.curve_logger.at(self.task, progress)
         self.worker.meter.at(self.task, report)
 
@@ -131,14 +132,21 @@ class TaskContext:
         except TimeoutError:
             raise failure("time_limit", f"{what} took longer than {limit_seconds:g} s") from None
 
+    @cached_property
+    def _progress_log(self) -> ProgressLog:
+        return ProgressLog(self.task.round, self.worker.clock.now)
+
     async def _fetch(self, own: tuple[SliceCache, Blob], rest: tuple[SliceCache, Blob | None]) -> Evaluate:
         slices, adapter = own
         remainders, remainder = rest
+        began_at = self.worker.clock.now()
         slice_path = await self.within_time_limit(slices.fetch(adapter), "download")
         remainder_file = None
         if remainder is not None:
             path = await self.within_time_limit(remainders.fetch(remainder), "download")
             remainder_file = RemainderFile(str(path.absolute()), self.terms.global_rank)
+        size_bytes = adapter.size_bytes + (remainder.size_bytes if remainder else 0)
+        self.worker.link.note_download(size_bytes, self.worker.clock.now() - began_at)
         return Evaluate(
             slice_path=str(slice_path.absolute()),
             lora_rank=self.task.lora_rank,

@@ -35,6 +35,7 @@ class Description:
     log_event: str = ""  # for the worker's log, once the file is sent; empty: no line
     log_fields: Mapping[str, object] = field(default_factory=dict)
     training_seconds: float = 0.0
+    partial_steps: tuple[int, int] = (0, 0)  # of a partial update: those taken and those planned
 
 
 @dataclass(frozen=True)

@@ -136,7 +136,9 @@ class TaskRunner:
         site.lease.set_activity(replace(site.lease.progress, activity="uploading"))
         file = uploads.Upload(upload.path, update.blob, site.task.lease_token)
         sending = uploads.send(file, worker.client, worker.retrier, worker.transfers)
+        began_at = worker.clock.now()
         await site.within_time_limit(sending, "upload", UploadTimedOut)
+        worker.link.note_upload(update.blob.size_bytes, worker.clock.now() - began_at)
         if upload.description.log_event:
             log.info(
                 upload.description.log_event,

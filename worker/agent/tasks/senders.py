@@ -243,7 +243,9 @@ def _upload_release(site: TaskContext, path: Path, description: Description) -> 
     """Return the release of a file. Blocking."""
     blob = blob_of(path)
     entry = replace(description.entry, digest=blob.digest, size_bytes=blob.size_bytes)
-    update = Update(site.task, blob, entry.num_examples, entry.metrics, description.training_seconds)
+    update = Update(
+        site.task, blob, entry.num_examples, entry.metrics, description.training_seconds, *description.partial_steps
+    )
     return Release(Upload(path, update, description), (entry,))
 
 

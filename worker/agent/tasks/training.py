@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from math import ceil, isinf
 from pathlib import Path
 from typing import TypeAlias
 
@@ -14,9 +15,11 @@ from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
 from raflora.common.recipe.epoch_parts import plan_for_site
+from raflora.common.recipe.partial_training import TimeLimit, partial_weight, training_seconds
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.system.failpoints import reach
 from raflora.worker import egress
@@ -30,11 +33,10 @@ from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.trainer_protocol import Privacy, Train
+from raflora.worker.trainer_protocol import Privacy, Train, Trained
 
 # Records one round of DP-SGD in the ledger, and returns its parameters and the digest of the entry.
 PayForTraining: TypeAlias = Callable[[PrivacyPolicy], Awaitable[tuple[Privacy, str]]]
-
 log = structlog.get_logger()
 
 
@@ -98,16 +100,25 @@ class Training(UploadKind):
 
     def _describe(self, done: TrainingResult, words: str, metrics: Mapping[str, float]) -> Description:
         site = self._site
+        trained = done.trained
+        partial_steps = (trained.steps, trained.planned_steps) if trained.planned_steps else (0, 0)
+        report = {INPUT_MOMENTS.name: done.num_moments} if done.num_moments else {}
+        if trained.planned_steps:  # its `num_examples` is a weight, and not the size of what it was trained on
+            report |= {
+                "steps": trained.steps,
+                "planned_steps": trained.planned_steps,
+                "batch_size": site.task.plan.batch_size,
+            }
         entry = site.egress_entry(
             "update",
             num_examples=reported_examples(site.policy, done.trained.num_examples),
             metrics=metrics,
             words=words,
             training=done.training,
-            report={INPUT_MOMENTS.name: done.num_moments} if done.num_moments else {},
+            report=report,
         )
         shown = {"round": site.task.round, "rank": site.task.lora_rank, "seconds": round(done.trained.seconds, 1)}
-        return Description(entry, "trained", shown, reported_speed(site.policy, done.trained.seconds))
+        return Description(entry, "trained", shown, reported_speed(site.policy, trained.seconds), partial_steps)
 
     async def _train_or_reuse(self) -> TrainingResult:
         """Download the slice and train it, or reuse the unsent result of the same task from before a restart."""
@@ -149,6 +160,30 @@ class Training(UploadKind):
             return replace(site.task.plan, epoch_parts=0)
         return plan_for_site(site.task.plan, site.terms.num_examples, site.policy.min_examples)
 
+    def _time_limit(self) -> TimeLimit | None:
+        """Return the time left for training. DP-SGD takes all of its steps, which its ledger has paid for."""
+        site = self._site
+        left = site.lease.upload_by - site.worker.clock.now()
+        if isinf(left) or site.policy.privacy is not None:
+            return None
+        # A masked update is uploaded in a later step, which has a deadline of its own.
+        upload = site.worker.link.upload_seconds(self.upload_bytes) if site.task.masked is None else 0.0
+        min_steps = max(MIN_BATCHES, ceil(site.policy.min_examples / site.task.plan.batch_size))
+        seconds = training_seconds(site.task.time_limit_seconds, left=left, upload_seconds=upload)
+        return TimeLimit(seconds, min_steps, is_masked=site.task.masked is not None)
+
+    def _as_partial(self, trained: Trained) -> Trained:
+        task = self._site.task
+        weight = partial_weight(trained.num_examples, trained.steps, trained.planned_steps, task.plan.batch_size)
+        log.warning(
+            "out of time; the update is partial",
+            round=task.round,
+            steps=trained.steps,
+            of=trained.planned_steps,
+            why="the federation sees only a part of this site's records; its operator can allow more time",
+        )
+        return replace(trained, num_examples=weight)
+
     async def _train(self, request: Train) -> TrainingResult:
         site = self._site
         task = site.task
@@ -166,11 +201,13 @@ class Training(UploadKind):
                 privacy, mark = await self._pay(budget)
                 request = replace(request, privacy=privacy)
             reach("task.training")
-            trained = await trainer.train(request, site.on_progress)
+            trained = await trainer.train(replace(request, time_limit=self._time_limit()), site.on_progress)
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
             as_trained = replace(task, plan=request.plan)
             await asyncio.to_thread(history.record_task, site.state_dir, as_trained, steps, trained.seconds)
             reach("task.trained")
+        if trained.planned_steps:
+            trained = self._as_partial(trained)
         if site.terms.noised_counts:
             trained = replace(trained, num_examples=site.terms.num_public_examples)
         if budget is not None and not trained.is_private:

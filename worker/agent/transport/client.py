@@ -205,6 +205,7 @@ class CoordinatorClient:
                 total_steps=progress.total_steps,
                 train_loss=progress.train_loss,
                 waiting_seconds=progress.waiting_seconds,
+                is_advancing=progress.is_advancing,
             ),
         )
         answer = await self._answer(self._connection.federation.Heartbeat(request, timeout=self._rpc_seconds))
@@ -289,6 +290,8 @@ class CoordinatorClient:
             num_examples=update.num_examples,
             metrics=update.metrics,
             training_seconds=update.training_seconds,
+            steps=update.steps,
+            planned_steps=update.planned_steps,
         )
         answer = await self._answer(self._connection.federation.SubmitUpdate(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)

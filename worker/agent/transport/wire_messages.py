@@ -28,6 +28,8 @@ from raflora.worker.agent.messages import (
 )
 from raflora.worker.trainer_protocol import EvaluationPlan
 
+_MAX_TIME_LIMIT_SECONDS = 1e9  # a larger limit, or one that is not a number, stands for none
+
 
 def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
     """Convert a handshake response."""
@@ -211,6 +213,7 @@ def task_of(task: pb.Task) -> Task:
         masked=_masked(task.masked) if task.HasField("masked") else None,
         max_change=task.max_change,
         deadline_seconds=task.deadline_seconds,
+        time_limit_seconds=task.time_limit_seconds if 0 < task.time_limit_seconds < _MAX_TIME_LIMIT_SECONDS else 0.0,
         steps_changed=task.steps_changed,
         rank_reason=plain(task.rank_reason, 200),
         discarded_rounds=tuple(task.discarded_rounds),

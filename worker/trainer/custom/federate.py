@@ -4,17 +4,20 @@ import gc
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sized
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from math import isfinite
 from os import PathLike
 from typing import Any
 
+import torch
 from torch.utils.data import IterableDataset, Subset
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.partial_training import TimeLimit
+from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.custom.by_record import recording_predictions
 from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.custom.join import Round, join_with_privacy_check
@@ -22,6 +25,7 @@ from raflora.worker.trainer.custom.metrics import OUTCOMES, EvaluationResult, Me
 from raflora.worker.trainer.custom.plan_overrides import applying_plan, overridden_settings
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.out_of_memory import MicroBatch
+from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import TIMING_METRICS
 
 log = logging.getLogger(__name__)  # not structlog, so warnings reach the terminal without any logging setup
@@ -38,7 +42,8 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
     The model, data, loss, collator, precision and callbacks remain the trainer's. The federation's training plan sets
     the length of a round, the learning rate, batch size, weight decay, warmup and seed. No checkpoints are written
     during training. With `training.core_optimizer = "muon"`, Muon replaces the trainer's optimizer for the core
-    matrices. If the trainer has an `eval_dataset`, the site also evaluates every published adapter.
+    matrices. If the trainer has an `eval_dataset`, the site also evaluates every published adapter. If a round's time
+    runs out, the site uploads what it has trained.
 
     If the settings contain `policy.privacy`, training uses DP-SGD: each record is processed as a separate batch, and
     its gradient is clipped. Trainer options that would break the privacy guarantee are rejected.
@@ -87,7 +92,7 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
                 _warn_overridden(trainer, round.plan)
                 _warn_custom_sampling(trainer, round.plan)
             trainer.train_dataset = _part_of(dataset, round.examples or _order_from(trainer, seen))
-            result = _train_round(trainer, round, memory, _RoundCallback(round, warns=is_first))
+            result = _train_round(trainer, round, memory, warns=is_first)
             is_first = False
             seen = seen + result.global_step * round.plan.batch_size
             if round.is_wanted:
@@ -95,7 +100,7 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
                 round.submit(metrics={"train_loss": loss} if isfinite(loss) else {})
 
 
-def _train_round(trainer: Any, round: Round, memory: MicroBatch, callback: "_RoundCallback") -> Any:
+def _train_round(trainer: Any, round: Round, memory: MicroBatch, *, warns: bool) -> Any:
     """Train one round according to its plan and return the result of `trainer.train()`."""
 
     def train(at_most: int) -> Any:
@@ -108,14 +113,14 @@ def _train_round(trainer: Any, round: Round, memory: MicroBatch, callback: "_Rou
         return train(at_most)
 
     at_once = trainer.args.per_device_train_batch_size
-    trainer.add_callback(callback)
-    try:
+    with ExitStack() as callbacks:
+        if (limit := round._request.time_limit) is not None:
+            callbacks.enter_context(with_callback(trainer, _StopRoundInTime(round, limit, trainer.accelerator)))
+        callbacks.enter_context(with_callback(trainer, _RoundCallback(round, warns=warns)))
         if not trainer.args.auto_find_batch_size or round.privacy is not None:
             return train(at_once)
         device = str(trainer.args.device)
         return memory.fit(restart, batch_size=at_once, doing=f"training at LoRA rank {round.rank}", device=device)[0]
-    finally:
-        trainer.remove_callback(callback)
 
 
 def _warn_overridden(trainer: Any, plan: TrainingPlan) -> None:
@@ -233,6 +238,22 @@ def _frozen_gc() -> Iterator[None]:
         gc.unfreeze()
 
 
+class _StopRoundInTime(StopInTime):
+    """A callback that stops the training in time, and makes the round's update a partial one."""
+
+    def __init__(self, round: Round, limit: TimeLimit, accelerator: Any) -> None:
+        def add_up(number: int) -> int:
+            is_alone = accelerator.num_processes == 1
+            return number if is_alone else int(accelerator.reduce(torch.tensor(number, device=accelerator.device)))
+
+        super().__init__(limit, add_up)
+        self._round = round
+
+    def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
+        """Note the steps that were taken."""
+        self._round._partial_steps = (self.stopped_after, state.max_steps) if self.stopped_after else None
+
+
 class _RoundCallback(TrainerCallback):
     """A callback that reports a round's progress and stops training when the round is no longer wanted."""
 
@@ -254,7 +275,7 @@ class _RoundCallback(TrainerCallback):
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
         """Warn if training stopped before the planned number of steps."""
-        if state.global_step < state.max_steps and self._round.is_wanted:
+        if state.global_step < state.max_steps and self._round.is_wanted and not self._round._partial_steps:
             log.warning(
                 "federate: round %d ended after %d of its %d steps, because a callback stopped it or the data ran "
                 "out; the federation counts it as a full round",

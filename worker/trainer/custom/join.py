@@ -182,6 +182,7 @@ class Round:
         self._given = read_adapter(site._live) if given is None else given  # the adapter at the start of the round
         self._began = time.monotonic()
         self._is_done = False
+        self._partial_steps: tuple[int, int] | None = None  # taken and planned, if `federate` ran out of time
 
     @property
     def is_wanted(self) -> bool:
@@ -449,7 +450,7 @@ class Site:
             warn_if_unchanged(round._given, adapter, round.plan, round_number=round.number, advice=_WHAT_TO_CHECK)
             Path(request.update_path).write_bytes(content)
         seconds = time.monotonic() - round._began
-        trained = Trained(num_examples, seconds, metrics, is_private=round.privacy is not None)
+        trained = Trained(num_examples, seconds, metrics, round.privacy is not None, *(round._partial_steps or ()))
         if self._connection.answer(round._order, trained):
             return True
         warnings.warn(

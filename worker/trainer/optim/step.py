@@ -14,7 +14,7 @@ from transformers import TrainerCallback, TrainerState, TrainingArguments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.step_size import scheduled_factors
-from raflora.worker.trainer.attributes import override_attributes
+from raflora.worker.trainer.attributes import override_attributes, with_callback
 from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
 from raflora.worker.trainer.optim.drift_correction import DriftCorrection
 from raflora.worker.trainer.optim.muon import Damping, Muon
@@ -93,8 +93,7 @@ def muon_for_cores(
     rate = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift) if slows_slice else 1.0
     step = CoreStep(trainer, plan, muon, drift, rate=rate)
     with ExitStack() as stack:
-        trainer.add_callback(step)
-        stack.callback(trainer.remove_callback, step)
+        stack.enter_context(with_callback(trainer, step))
         stack.callback(drift.undo)
         stack.enter_context(override_attributes(trainer, {"training_step": step.training_step}))
         stack.enter_context(override_attributes(trainer.args, {"max_grad_norm": 0.0}))  # the step clips

@@ -1,0 +1,50 @@
+"""Partial updates: when a site that runs out of time stops, and the weight of what it then uploads."""
+
+from dataclasses import dataclass
+from math import ceil
+
+from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
+
+_RESERVE = 0.1  # of the time limit, for writing the update and for delays
+_UPLOAD_MARGIN = 1.5
+
+
+@dataclass(frozen=True)
+class TimeLimit:
+    """How long a site may train in a round."""
+
+    seconds: float
+    min_steps: int = MIN_BATCHES  # an update from fewer records reveals more of each
+    is_masked: bool = False  # the update goes into a secure sum
+
+
+def training_seconds(time_limit: float, *, left: float, upload_seconds: float) -> float:
+    """Return how long a site may train that has so much `left` of a task's time limit, and expects this upload."""
+    return max(0.0, left - _RESERVE * time_limit - _UPLOAD_MARGIN * upload_seconds)
+
+
+def may_stop(limit: TimeLimit, done: int, planned: int) -> bool:
+    """Return whether training may end after `done` of the `planned` steps.
+
+    It also leaves out at least MIN_BATCHES. Otherwise, the difference from the input moments of a complete round on the
+    same records would describe only a few of them. In a secure sum, a site takes a share of its steps, or a coordinator
+    could shorten all updates but one until they no longer hide it.
+    """
+    has_share = not limit.is_masked or done * MAX_EPOCH_PARTS >= planned
+    return has_share and limit.min_steps <= done <= planned - MIN_BATCHES
+
+
+def is_out_of_time(limit: TimeLimit, done: int, planned: int, *, elapsed: float, step_seconds: float) -> bool:
+    """Return whether the next step at which training may end would come too late."""
+    steps = 1 if may_stop(limit, done + 1, planned) else planned - done
+    return elapsed + steps * step_seconds > limit.seconds
+
+
+def partial_weight(num_examples: int, done: int, planned: int, batch_size: int) -> int:
+    """Return the `num_examples` of a partial update: the site's, in proportion to the steps that it took.
+
+    At its full weight, a large site that has hardly moved would hold all others back. Step weights, clipping and the
+    range of a secure sum all derive a site's steps from this number. It is never below the records that were trained.
+    """
+    return min(num_examples, max(ceil(num_examples * done / planned), done * batch_size))

@@ -1,0 +1,74 @@
+"""How long a round waits for a site that is making progress, and when a site must upload what it has.
+
+Progress is reported in heartbeats and is not journaled. Only the deadline that follows from it is.
+"""
+
+from collections.abc import Callable, Iterable
+from math import inf
+from typing import TypeAlias
+
+from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.coordinator.federation.events import DeadlineMoved, EndSet
+from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
+from raflora.coordinator.federation.state import State
+
+ProgressTimes: TypeAlias = Callable[[str], float]  # when a client last made progress, on the federation's clock
+
+_MOST_OVERHEAD = 0.5  # of a round's time; a single slow evaluation must not leave the next round without training
+
+
+def no_progress(_client_id: str) -> float:
+    """Stand for `ProgressTimes` where no client reports any."""
+    return -inf
+
+
+def moved_deadline(
+    state: State, opened: OpenRound, awaited: Iterable[Assignment], now: float, progress_at: ProgressTimes
+) -> DeadlineMoved | None:
+    """Return the later deadline of a round that is overdue while an awaited client is still making progress."""
+    rules = state.known_rules
+    if now < opened.deadline_at or not rules.max_wait_seconds:
+        return None
+    latest = max((max(opened.opened_at, progress_at(each.client_id)) for each in awaited), default=-inf)
+    patience = max(rules.round_deadline_seconds, rules.lease_ttl_seconds)  # the latter spans several heartbeats
+    deadline = min(latest + patience, _last_deadline(state, opened))
+    return DeadlineMoved(deadline) if deadline > now else None
+
+
+def upload_by(state: State, opened: OpenRound) -> float:
+    """Return the time by which a site must have uploaded what it has trained. Infinite for any other work."""
+    rules = state.known_rules
+    if opened.kind is not Kind.TRAIN or opened.step is not MaskedStep.WORK:
+        return inf
+    deadline = opened.deadline_at + rules.round_deadline_seconds * _expects_extension(state, opened)
+    return min(max(deadline, _last_deadline(state, opened)), _end_of_share(state, opened))
+
+
+def first_end(state: State, now: float) -> EndSet | None:
+    """Return the event that starts the time of `rounds.finish_in`, if it has not started."""
+    seconds = state.known_rules.finish_in_seconds
+    return EndSet(now + seconds) if seconds and state.finish_at is None else None
+
+
+def _expects_extension(state: State, opened: OpenRound) -> bool:
+    """Return whether a late site can count on the extension for lack of a quorum, judging by the last round."""
+    rules = state.known_rules
+    in_time = len(opened.assignments) - 1
+    if state.history:
+        complete = (each.update for each in state.history[-1].contributions if each.update.partial is None)
+        in_time = min(in_time, sum(update.training_seconds < rules.round_deadline_seconds for update in complete))
+    return not opened.is_extended and in_time < rules.quorum_of(len(opened.assignments))
+
+
+def _last_deadline(state: State, opened: OpenRound) -> float:
+    rules = state.known_rules
+    return opened.opened_at + rules.round_deadline_seconds + rules.max_wait_seconds
+
+
+def _end_of_share(state: State, opened: OpenRound) -> float:
+    """Divide the time left among the rounds left, and keep what the last round needed besides training."""
+    if not state.finish_at:
+        return inf
+    share = (state.finish_at - opened.opened_at) / max(1, state.known_rules.num_rounds - state.round)
+    overhead = state.history[-1].seconds - state.history[-1].longest_training_seconds if state.history else 0.0
+    return opened.opened_at + share - min(max(0.0, overhead), _MOST_OVERHEAD * share)

@@ -1,0 +1,166 @@
+"""How much of each site's data an adapter has seen, which sites are missing, and when the federation will end. Pure.
+
+The passes follow from the plans and the accepted updates. A custom script may train on other records than planned.
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache, lru_cache
+from math import ceil
+from typing import Any
+
+from raflora.common.modes import Protection
+from raflora.common.recipe.epoch_parts import count_parts
+from raflora.common.reports.protection import PrivacyRecord
+from raflora.coordinator.federation.provenance import privacy_record
+from raflora.coordinator.federation.rounds import Contribution, Kind, RoundRecord
+from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.scores import sites_in_score
+from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.manifest import Manifest, training_of
+
+
+@dataclass(frozen=True)
+class Participation:
+    """What the rounds behind an adapter hold of one site."""
+
+    client_id: str
+    passes: float  # over its training records
+    updates: int
+    partial_updates: int
+    expected_passes: float  # at the end, if the rounds left are like the latest one
+
+
+@dataclass(frozen=True)
+class Pace:
+    """When the federation will end, if the rounds left take as long as the latest one."""
+
+    seconds_left: float
+    slowest: str  # the client that needs longest for a whole round; empty: none reported its time
+    limit_seconds_left: float | None = None  # until the end that `rounds.finish_in` sets
+
+
+@dataclass(frozen=True)
+class _Rounds:
+    """The rounds behind an adapter. Two are equal if they end with the same updates, so that their sums are cached."""
+
+    state: State = field(compare=False)
+    manifest: Manifest = field(compare=False)
+    number: int
+    last_updates: int  # the identity of their tuple, which `state` keeps alive
+
+
+def participation_in(state: State, manifest: Manifest, number: int) -> list[Participation]:
+    """Return the participation in a round's adapter of every site that trains or has trained, by client ID."""
+    last_updates = id(state.history[number - 1].contributions) if number else 0
+    passes, latest, updates, partial = _totals(_Rounds(state, manifest, number, last_updates))
+    rules = state.known_rules
+    rounds_left = 0 if state.phase is Phase.FINISHED else max(0, rules.num_rounds - state.round)
+    if rules.fraction < 1 and number:  # the latest round is one of many samples
+        num_rounds = len(state.lineage_of(number))
+        latest = {name: total / num_rounds for name, total in passes.items()}
+    found = []
+    for name in sorted({*updates, *_expected_sites(state)}):
+        done = passes.get(name, 0.0)
+        found.append(Participation(name, done, updates[name], partial[name], done + rounds_left * latest.get(name, 0)))
+    return found
+
+
+def record_with_passes(state: State, manifest: Manifest, number: int) -> PrivacyRecord:
+    """Return the `privacy_record` of a round's adapter, with each site's passes."""
+    found: dict[str, dict[str, Any]] = {
+        each.client_id: {"passes": each.passes, "partial_updates": each.partial_updates}
+        for each in participation_in(state, manifest, number)
+        if each.updates
+    }
+    record = privacy_record(state, number)
+    return replace(record, sites=tuple(replace(site, **found.get(site.client_id, {})) for site in record.sites))
+
+
+def pace_of(state: State, now: float) -> Pace | None:
+    """Return the pace, or None before the first round has ended and while no round is open."""
+    timed = state.history[:-1] if state.phase is Phase.EVALUATING else state.history
+    if not timed or state.open is None or state.open.quantity:
+        return None
+    record = timed[-1]
+    began_at = state.history[-1].opened_at if state.phase is Phase.EVALUATING else now
+    if state.open.kind is Kind.TRAIN:
+        began_at = state.open.opened_at
+    elapsed = min(record.seconds, now - began_at)
+    seconds_left = max(0, state.known_rules.num_rounds - len(timed)) * record.seconds - elapsed
+    slowest = max(record.contributions, key=_seconds_for_all_steps, default=None)
+    name = slowest.client_id if slowest and slowest.update.training_seconds else ""
+    return Pace(max(0.0, seconds_left), name, max(0.0, state.finish_at - now) if state.finish_at else None)
+
+
+def missing_from_training(state: State, sites: Sequence[Participation], number: int) -> Mapping[str, int]:
+    """Return how many of the rounds behind a round's adapter each site has missed. With sampling, only all or none."""
+    rounds = len(state.lineage_of(number))
+    if state.known_rules.fraction < 1:
+        return {each.client_id: rounds for each in sites if rounds and not each.updates}
+    expected = set(_expected_sites(state))
+    return {
+        each.client_id: rounds - each.updates for each in sites if each.updates < rounds and each.client_id in expected
+    }
+
+
+def missing_from_score(state: State, record: RoundRecord) -> list[str]:
+    """Return the training sites whose test records are not in a round's federated score."""
+    return sorted(set(_expected_sites(state)) - sites_in_score(record, is_central=False))
+
+
+def share_of_records(state: State, names: Sequence[str]) -> float:
+    """Return these sites' share of all training records."""
+    total = sum(state.clients[name].profile.num_examples for name in _expected_sites(state))
+    return sum(state.clients[name].profile.num_examples for name in names) / max(1, total)
+
+
+@lru_cache(maxsize=4)  # a status is built often, and this reads every update of every round
+def _totals(rounds: _Rounds) -> tuple[Mapping[str, float], Mapping[str, float], Counter[str], Counter[str]]:
+    """Return by site the passes in all rounds and in the last one, and the numbers of updates and of partial ones."""
+    state = rounds.state
+    passes: dict[str, float] = defaultdict(float)
+    latest: dict[str, float] = {}
+    updates = Counter[str]()
+    partial = Counter[str]()
+    for record in (state.history[each - 1] for each in sorted(state.lineage_of(rounds.number))):
+        latest = _passes_in(record, state, rounds.manifest)
+        for name, value in latest.items():
+            passes[name] += value
+        updates.update(latest.keys())
+        partial.update(each.client_id for each in record.contributions if each.update.partial)
+    return passes, latest, updates, partial
+
+
+def _seconds_for_all_steps(contribution: Contribution) -> float:
+    cut = contribution.update.partial
+    return contribution.update.training_seconds * (cut.planned_steps / cut.steps if cut else 1.0)
+
+
+def _expected_sites(state: State) -> Iterator[str]:
+    """Yield the sites that should train: all but the evaluators, and those that were removed."""
+    for name, client in state.clients.items():
+        if not client.profile.evaluates_only and not client.is_shut_out:
+            yield name
+
+
+def _passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[str, float]:
+    if manifest.protection is Protection.PRIVATE:
+        return {each.client_id: 1.0 for each in record.contributions}
+    training = record.training or training_of(manifest.training)
+    planned = cache(lambda num_examples, parts: _planned_passes(num_examples, training, parts))
+    parts = manifest.epoch_parts
+    found = {}
+    for each in record.contributions:
+        profile = state.clients[each.client_id].profile
+        cut = each.update.partial
+        whole = planned(max(profile.num_examples, each.update.num_examples), 1 if profile.privacy else parts)
+        found[each.client_id] = whole * (cut.steps / cut.planned_steps if cut else 1.0)
+    return found
+
+
+def _planned_passes(num_examples: int, training: Training, parts: int) -> float:
+    if training.local_steps:
+        return training.local_steps / ceil(num_examples / training.batch_size)
+    return training.local_epochs / count_parts(num_examples, parts, training.batch_size)

@@ -1,0 +1,91 @@
+"""The sentences on missing sites, partial updates, passes and the time left, for the summary and the warnings."""
+
+from collections.abc import Iterator, Sequence
+
+from raflora.common.text.durations import approximate_duration
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.state import State
+from raflora.coordinator.watching.participation import (
+    Pace,
+    Participation,
+    missing_from_score,
+    missing_from_training,
+    share_of_records,
+)
+
+_SHOWN = 3  # sites that a sentence names
+_TOLERATED_OVERRUN = 1.2  # the next rounds are shortened to make up for a small one
+
+
+def absence_headline(state: State, sites: Sequence[Participation], number: int, scored: RoundRecord | None) -> str:
+    """Name the sites that most rounds behind an adapter lack, or that the federated score lacks. Empty if none."""
+    rounds = len(state.lineage_of(number))
+    untrained = [name for name, missed in missing_from_training(state, sites, number).items() if 2 * missed > rounds]
+    untrained = untrained if state.known_rules.fraction >= 1 else []  # a site may just not have been sampled
+    unscored = missing_from_score(state, scored) if scored else []
+    if untrained and untrained == unscored:
+        return f"Missing from the training and the score: {_listed(untrained)}."
+    parts = {"training": untrained, "score": unscored}
+    return " ".join(f"Missing from the {what}: {_listed(names)}." for what, names in parts.items() if names)
+
+
+def training_sentences(state: State, sites: Sequence[Participation], number: int) -> Iterator[str]:
+    """Yield what a round's adapter lacks of each site, and the passes over the sites' records that it holds."""
+    rounds = len(state.lineage_of(number))
+    if not rounds:
+        return
+    if missed := missing_from_training(state, sites, number):
+        worst_first = sorted(missed, key=lambda name: -missed[name])
+        counts = _listed([f"{name} ({missed[name]} of {rounds})" for name in worst_first])
+        share = 100 * share_of_records(state, worst_first)
+        yield f"Rounds missed by sites with {share:.0f} % of the records: {counts}."
+    if partial := [f"{each.client_id} ({each.partial_updates} of {rounds})" for each in sites if each.partial_updates]:
+        yield f"Rounds in which a site ran out of time: {_listed(partial)}."
+    yield f"Passes over the sites' records: {_passes({each.client_id: each.passes for each in sites})}."
+
+
+def pace_sentences(pace: Pace, sites: Sequence[Participation]) -> Iterator[str]:
+    """Yield the time left, any time limit, and the passes that the sites will have completed by then."""
+    slowest = f", and {pace.slowest} is the slowest site" if pace.slowest else ""
+    yield f"About {approximate_duration(pace.seconds_left)} are left{slowest}."
+    if (limit := pace.limit_seconds_left) is not None:
+        is_missed = pace.seconds_left > _TOLERATED_OVERRUN * limit
+        ends = f"ends in {approximate_duration(limit)}" if limit else "has passed"
+        yield f"The time limit {ends}." + " At this pace, the federation will miss it." * is_missed
+    yield f"Passes at the end: {_passes({each.client_id: each.expected_passes for each in sites})}."
+
+
+def round_warnings(state: State) -> Iterator[tuple[str, str]]:
+    """Yield a key and a warning for the sites that the latest round lacks, in whole or in part."""
+    if not state.history:
+        return
+    record = state.history[-1]
+    present = {each.client_id for each in record.contributions}
+    absent = sorted(client.client_id for client in state.enrolled_to_train if client.client_id not in present)
+    if absent and state.known_rules.fraction >= 1:
+        share = 100 * share_of_records(state, absent)
+        yield (
+            f"missing from a round: {_listed(absent)}",
+            f"round {record.number} has no update of {_listed(absent)}, with {share:.0f} % of the records; see "
+            "`raflora clients`, and for a slow site raise rounds.max_wait_seconds",
+        )
+    cuts = {each.client_id: cut for each in record.contributions if (cut := each.update.partial)}
+    if cuts:
+        steps = _listed([f"{name} ({cut.steps} of {cut.planned_steps} steps)" for name, cut in cuts.items()])
+        remedy = "run `raflora set rounds.finish_in=off`" if state.finish_at else "raise rounds.max_wait_seconds"
+        yield (
+            f"out of time: {_listed(list(cuts))}",
+            f"round {record.number} has only a partial update of {steps}; to train on all records, {remedy}",
+        )
+
+
+def _passes(by_site: dict[str, float]) -> str:
+    """List the sites with the fewest passes first, or say that all have the same."""
+    figures = {name: f"{round(by_site[name], 2):g}" for name in sorted(by_site, key=lambda name: by_site[name])}
+    if len(set(figures.values())) == 1:
+        return f"{next(iter(figures.values()))} at each site"
+    return _listed([f"{figure} at {name}" for name, figure in figures.items()])
+
+
+def _listed(items: Sequence[str]) -> str:
+    return ", ".join(items[:_SHOWN]) + (f" and {len(items) - _SHOWN} more" if len(items) > _SHOWN else "")

@@ -1,0 +1,56 @@
+"""The simulated time that a client needs for a round, and where it stops if that is more than it has."""
+
+from dataclasses import dataclass
+from math import inf
+
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
+from raflora.common.recipe.partial_training import TimeLimit, is_out_of_time, may_stop, training_seconds
+from raflora.common.secure_aggregation.training_roster import steps_in
+from raflora.coordinator.federation.rounds import PartialSteps
+
+
+@dataclass(frozen=True)
+class Speed:
+    """A client's device and link."""
+
+    examples_per_second: float
+    bytes_per_second: float = inf
+    uploads_partial_updates: bool = True  # False: it always takes all steps, as a worker up to 0.6.0 does
+
+
+@dataclass(frozen=True)
+class RoundTiming:
+    """How one client's round goes."""
+
+    seconds: float  # from the opening until its update has arrived
+    training_seconds: float
+    partial: PartialSteps | None
+
+
+def timing_of(
+    speed: Speed,
+    plan: TrainingPlan,
+    num_examples: int,
+    *,
+    transfer_bytes: tuple[int, int],
+    time_limit: float,
+    is_masked: bool = False,
+) -> RoundTiming:
+    """Return the timing of a client that downloads and uploads so many bytes, and stops as a worker does."""
+    download, upload = (size / speed.bytes_per_second for size in transfer_bytes)
+    plan = plan_for_site(plan, num_examples)
+    done = planned = steps_in(plan, examples_in_round(plan, num_examples))
+    step_seconds = plan.batch_size / speed.examples_per_second
+    if speed.uploads_partial_updates:
+        seconds = training_seconds(time_limit, left=time_limit - download, upload_seconds=0.0 if is_masked else upload)
+        limit = TimeLimit(seconds, is_masked=is_masked)
+        stops = (
+            step
+            for step in range(planned)
+            if may_stop(limit, step, planned)
+            and is_out_of_time(limit, step, planned, elapsed=step * step_seconds, step_seconds=step_seconds)
+        )
+        done = next(stops, planned)
+    partial = PartialSteps(done, planned) if done < planned else None
+    return RoundTiming(download + done * step_seconds + upload, done * step_seconds, partial)
