@@ -9,6 +9,7 @@ egress logs, refusal logs and privacy ledgers. Only these are left out:
   lists them, so the journal must still name the same message. Their sum is compared through the adapter.
 - Which sites unmask a secure sum, since the fastest ones suffice. What such a site logs is compared.
 - The consistency round, which 0.5.0 lacks: its step in the journal and the egress logs, and the promises of it.
+- The mark on an evaluation that lacks a site, which earlier releases do not set.
 - What follows from fresh noise in the private federation. The sum that was open at the stop takes its noise from
   stored secrets, so its result is compared. Of later sums and of noised counts, only the amount of noise is.
 
@@ -85,8 +86,8 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         events = events_in(tmp_path / stop)
         kinds = [event["event"] for event in events]
         assert (kinds.count("HeadComputed"), kinds.count("AdapterPublished")) == (1, 3)
-        rounds = [event for event in events if event["event"] == "RoundClosed" and event["number"]]
-        assert [len(event["inputs"]) for event in rounds] == [len(RANKS)] * 3
+        closed = [events[place - 1] for place, kind in enumerate(kinds) if kind == "AdapterPublished"]
+        assert [len(event["inputs"]) for event in closed] == [len(RANKS)] * 3
         later = kinds[num_stored[stop] :]
         assert ("RoundAbandoned" in later[: later.index("UpdateAccepted")]) == (stop == "round")
     for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
@@ -112,6 +113,7 @@ def written_in(folder, num_stored, *, is_private):
     for event in events:
         site = event.get("client", event).get("client_id")
         event.pop("confirms", None)
+        event.pop("has_other_sites", None)
         if event.get("step") != CONFIRMING and not (site and event.get("step") == UNMASKING):
             written[f"journal of {site}" if site else "journal"].append(event)
     unmaskings = set()

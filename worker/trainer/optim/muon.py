@@ -39,7 +39,7 @@ class Damping:
         return bool(self.full_loss or self.is_squared_error)
 
 
-class Muon:
+class Muon(torch.optim.Optimizer):
     """Muon with Nesterov momentum and a bounded slope, for square matrices of one size."""
 
     def __init__(
@@ -50,6 +50,7 @@ class Muon:
         whitening: InputWhitening | None = None,
     ) -> None:
         """Optimize these parameters, by name. Each holds its core matrix divided by `Recipe.core_step`."""
+        super().__init__(cores.values(), {})
         first = next(iter(cores.values()))
         self.whitens = whitening is not None
         self._cores = list(cores.values())
@@ -62,7 +63,7 @@ class Muon:
         self._slope = first.new_zeros(())
         self._loss = 0.0
 
-    def step(self, scheduled: StepFactors, loss: Callable[[], float]) -> float:
+    def step(self, scheduled: StepFactors, loss: Callable[[], float]) -> float:  # type: ignore[override] # no closure
         """Take a step from the unclipped gradients, which belong to `loss`. Return the factor `damping` of the step."""
         recipe = self._recipe
         found = [torch.zeros_like(core) if core.grad is None else core.grad for core in self._cores]
@@ -81,11 +82,6 @@ class Muon:
         cores = [core.detach() for core in self._cores]
         torch._foreach_sub_(cores, [step.to(core.device) for core, step in zip(cores, directions, strict=True)])
         return factors.damping
-
-    def zero_grad(self) -> None:
-        """Remove the cores' gradients."""
-        for core in self._cores:
-            core.grad = None
 
     def _directions(self, momentum: torch.Tensor, is_finite: torch.Tensor) -> torch.Tensor:
         if self._whitening is None:
