@@ -30,7 +30,7 @@ from hashlib import sha256
 
 import pytest
 from masking_sites import RANKS
-from reference_runs import MODES, PROGRAM, STOPS, archive_of, origin_of, run
+from reference_runs import LATE_SITE, MODES, PROGRAM, STOPS, archive_of, origin_of, run
 from releases import TODAY, release_of
 from statistics_trainer import SPEC
 
@@ -88,8 +88,10 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         assert (kinds.count("HeadComputed"), kinds.count("AdapterPublished")) == (1, 3)
         closed = [events[place - 1] for place, kind in enumerate(kinds) if kind == "AdapterPublished"]
         assert [len(event["inputs"]) for event in closed] == [len(RANKS)] * 3
-        later = kinds[num_stored[stop] :]
-        assert ("RoundAbandoned" in later[: later.index("UpdateAccepted")]) == (stop == "round")
+        assert ("RoundAbandoned" in kinds) == (stop == "round")
+        given_up = events[num_stored[stop] : kinds.index("RoundAbandoned")] if stop == "round" else []
+        senders = {event["client_id"] for event in given_up if event["event"] == "UpdateAccepted"}
+        assert senders <= {"bob", LATE_SITE}, "one sends no moments, and the other had not trained yet"
     for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
         assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
 
