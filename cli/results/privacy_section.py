@@ -77,7 +77,7 @@ def site_rows(sites: Sequence[SiteRecord]) -> list[tuple[str, ...]]:
     rows: list[tuple[str, ...]] = []
     for site in sites:
         partial = f", {site.partial_updates} of them partial" if site.partial_updates else ""
-        passes = "" if site.passes is None else f"{partial} (passes over its records: {round(site.passes, 2):g})"
+        passes = "" if site.passes is None else f"{partial}, {float(round(site.passes, 2))} passes over its records"
         held = [f"updates of {site.updates} of its rounds{passes}"] * bool(site.updates) + [
             "head statistics"
         ] * site.is_in_head

@@ -102,7 +102,10 @@ async def leakage_is_found(run):
     assert "warning: leakage test: leakage found" in await run("export", "adapter", *OPERATOR)
     card = Path("adapter/README.md").read_text()
     assert "| Leakage test | leakage found at 3 of 4 sites." in card
-    assert re.search(r"\| site 4 \| updates of 2 of its rounds \(.*?\), head statistics \| none \| not tested \|", card)
+    assert (
+        "| site 4 | updates of 2 of its rounds, 2.0 passes over its records, head statistics | none | not tested |"
+        in card
+    )
     await run("export", "first", "--round", "1", *OPERATOR)
     assert (read_origin(Path("first")).round, read_origin(Path("first")).privacy.leakage) == (1, None)
     own, exported = [

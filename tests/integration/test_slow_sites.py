@@ -84,7 +84,7 @@ async def test_under_a_time_limit_a_large_site_uploads_its_first_steps(flags, tm
     (sent,) = (entry for entry in egress.read_entries(Path("c"))[0] if entry["kind"] == "update")
     assert (sent["report"]["steps"], sent["num_examples"]) == (4, 50)
     assert "Rounds in which a site ran out of time: c (1 of 1)." in status
-    assert "1 of them partial (passes over its records: 0.1)" in card.replace("\\", "")
+    assert "1 of them partial, 0.1 passes over its records" in card.replace("\\", "")
     assert "| 2 | 3 | 224 | 3 |" in card, "the sites' examples, not the updates' weights"
     await asyncio.to_thread(main, ["audit", "c"])
     assert "This site has sent 1 partial updates." in " ".join(capsys.readouterr().out.split())
