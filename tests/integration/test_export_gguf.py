@@ -59,6 +59,22 @@ def printed(report, start):
     return shlex.split(next(line for line in report["serve"] if line.startswith(start)))
 
 
+def remove_template(report):
+    program, *arguments = printed(report, "gguf-new-metadata")
+    subprocess.run([Path(sys.executable).with_name(program), *arguments], check=True)
+    subprocess.run(printed(report, "rm "), check=True)
+
+
+def test_the_file_for_ollama_has_no_template_that_could_replace_that_of_the_modelfile(capsys):
+    save_export(save_published(Path("base"), "llama"), Path("adapter"), chat_template=CHAT_TEMPLATE)
+    report = export(capsys, "out", "--with-base")
+    os.link("out/base.gguf", printed(report, "llama-export-lora")[-1])  # merging keeps the metadata
+    remove_template(report)
+    base, merged = (GGUFReader(f"out/{name}.gguf").fields.keys() for name in ("base", "merged"))
+    assert base - merged == {"tokenizer.chat_template"}
+    assert {path.stem for path in Path("out").glob("*.gguf")} == {"adapter", "base", "merged"}
+
+
 @pytest.mark.parametrize(("family", "first_rows"), [("llama", [0, 16, 1, 17]), ("qwen3", [0, 1, 2, 3])])
 def test_only_llama_has_its_key_rows_interleaved(family, first_rows, capsys):
     adapter, scaling = read_peft_folder(save_export(save_published(Path("base"), family), Path("adapter")))
@@ -95,7 +111,9 @@ def test_what_cannot_be_converted_is_refused_by_name(family, origin, options, wo
 def test_vision_layers_and_a_template_that_ollama_cannot_have_are_reported(capsys):
     numbered = "{% for message in messages %}{{ loop.index }}. {{ message.content }}{% endfor %}"
     save_export(save_published(Path("base"), "gemma3"), Path("adapter"), chat_template=numbered)
-    warnings = "\n".join(export(capsys, "out")["warnings"])
+    report = export(capsys, "out")
+    assert printed(report, "llama-export-lora")[-1].endswith("merged.gguf"), "the file keeps its own template"
+    warnings = "\n".join(report["warnings"])
     assert "omits 6 vision layers" in warnings
     assert "the Modelfile has no TEMPLATE" in warnings
     assert "language_model" not in warnings
@@ -228,8 +246,9 @@ def test_ollama_uses_the_adapter_and_the_chat_template_of_training(tmp_path, cap
     environment = {**os.environ, "HOME": str(tmp_path), "OLLAMA_HOST": f"127.0.0.1:{port}", "OLLAMA_NO_CLOUD": "1"}
     with running(["ollama", "serve"], environment):
         request(port, "/api/version")
-        for start in ("llama-export-lora", "ollama create"):
-            subprocess.run(printed(report, start), env=environment, check=True)
+        subprocess.run(printed(report, "llama-export-lora"), check=True)
+        remove_template(report)
+        subprocess.run(printed(report, "ollama create"), env=environment, check=True)
         for messages in (turns, turns[1:], turns[3:]):
             inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt")
             options = {"temperature": 0, "num_predict": 8, "num_thread": 1}

@@ -13,6 +13,7 @@ ADAPTER_FILE = "adapter.gguf"
 BASE_FILE = "base.gguf"
 MERGED_FILE = "merged.gguf"
 MODELFILE = "Modelfile"
+_TEMPORARY_FILE = "merging.gguf"
 _PORT = 8080  # llama-server's default
 
 
@@ -27,8 +28,8 @@ def conversion_lines(folder: Path, base_model: str, *, can_write_base: bool) -> 
     ]
 
 
-def serving_lines(folder: Path, origin: Origin, server_options: Sequence[str]) -> list[str]:
-    """Return the commands that serve the folder, with an example request."""
+def serving_lines(folder: Path, origin: Origin, server_options: Sequence[str], *, has_template: bool) -> list[str]:
+    """Return the commands that serve the folder, with an example request. `has_template`: the Modelfile has one."""
     name = served_name(folder.name)
     files = ["--model", folder / BASE_FILE, "--lora", _list_item(folder / ADAPTER_FILE)]
     template = ["--chat-template-file", folder / CHAT_TEMPLATE_FILE] if origin.chat_template else []
@@ -37,7 +38,8 @@ def serving_lines(folder: Path, origin: Origin, server_options: Sequence[str]) -
         _command("llama-server", *files, "--jinja", *template, *server_options),
         example_request(name, origin.asked, port=_PORT),
         "# Or merge the two files for Ollama:",
-        _command("llama-export-lora", *files, "--output", folder / MERGED_FILE),
+        _command("llama-export-lora", *files, "--output", folder / (_TEMPORARY_FILE if has_template else MERGED_FILE)),
+        *(_template_removal(folder) if has_template else ()),
         _command("ollama", "create", name, "--file", folder / MODELFILE),
         _command("ollama", "run", name),
     ]
@@ -51,6 +53,16 @@ def modelfile(origin: Origin, template: str) -> str:
     lines += [f'PARAMETER stop "{end}"' for end in origin.answer_ends if end.isprintable() and '"' not in end]
     lines.append("PARAMETER repeat_penalty 1")
     return "\n".join(lines) + "\n"
+
+
+def _template_removal(folder: Path) -> list[str]:
+    """From 0.30 on, Ollama prefers a GGUF file's template to the Modelfile's if it mentions tools or reasoning."""
+    files = folder / _TEMPORARY_FILE, folder / MERGED_FILE
+    return [
+        "# Remove the file's own chat template, which Ollama may use in place of the prompt format of training:",
+        _command("gguf-new-metadata", *files, "--remove-metadata", "tokenizer.chat_template", "--force"),
+        _command("rm", folder / _TEMPORARY_FILE),
+    ]
 
 
 def _list_item(path: Path) -> str:

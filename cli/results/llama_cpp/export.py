@@ -45,7 +45,7 @@ class GgufExport:
         write_adapter(staging / commands.ADAPTER_FILE, Adapter(kept, {}), scaling, self.layout)
         template, options = self._prompt_format(origin)
         (staging / commands.MODELFILE).write_text(commands.modelfile(origin, template), encoding="utf-8")
-        lines = commands.serving_lines(folder, origin, options)
+        lines = commands.serving_lines(folder, origin, options, has_template=bool(template))
         if self.with_base:
             self._write_base(staging / commands.BASE_FILE, origin)
         else:
