@@ -117,6 +117,7 @@ class AdaptedModel(LiveAdapter):
         self.labels = labels
         self.base_model_digest = base_model_digest
         self.modules_to_save = modules_to_save
+        self.scaler_state: dict[str, Any] = {}  # see loss_scale.py
 
     @property
     def base(self) -> Any:

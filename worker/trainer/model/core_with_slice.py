@@ -121,15 +121,21 @@ class CoreBeside:
         if self._into.device != inputs[0].device:  # a custom training script has moved the model
             device = inputs[0].device
             self._into, self._out, self._frozen = (each.to(device) for each in (self._into, self._out, self._frozen))
-        between = self._frozen + self.effective_core.to(self._frozen.dtype)
         shared = functional.linear(inputs[0].to(self._into.dtype), self._into)
-        hidden = functional.linear(shared, between)
+        hidden = self._mixed(shared)
         if self._added_to is not None and hidden.requires_grad:
             hidden.register_hook(partial(add_products, self._added_to, shared.detach()))  # type: ignore[no-untyped-call]
         if output.dtype != hidden.dtype:
             return output + functional.linear(hidden, self._out).to(output.dtype)
         added = torch.addmm(output.flatten(0, -2), hidden.flatten(0, -2), self._out.T)
         return added.view(output.shape)
+
+    def _mixed(self, shared: torch.Tensor) -> torch.Tensor:
+        """Apply the remainder's strengths and the core. In float16, the core's gradient would overflow."""
+        if shared.dtype != torch.float16:
+            return functional.linear(shared, self._frozen + self.effective_core.to(self._frozen.dtype))
+        with torch.autocast(shared.device.type, enabled=False):
+            return functional.linear(shared.float(), self._frozen.float() + self.effective_core).half()
 
 
 def add_cores(

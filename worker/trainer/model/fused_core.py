@@ -66,6 +66,9 @@ class _Addition(torch.autograd.Function):
             below = below.view(*gradient.shape[:-1], rows.shape[1])
         of_lora_A = of_own.T @ rows if needs_lora_A else None
         of_lora_B = _product(back.T, own, ctx.scaling)
+        if shared.dtype == torch.float16:  # between bases from the data, the core's gradient is the first to overflow
+            of_mixed = of_mixed.float()
+            shared = shared.float()
         return gradient, below, of_lora_A, of_lora_B, _product(of_mixed.T, shared, Recipe.core_step), None, None
 
 

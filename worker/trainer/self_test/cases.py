@@ -89,6 +89,7 @@ def cases_for(device: torch.device) -> list[Case]:
         *(Case(quantization, {"quantization": quantization}, has_core=True) for quantization in bits),
         Case("core matrix", has_core=True),
         Case("Muon", has_core=True, uses_muon=True),
+        *([Case("Muon in float16", {"dtype": "float16"}, has_core=True, uses_muon=True)] if is_gpu else ()),
         Case("whitening", has_core=True, uses_muon=True, whitens=True),
         Case("drift correction", has_core=True, uses_muon=True, corrects_drift=True),
         Case("checkpointing", {"gradient_checkpointing": True}, has_core=True),
@@ -107,6 +108,9 @@ def run_case(case: Case, folder: Path, device: str) -> CaseResult:
             return _private_step(case, folder, device)
         expected = _reference(case, *_loaded(case, folder, {"device": "cpu"}))
         model, collator = _loaded(case, folder, {"device": device, **case.settings})
+        if case.uses_muon and model.dtype == torch.float16:  # its first step is compared, so find the loss scale first
+            idle = replace(_plan_for(case), learning_rate=0.0, muon_step=0.0)
+            train(model, batch_for(case.order), idle, collator=collator, memory_batch=None, report=lambda *_: None)
         return _compare(case, _trained(case, model, collator), expected, model)
     except Exception as error:
         return CaseResult(case.name, False, f"{type(error).__name__}: {error}".strip().partition("\n")[0])
