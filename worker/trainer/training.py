@@ -34,6 +34,7 @@ from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
+from raflora.worker.trainer.loss_scale import kept_loss_scale
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
 from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sums
 from raflora.worker.trainer.model.frozen_head import head_frozen
@@ -156,6 +157,7 @@ def train(
         with_callback(trainer, stop) if stop else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
+        kept_loss_scale(trainer, model),
         adjusted as full_loss,
         muon_for_cores(
             trainer,
