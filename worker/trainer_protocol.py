@@ -226,6 +226,7 @@ class Previewed:
     opt_outs: str = ""  # as in Loaded
     notes: tuple[str, ...] = ()  # counts of the records that were changed or lost a part, in words
     example: str = ""  # one rendered example of a language model, with its trained tokens marked; it stays at the site
+    per_rank: int = 0  # LoRA parameters; 0: unknown
 
 
 @dataclass(frozen=True)
@@ -281,6 +282,7 @@ class DryRunDone:
     largest_rank: int  # the maximum rank that the dimensions of the adapted layers allow
     device: str
     memory_bytes: int  # total memory of the device
+    per_rank: int = 0  # LoRA parameters
 
 
 @dataclass(frozen=True)

@@ -107,7 +107,7 @@ async def probe(
                 answer = await run_measurements(
                     ProbeContext(settings, handshake, measuring.steps, trainer), space, screen
                 )
-        found = ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer))
+        found = ProbeReport(settings, space, answer, _save_probe(settings, handshake, space, answer), handshake)
     if format == "json":
         print(json.dumps(as_json(found), indent=2))
     else:

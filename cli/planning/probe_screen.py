@@ -11,10 +11,12 @@ from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedCo
 from rich.table import Table
 from rich.text import Text
 
+from raflora.cli.planning.sketch_costs import sketch_advice
 from raflora.cli.support.formatting import NOTHING, counted, percent, plain
 from raflora.cli.support.output import LiveScreen, open_table, stderr_console
 from raflora.common.tasks import Input, task_spec
 from raflora.common.text.formatting import human_bytes
+from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.profiling.measurement import FILE_NAME, Attempt, Measurement, Probe, Proposal, setting_of
 from raflora.worker.agent.profiling.proposal import SearchResult, SearchSpace
 from raflora.worker.config import WorkerConfig
@@ -29,6 +31,7 @@ class ProbeReport:
     space: SearchSpace
     answer: SearchResult
     probe: Probe | None
+    handshake: HandshakeResult | None = None
 
 
 @dataclass(frozen=True)
@@ -181,6 +184,8 @@ def _advice(found: ProbeReport) -> Iterator[str]:
         share = f"{counted(found.space.batch_size, 'example')} per batch"
         unknown = "; how launch.command splits the batch is unknown" if launch.command else ""
         yield f"measured: one process of the group on one GPU, with the full base model and {share}{unknown}"
+    if found.handshake and found.answer.machine:
+        yield from sketch_advice(found.settings, found.handshake, found.answer.machine.per_rank, proposal.lora_rank)
     for setting in _to_set(found.settings, proposal):
         yield f"set in worker.toml: {setting}"
     file = found.settings.state_dir.absolute() / FILE_NAME

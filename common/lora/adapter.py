@@ -79,6 +79,11 @@ class AdapterSpec:
         yield from ((m.name, (m.out_features, m.in_features)) for m in self.modules)
         yield from ((t.name, t.shape) for t in self.tensors)
 
+    @property
+    def per_rank(self) -> int:
+        """The number of LoRA parameters per rank."""
+        return sum(module.in_features + module.out_features for module in self.modules)
+
     @cached_property
     def largest_rank(self) -> int:
         """The largest rank that fits every module, which is the smallest dimension of any module."""

@@ -18,6 +18,7 @@ from raflora.common.lora.core_matrix import MIN_STRENGTH, directions
 SKETCH_LIMIT = 1.0  # the largest magnitude in each direction of a sketch
 _RANK_FACTOR = 8  # a sketch costs a site as much as the slices of this many rounds,
 _SMALL_RANK = 4  # and half as much up to this rank, whose upload the cores and their moments already enlarge the most
+_HOST_BYTES = 8  # per value: the sum and the fixed directions in float32, and later the result and its encoding
 _NEGLIGIBLE = 1e-6  # a singular value below this share of the largest has no reliable direction
 
 
@@ -30,6 +31,11 @@ def sketch_rank(rank: int, global_rank: int) -> int:
 def sketch_layout(spec: AdapterSpec, rank: int, global_rank: int, dtype: WireDtype) -> Layout:
     """Return the file layout of the sketch of a site with this LoRA rank."""
     return Layout(AdapterSpec(spec.modules), sketch_rank(rank, global_rank), dtype)
+
+
+def sketch_host_bytes(per_rank: int, rank: int, global_rank: int) -> int:
+    """Estimate the host memory in which a process computes a sketch, for so many LoRA parameters per rank."""
+    return _HOST_BYTES * per_rank * sketch_rank(rank, global_rank)
 
 
 def bounded(sketch: Factors) -> Factors:

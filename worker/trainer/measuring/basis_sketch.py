@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -24,6 +23,25 @@ from raflora.worker.trainer.training import Report, train
 _MAX_EXAMPLES = 256  # the leading directions hardly change with more
 
 
+class _Observed(torch.autograd.Function):
+    """The identity on a layer's output, whose backward pass calls a function with the layer's input and the gradient.
+
+    The input is saved through autograd. It then shares the memory of the one that LoRA saves, and gradient
+    checkpointing drops it and computes it again. A tensor hook would hold the inputs of all layers at once.
+    """
+
+    @staticmethod
+    def forward(ctx: Any, *arguments: Any) -> Any:
+        output, inputs, ctx.observe = arguments
+        ctx.save_for_backward(inputs)
+        return output.clone()  # a view could not be changed in place
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Any) -> Any:
+        ctx.observe(*ctx.saved_tensors, *gradients)
+        return *gradients, None, None
+
+
 class _LayerSketch:
     """A forward hook that adds up one layer's sketch. It lives on the CPU, since it is larger than the site's slice."""
 
@@ -34,13 +52,17 @@ class _LayerSketch:
         self.of_inputs = torch.zeros_like(self._into)
         self.of_gradients = torch.zeros_like(self._out)
 
-    def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> None:
-        if output.requires_grad:  # not in DPO's pass with the reference model
-            # On the GPU, the inputs would take the memory that gradient checkpointing saves.
-            output.register_hook(partial(self._add, inputs[0].detach().cpu()))
+    def __call__(self, _: nn.Module, inputs: tuple[torch.Tensor, ...], output: Any) -> Any:
+        if not output.requires_grad:  # in DPO's pass with the reference model
+            return output
+        return _Observed.apply(output, inputs[0].detach(), self._add)  # type: ignore[no-untyped-call]
+
+    def result(self) -> Factors:
+        """Return the sketch as it is sent."""
+        return bounded(Factors(self.of_inputs.numpy(), self.of_gradients.numpy()))
 
     def _add(self, inputs: torch.Tensor, gradients: torch.Tensor) -> None:
-        units = counted_directions(inputs.to(gradients.device), gradients)
+        units = counted_directions(inputs, gradients)
         gradients = gradients.flatten(0, -2).float()
         gradients = torch.nan_to_num(gradients / gradients.norm(), posinf=0.0, neginf=0.0)  # float16 may overflow
         self.of_inputs += ((units @ self._into.to(units.device).T).T @ units).cpu()
@@ -75,5 +97,4 @@ def collect_sketch(
     for sketch in sketches.values():
         group.add_up(sketch.of_inputs)
         group.add_up(sketch.of_gradients)
-    found = {name: bounded(Factors(s.of_inputs.numpy(), s.of_gradients.numpy())) for name, s in sketches.items()}
-    return Adapter(found, {})
+    return Adapter({name: sketches.pop(name).result() for name in list(sketches)}, {})  # which frees each layer's sums
