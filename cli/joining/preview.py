@@ -7,6 +7,7 @@ from pathlib import Path
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
 from raflora.cli.joining.shared_noise import shared_noise_lines
+from raflora.cli.planning.sketch_costs import sketch_refusal
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
@@ -74,6 +75,7 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
             f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"
         )
     lines += [f"! {note}" for note in found.notes]
+    lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example:
         lines += ["one example as the model reads it, with the trained tokens in [[ ]]:", found.example]
     return [plain(line) for line in lines]

@@ -308,6 +308,7 @@ class _Trainer:
             largest_rank=bench.model.spec.largest_rank,
             device=str(bench.model.device),
             memory_bytes=memory_bytes(bench.model.device),
+            per_rank=bench.model.spec.per_rank,
         )
 
     def _train(self, request: Train) -> Trained:

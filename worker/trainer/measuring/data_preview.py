@@ -6,7 +6,7 @@ from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.preprocessing import with_chat_default
-from raflora.worker.trainer.model.shapes import _on_meta
+from raflora.worker.trainer.model.shapes import _on_meta, parameters_per_rank
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.site_records import history_of
@@ -39,7 +39,14 @@ def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
         is_independent=is_independent,
         history=history,
     )
-    return Previewed(data.summary, data.count_units(per_person=True)[1], data.opt_outs, data.notes, _marked(data.shown))
+    return Previewed(
+        data.summary,
+        data.count_units(per_person=True)[1],
+        data.opt_outs,
+        data.notes,
+        _marked(data.shown),
+        per_rank=parameters_per_rank(model, order),
+    )
 
 
 def _marked(pieces: Sequence[tuple[str, bool]]) -> str:
