@@ -32,6 +32,7 @@ _FLAGS = ("has_cores", "has_loss")  # written only if false, because earlier rel
 # Marks at the end of an offer's plan, which is signed, and where earlier releases ignore them.
 KNOWS_MOMENTS = " knows moments"
 HAS_MOMENTS = " has moments"
+KNOWS_WIDE_CORES = " knows wide cores"
 CONFIRMS = " confirms"
 NEEDS_CONFIRMATION = " needs confirmation"
 

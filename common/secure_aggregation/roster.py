@@ -70,6 +70,7 @@ class Member:
     key_digest: str = ""  # of its certificate
     knows_moments: bool = False  # it can weight its cores by input moments or by records alone, which 0.5.0 cannot
     has_moments: bool = False  # it has its own, and does not stand in with the identity
+    knows_wide_cores: bool = False  # it can send its cores in 32-bit words, and the federation allows that
 
 
 def threshold_of(members: int) -> int:
@@ -103,6 +104,7 @@ class Roster:
     core_limit: float = 0.0  # their clipping limit, before a layer's factor; 0: there are none
     core_divisors: tuple[float, ...] = ()  # of each member's number of examples, as in Manifest.core_steps
     epoch_part: tuple[int, ...] = ()  # the plan's `part_number` and `epoch_parts`, if it has parts
+    core_refinement: int = 1  # divides their quantization step; above 1, they have 32-bit words
 
     @cached_property
     def digest(self) -> bytes:
@@ -112,6 +114,7 @@ class Roster:
         if self.core_limit:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
         header += self.epoch_part
+        header += [f"core refinement {self.core_refinement}"] * self.has_wide_cores
         header += [f"{m.client_id} has moments" for m in self.members if m.has_moments and self.sums_moments]
         header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]
         header += [m.key_digest for m in self.members if self.is_confirmed]  # all must accept the same signatures
@@ -133,6 +136,11 @@ class Roster:
     def is_confirmed(self) -> bool:
         """Whether shares are revealed only for a list of arrivals that `threshold` of its members have signed."""
         return all(member.confirms for member in self.members)
+
+    @property
+    def has_wide_cores(self) -> bool:
+        """Whether the cores have 32-bit words, which then come first in a vector."""
+        return self.core_refinement > 1
 
     @property
     def scaled_limit(self) -> float:

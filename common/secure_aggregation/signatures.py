@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
-from raflora.common.secure_aggregation.messages import HAS_MOMENTS, KNOWS_MOMENTS, Offer
+from raflora.common.secure_aggregation.messages import HAS_MOMENTS, KNOWS_MOMENTS, KNOWS_WIDE_CORES, Offer
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
 
@@ -65,6 +65,7 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
         key_digest="" if signer is None else signer.key_digest,
         knows_moments=KNOWS_MOMENTS in offer.plan,
         has_moments=HAS_MOMENTS in offer.plan,
+        knows_wide_cores=KNOWS_WIDE_CORES in offer.plan,
     )
 
 

@@ -8,8 +8,12 @@ from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
 from raflora.common.lora.moments import LARGEST
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.step_size import core_divisor, muon_reach
-from raflora.common.secure_aggregation.quantization import limit_of, steps_of
+from raflora.common.secure_aggregation.quantization import MAX_REFINEMENT, limit_of, steps_of
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
+
+# These two define a secure sum's words, so no recipe can change them.
+_SHORT_STEPS = 16
+_MAX_NARROW_STEPS = 128  # up to here, finer cores are not worth their traffic
 
 
 def training_roster(
@@ -22,16 +26,29 @@ def training_roster(
         return roster
     if not all(member.knows_moments for member in members):  # 0.5.0 must derive the same roster
         plan = replace(plan, uses_moments=False, omits_step_weights=False)
-    limit = max(muon_reach(plan, max(steps)), plan.recipe.core_step * roster.limit)  # a custom loop uses AdamW
+    limit = _core_limit(plan, max(steps))
     roster = replace(
         roster,
         core_limit=limit,
         core_divisors=tuple(core_divisor(plan, each) for each in steps),
         epoch_part=(plan.part_number, plan.epoch_parts) if plan.has_parts else (),
     )
+    if roster.sums_moments and all(member.knows_wide_cores for member in members):
+        roster = replace(roster, core_refinement=core_refinement(plan, max(steps)))
     # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
     is_whitened = plan.uses_moments and roster.sums_moments
     return replace(roster, core_limit=limit / sqrt(LARGEST)) if is_whitened else roster
+
+
+def core_refinement(plan: TrainingPlan, steps: int) -> int:
+    """Return the divisor that gives the cores of a long round the quantization step of a short one, or 1.
+
+    Their range grows with the steps, but they hardly do, and dividing by the moments amplifies the rounding. The step
+    gets no finer than that: a nearly exact sum of a few bfloat16 values with known weights could be taken apart.
+    """
+    if steps <= _MAX_NARROW_STEPS:
+        return 1
+    return min(int(_core_limit(plan, steps) / _core_limit(plan, _SHORT_STEPS)), MAX_REFINEMENT)
 
 
 def sketch_roster(attempt: Attempt, members: Sequence[Member], global_rank: int, min_organisations: int) -> Roster:
@@ -50,3 +67,8 @@ def steps_in(plan: TrainingPlan, num_examples: int) -> int:
     return steps_of(
         num_examples, local_steps=plan.local_steps, local_epochs=plan.local_epochs, batch_size=plan.batch_size
     )
+
+
+def _core_limit(plan: TrainingPlan, steps: int) -> float:
+    with_adamw = plan.recipe.core_step * limit_of(plan.learning_rate, steps)  # as in a custom loop
+    return max(muon_reach(plan, steps), with_adamw)

@@ -2,14 +2,14 @@
 
 A segment holds the rows of lora_A and the columns of lora_B for its rank indices. The first segment also holds the
 fully trained tensors and ends with the metrics. A vector's length thus depends only on the layers and the rank, and a
-segment has the same offset in every vector.
+segment has the same offset in every vector. Wide cores (`Roster.has_wide_cores`) precede all other tensors.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from math import prod
 
-from raflora.common.lora.adapter import AdapterSpec, count_parameters
+from raflora.common.lora.adapter import AdapterSpec, TensorShape, count_parameters
 from raflora.common.lora.codec import name_of_lora_A, name_of_lora_B
 from raflora.common.secure_aggregation.quantization import WORD_BYTES
 
@@ -43,16 +43,26 @@ def vector_bytes(spec: AdapterSpec, rank: int) -> int:
     return WORD_BYTES * (len(METERS) + count_parameters(spec, rank))
 
 
+def wide_core_bytes(spec: AdapterSpec, global_rank: int) -> int:
+    """Return the number of bytes that wide cores add to a vector."""
+    return WORD_BYTES * len(spec.modules) * global_rank**2
+
+
 def segment_words(spec: AdapterSpec, segment: tuple[int, int]) -> int:
     """Return the number of words in a segment."""
     return (len(METERS) if segment[0] == 0 else 0) + sum(piece.count for piece in pieces_of(spec, segment))
 
 
-def pieces_of(spec: AdapterSpec, segment: tuple[int, int]) -> Iterator[Piece]:
-    """Yield the pieces of a segment, excluding the metrics."""
+def pieces_of(spec: AdapterSpec, segment: tuple[int, int], wide: Collection[str] = ()) -> Iterator[Piece]:
+    """Yield the pieces of a segment, excluding the metrics. `wide` names the tensors with 32-bit words."""
     low, high = segment
-    for tensor in spec.tensors if low == 0 else ():
+    for tensor in tensors_in_order(spec, wide) if low == 0 else ():
         yield Piece(tensor.name, (0, 1), (0, prod(tensor.shape)))
     for module in spec.modules:
         yield Piece(name_of_lora_A(module.name), (low, high), (0, module.in_features))
         yield Piece(name_of_lora_B(module.name), (0, module.out_features), (low, high), is_scaled=True)
+
+
+def tensors_in_order(spec: AdapterSpec, wide: Collection[str]) -> list[TensorShape]:
+    """Return the tensors of the first segment, beginning with those that have 32-bit words."""
+    return sorted(spec.tensors, key=lambda tensor: tensor.name not in wide)

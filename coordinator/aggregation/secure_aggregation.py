@@ -6,7 +6,7 @@ previous directions. Core matrices are in the first segment, to which every site
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property, partial
+from functools import cached_property
 from hashlib import sha256
 from math import inf, prod
 from pathlib import Path
@@ -47,7 +47,7 @@ from raflora.coordinator.aggregation.report import Participation
 from raflora.coordinator.aggregation.round import AggregationResult, assembled, blas
 from raflora.coordinator.aggregation.stacking import canonical
 
-Word = TypeVar("Word", np.uint16, np.uint64)
+Word = TypeVar("Word", np.uint16, np.uint32, np.uint64)
 
 
 @dataclass(frozen=True)
@@ -149,7 +149,15 @@ def _with_core(name: str, previous: Factors, lora_B: Numbers, lora_A: Numbers, c
 def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> MaskedSum:
     """Unmask and dequantize the sum. Raises the same errors as `aggregate_masked`."""
     unmasking = _Unmasking(inputs)
-    return dequantized(inputs.roster, inputs.vectors, partial(unmasking.total, word=np.uint16), spec, global_rank)
+    num_wide = _num_wide_words(inputs.roster, spec, global_rank)
+
+    def total(segment: int, offset: int, count: int) -> Words:
+        words = unmasking.total(segment, offset, count, np.uint16)
+        if num_wide and segment == 0:  # the same mask streams, read as 32-bit words
+            words[: 2 * num_wide] = unmasking.total(0, 0, num_wide, np.uint32).view(np.uint16)
+        return words
+
+    return dequantized(inputs.roster, inputs.vectors, total, spec, global_rank)
 
 
 def dequantized(
@@ -159,7 +167,10 @@ def dequantized(
     spec: AdapterSpec,
     global_rank: int,
 ) -> MaskedSum:
-    """Return the mean changes. `total` returns the sum of a segment, given its index, offset and number of words."""
+    """Return the mean changes. `total` returns the sum of a segment, given its index, offset and number of words.
+
+    All of these are in 16-bit words, of which each value of a wide core takes two.
+    """
     _check_opens(roster, arrived)
     moments = {name_of_moments(module.name): module.name for module in spec.modules if roster.sums_moments}
     spec = with_moments(spec, global_rank) if moments else spec
@@ -169,16 +180,17 @@ def dequantized(
         changes[name_of_lora_B(module.name)] = np.zeros((module.out_features, global_rank))
     cores = slice_core_names((module.name for module in spec.modules), changes)
     of_cores = sum(weight for name, weight in roster.core_weights.items() if name in arrived) or inf
+    wide = cores if roster.has_wide_cores else frozenset()
     offset = 0
     meters = np.zeros(len(METERS))
     members = len(roster.members)
     for segment, bounds in enumerate(roster.segments):
-        count = segment_words(spec, bounds)
+        count = segment_words(spec, bounds) + _num_wide_words(roster, spec, global_rank) * (segment == 0)
         if roster.opens(segment, arrived):
             words = total(segment, offset, count)
             at = 0
             sent = sum(weight for name, weight in roster.weights(segment).items() if name in arrived)
-            for piece in pieces_of(spec, bounds):
+            for piece in pieces_of(spec, bounds, wide):
                 limit = roster.scaled_limit if piece.is_scaled else roster.limit
                 weight = sent
                 if piece.name in cores:
@@ -187,9 +199,12 @@ def dequantized(
                 elif piece.name in moments:
                     limit = LARGEST
                     weight = of_cores
-                numbers = from_words(words[at : at + piece.count], limit=limit, members=members) / weight
+                size, refinement = (2 * piece.count, roster.core_refinement) if piece.name in wide else (piece.count, 1)
+                numbers = (
+                    from_words(words[at : at + size], limit=limit, members=members, refinement=refinement) / weight
+                )
                 changes[piece.name][slice(*piece.rows), slice(*piece.columns)] = numbers.reshape(piece.shape)
-                at += piece.count
+                at += size
             for place, limit in enumerate(METERS if segment == 0 else ()):
                 meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0]
         offset += count
@@ -215,6 +230,10 @@ def wide_totals(inputs: MaskedInputs, sizes: Sequence[int]) -> dict[int, WideWor
     unmasking = _Unmasking(inputs)
     opened = (n for n in range(len(sizes)) if inputs.roster.opens(n, inputs.vectors))
     return {n: unmasking.total(n, sum(sizes[:n]), sizes[n], np.uint64) for n in opened}
+
+
+def _num_wide_words(roster: Roster, spec: AdapterSpec, global_rank: int) -> int:
+    return len(spec.modules) * global_rank**2 if roster.has_wide_cores else 0
 
 
 def _check_opens(roster: Roster, arrived: Collection[str]) -> None:

@@ -8,8 +8,8 @@ from raflora.common.errors import WrongRank, WrongSize
 from raflora.common.lora.statistics_file import StatisticsLayout, check_statistics, decode_statistics, max_count_of
 from raflora.common.modes import TrainedParts
 from raflora.common.privacy.queries import Query, head_size
-from raflora.common.secure_aggregation.roster import MaskedStep
-from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.secure_aggregation.roster import MaskedStep, Roster
+from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.federation.requests import SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment
@@ -38,7 +38,7 @@ class MaskedUpdates:
     def __init__(self, context: CoordinatorContext) -> None:
         self._context = context
         self._reading = asyncio.Lock()  # all members of a sum upload at about the same time
-        self._known: tuple[object, bool] = (None, False)  # the latest roster's keys, and whether it sums moments
+        self._known: tuple[object, Roster | None] = (None, None)  # the latest roster, with its members' keys
 
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """See ExpectedUpdates."""
@@ -47,23 +47,25 @@ class MaskedUpdates:
             _check_masked_size(assignment, size_bytes, manifest.update_bytes(assignment.rank))
 
     async def inspect(self, path: Path, _: SubmitUpdate, assignment: Assignment) -> int:
-        """See ExpectedUpdates. The roster decides whether all vectors of a sum hold input moments, or none."""
+        """See ExpectedUpdates. The roster decides whether all vectors of a sum hold input moments and wide cores."""
         manifest = self._context.known_manifest
-        has_moments = manifest.adapter.merges_by_moments and await self._sums_moments()
-        expected = manifest.update_bytes(assignment.rank, has_moments=has_moments)
+        roster = await self._roster() if manifest.adapter.merges_by_moments else None
+        expected = manifest.update_bytes(assignment.rank, has_moments=bool(roster and roster.sums_moments))
+        if roster and roster.has_wide_cores:
+            expected += wide_core_bytes(manifest.spec, manifest.adapter.global_rank)
         _check_masked_size(assignment, (await asyncio.to_thread(path.stat)).st_size, expected)
         return expected
 
-    async def _sums_moments(self) -> bool:
+    async def _roster(self) -> Roster | None:
         context = self._context
         opened = context.engine.state.open
         if opened is None or opened.step is MaskedStep.WORK:  # the state machine refuses such a vector
-            return False
+            return None
         keys = tuple(part.keys for part in opened.assignments)
         async with self._reading:
             if self._known[0] != keys:
                 roster = await context.on_disk(roster_of, context.known_manifest, opened, context.blobs)
-                self._known = keys, roster.sums_moments
+                self._known = keys, roster
             return self._known[1]
 
 

@@ -95,7 +95,7 @@ def update_of_site(n):
     return core_of(n), moments_of(inputs_of(n))
 
 
-def secure_core(folder, has_moments, knows_moments=True, lost=(), *, plan=PLAN, update_of=update_of_site):
+def secure_core(folder, has_moments, knows_moments=True, lost=(), *, plan=PLAN, update_of=update_of_site, num_wide=0):
     """Return the core that the secure sum of these sites gives, and the roster."""
     sites = sites_of([2] * len(has_moments))
     roster, kept = roster_of(sites)
@@ -103,7 +103,8 @@ def secure_core(folder, has_moments, knows_moments=True, lost=(), *, plan=PLAN, 
     members = []
     trained = {}
     for n, member in enumerate(roster.members):
-        members.append(replace(member, knows_moments=knows_moments or n > 0, has_moments=has_moments[n]))
+        knows = {"knows_moments": knows_moments or n > 0, "knows_wide_cores": n < num_wide}
+        members.append(replace(member, **knows, has_moments=has_moments[n]))
         core, factor = update_of(n)
         moments = {"q.moments": factor} if has_moments[n] else {}
         update = Adapter(begun.modules, {"q.core": core, **moments})
@@ -173,3 +174,24 @@ def test_step_weights_apply_only_if_a_member_runs_an_earlier_release(field):
     members[0] = replace(members[0], knows_moments=False)
     ours = training_roster(ATTEMPT, members, plan, 3, has_cores=True)
     assert ours == training_roster(ATTEMPT, members, replace(plan, **{field: False}), 3, has_cores=True)
+
+
+@pytest.mark.parametrize(("steps", "lost"), [(2500, ()), (125_000, ("site-01",))])
+def test_wide_cores_keep_a_long_round_as_exact_as_a_short_one(tmp_path_factory, steps, lost):
+    def error(steps, num_wide):
+        plan = replace(PLAN, local_steps=steps)
+        found, roster = secure_core(tmp_path_factory.mktemp("sum"), [True] * 5, lost=lost, plan=plan, num_wide=num_wide)
+        return np.linalg.norm(found - plain_core(roster, [True] * 5, lost))
+
+    short = error(16, 0)
+    assert error(steps, 5) == pytest.approx(short, rel=0.1)
+    assert error(steps, 0) > 10 * short
+
+
+@pytest.mark.parametrize(("steps", "num_wide", "is_wide"), [(129, 3, True), (128, 3, False), (129, 2, False)])
+def test_a_short_round_or_an_earlier_worker_keeps_the_earlier_roster(steps, num_wide, is_wide):
+    earlier = [replace(each, knows_moments=True, has_moments=True) for each in roster_of(sites_of([2] * 3))[0].members]
+    members = [replace(each, knows_wide_cores=n < num_wide) for n, each in enumerate(earlier)]
+    plan = replace(PLAN, local_steps=steps)
+    ours, theirs = (training_roster(ATTEMPT, each, plan, 3, has_cores=True) for each in (members, earlier))
+    assert (ours.has_wide_cores, ours.digest != theirs.digest) == (is_wide, is_wide)

@@ -236,6 +236,7 @@ class MaskedTask:
     min_organisations: int
     members: tuple[MaskedMember, ...]
     offers_confirmation: bool = False
+    offers_wide_cores: bool = False
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from raflora.common.secure_aggregation.messages import (
     CONFIRMS,
     HAS_MOMENTS,
     KNOWS_MOMENTS,
+    KNOWS_WIDE_CORES,
     NEEDS_CONFIRMATION,
     Offer,
     read_offer,
@@ -111,7 +112,7 @@ class Participant:
         plan = self.plan + self.holdings
         omits_step_weights = self.task.kind is TaskKind.TRAIN and self.task.plan.omits_step_weights
         if has_moments is not None or omits_step_weights:
-            plan += KNOWS_MOMENTS + HAS_MOMENTS * bool(has_moments)
+            plan += KNOWS_MOMENTS + HAS_MOMENTS * bool(has_moments) + KNOWS_WIDE_CORES * self.asked.offers_wide_cores
         scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:

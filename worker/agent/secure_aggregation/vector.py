@@ -27,7 +27,7 @@ from raflora.common.secure_aggregation.crypto import MaskStream
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, to_words
 from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.training_roster import summed_core_limit
-from raflora.common.secure_aggregation.vectors import METERS, segment_words
+from raflora.common.secure_aggregation.vectors import METERS, segment_words, tensors_in_order, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
 
@@ -151,8 +151,8 @@ class QuantizedUpdate:
         trained = self._trained
         roster = self._roster
         changes = self._changes
-        for name in (tensor.name for tensor in self.spec.tensors):
-            yield 0, name, self._tensor_words(name)
+        for tensor in tensors_in_order(self.spec, trained.cores if roster.has_wide_cores else ()):
+            yield 0, tensor.name, self._tensor_words(tensor.name)
         for module in trained.spec.modules:
             lora_A, lora_B = changes.of_module(module.name)
             for place, (low, high) in enumerate(self.segments):
@@ -179,12 +179,13 @@ class QuantizedUpdate:
         core = changes.of_tensor(name)
         if roster.sums_moments:
             core = core @ changes.weighting(name.removesuffix(CORE))
-        return self._words(core, weight, summed_core_limit(roster) * layer_factor(name), dither)
+        return self._words(core, weight, summed_core_limit(roster) * layer_factor(name), dither, roster.core_refinement)
 
-    def _words(self, changes: Numbers, weight: float, limit: float, dither: str = "") -> Words:
+    def _words(self, changes: Numbers, weight: float, limit: float, dither: str = "", refinement: int = 1) -> Words:
         self._count += changes.size
         self._num_clipped += int(np.count_nonzero(np.abs(changes) > limit))
-        return to_words(changes.reshape(-1), weight, limit=limit, members=len(self._roster.members), dither=dither)
+        members = len(self._roster.members)
+        return to_words(changes.reshape(-1), weight, limit=limit, members=members, dither=dither, refinement=refinement)
 
 
 def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Roster, sharers: frozenset[str]) -> bool:
@@ -192,6 +193,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     update = QuantizedUpdate(trained, roster, kept.client_id)
     masks = [masks_of(kept, roster, sharers, place) for place in range(len(update.segments))]
     sizes = [segment_words(update.spec, bounds) * WORD_BYTES for bounds in update.segments]
+    sizes[0] += wide_core_bytes(update.spec, trained.core_rank) * roster.has_wide_cores
     ends = [sum(sizes[:place]) for place in range(len(sizes))]  # each segment's next write offset
     # A frozen head's sum would otherwise be the head update of the one site whose older worker still trains it. Nobody
     # can remove this noise, because the channel key is the only secret that is never shared.
@@ -206,7 +208,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
             for pad in subtracted:
                 pad.subtract_from(words)
             file.seek(ends[place])
-            ends[place] += file.write(words.astype("<u2", copy=False).tobytes())
+            ends[place] += file.write(words.astype(f"<u{words.itemsize}", copy=False).tobytes())
     return update.are_clipped
 
 
