@@ -384,6 +384,10 @@ class AggregationConfig(MethodConfig):
     """With secure aggregation, also sum the sites' metrics, class counts, calibration sums and data summaries securely.
     Without it, the coordinator reads each site's metrics and gets no class counts. `init --secure-aggregation`
     sets it."""
+    wide_cores: bool = False
+    """In a secure sum with input moments, send the core matrices in 32 bits if the plan has more than 128 steps on a
+    site's records. 16 bits round them coarsely there. A sum with a worker of 0.6.0 or earlier keeps 16 bits.
+    `init --secure-aggregation` sets it where cores are merged by moments."""
     epsilon: float | None = Field(default=None, gt=0, le=100)
     """Make this a private federation, and propose this privacy budget to each site that joins. Sites then send noised
     sums in place of head statistics, updates and metrics. Requires `secure_reports` and the method `core`.

@@ -47,6 +47,9 @@ _MASKED = """\
 masked = true                     # the coordinator sees only the sum of updates; see `raflora docs secure-aggregation`
 secure_reports = true             # it also sees only the sums of the metrics, class counts and data summaries
 """
+_WIDE_CORES = """\
+wide_cores = true                 # with a large site, core matrices are summed in 32 bits, since 16 would be too coarse
+"""
 _WIRE_DTYPE = """\
 wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1e-3 to the product B @ A
 """
@@ -146,6 +149,7 @@ def render(
     )
     aggregation = (
         f'method = "raflora-factors"\n{_MASKED}' if masked else "",
+        _WIDE_CORES if masked and has_moments else "",
         _SHRINKAGE,
         _MOMENTUM if row.momentum else "",
         _CLIPPING,

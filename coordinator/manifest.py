@@ -34,7 +34,7 @@ from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_st
 from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
-from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.durations import parse_duration
@@ -98,6 +98,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "secure_reports"): False,
+    ("aggregation", "wide_cores"): False,
     ("aggregation", "epsilon"): None,
     ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
     ("aggregation", "max_change"): None,
@@ -295,7 +296,9 @@ class Manifest:
 
     def has_moments(self, rank: int, size_bytes: int) -> bool:
         """Return whether an update of this rank and size holds input moments, which a site need not send."""
-        return self.adapter.merges_by_moments and size_bytes == self.update_bytes(rank, has_moments=True)
+        may_be_wide = self.protection.is_masked and self.aggregation.wide_cores
+        extra = 0, wide_core_bytes(self.spec, self.adapter.global_rank) * may_be_wide
+        return self.adapter.merges_by_moments and size_bytes - self.update_bytes(rank, has_moments=True) in extra
 
     def first_adapter(self) -> Adapter:
         """Return the untrained initial adapter. Raises WrongRank if the global rank does not fit the layers."""

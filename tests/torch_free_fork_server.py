@@ -33,6 +33,7 @@ def main() -> None:
     serve(listener, environment)
     if file := os.environ.pop(PID_FILE_VARIABLE, None):
         Path(file).write_text(str(os.getpid()))
+    sys.path.append(str(Path(__file__).parent))  # the tests' trainers import each other
     sys.orig_argv = [sys.executable, "-P", "-m", *sys.argv]  # a coordinator restarts itself with this command
     sys.modules.pop(sys.argv[0], None)  # or runpy warns that it runs a second time
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)

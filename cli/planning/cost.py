@@ -16,7 +16,7 @@ from raflora.cli.planning.footprint import (
     trained_spec,
 )
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
-from raflora.common.lora.basis_sketch import sketch_layout
+from raflora.common.lora.basis_sketch import sketch_host_bytes, sketch_layout
 from raflora.common.lora.codec import Layout, WireDtype
 from raflora.common.lora.core_matrix import core_spec, slice_spec
 from raflora.common.lora.head_statistics import output_layer_for
@@ -27,14 +27,15 @@ from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_siz
 from raflora.common.recipe import partial_training
 from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS, parts_of
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
-from raflora.common.secure_aggregation.vectors import vector_bytes
+from raflora.common.secure_aggregation.training_roster import core_refinement, steps_in
+from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.common.text.formatting import human_bytes
 from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_factor, forecast_collapse, half_life_of
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.state import Profile, part_of
-from raflora.coordinator.manifest import remainder_bytes, rules_of
+from raflora.coordinator.manifest import Manifest, remainder_bytes, rules_of
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.worker.config import SitePolicy
 
@@ -107,6 +108,7 @@ class LevelPlan:
     statistics_bytes: int = 0  # uploaded once, for a closed-form head; exact
     sketch_bytes: int = 0  # uploaded once, for bases from the data; exact
     drift_disk_bytes: int = 0  # the files of drift correction; exact
+    sketch_host_bytes: int = 0  # the host memory in which the sketch is computed; estimated
 
     @property
     def download_bytes(self) -> int:
@@ -231,8 +233,19 @@ def _update_bytes(inputs: PlanInputs, rank: int) -> int:
     if inputs.config.adapter.merges_by_moments and not inputs.setting.is_private:
         spec = with_moments(spec, inputs.config.adapter.global_rank)
     if inputs.config.aggregation.masked:
-        return vector_bytes(spec if inputs.config.adapter.core else inputs.trained_spec, rank)
+        return vector_bytes(spec if inputs.config.adapter.core else inputs.trained_spec, rank) + _wide_bytes(inputs)
     return Layout(spec, rank, WireDtype(inputs.config.adapter.wire_dtype)).size_bytes
+
+
+def _wide_bytes(inputs: PlanInputs) -> int:
+    """Return what 32-bit cores add to a masked update. A site of unknown size counts as large."""
+    config = inputs.config
+    if not (config.aggregation.wide_cores and config.adapter.merges_by_moments) or inputs.setting.is_private:
+        return 0
+    plan = Manifest.of(config, inputs.spec, "").plan(1, "")
+    largest = max(site.profile.num_examples if site.knows_examples else 1 << 30 for site in inputs.sites)
+    is_wide = core_refinement(plan, steps_in(plan, largest)) > 1
+    return wide_core_bytes(inputs.spec, config.adapter.global_rank) * is_wide
 
 
 def _sketch_bytes(inputs: PlanInputs, rank: int) -> int:
@@ -301,7 +314,8 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         remainder_bytes=remainder_bytes,
         update_bytes=update_bytes,
         statistics_bytes=_statistics_bytes(inputs),
-        sketch_bytes=_sketch_bytes(inputs, rank),
+        sketch_bytes=(sketch_bytes := _sketch_bytes(inputs, rank)),
+        sketch_host_bytes=sketch_bytes and sketch_host_bytes(spec.per_rank, rank, inputs.config.adapter.global_rank),
         drift_disk_bytes=_drift_disk_bytes(inputs),
         footprint=step,
         least_bytes=one_by_one.total_bytes,

@@ -150,6 +150,7 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
     estimated: dict[str, Any] = {
         "activation_bytes": footprint.activation_bytes or None,
         "example_gradient_bytes": footprint.example_gradient_bytes,
+        "sketch_host_bytes": level.sketch_host_bytes,
         "framework_bytes": FRAMEWORK_BYTES,
         "memory_bytes": footprint.total_bytes or None,
         "least_memory_bytes": level.least_bytes or None,
@@ -265,6 +266,7 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
         _Row("memory, full speed", lambda level: _size(level.footprint.total_bytes), ESTIMATED),
         _Row("memory, probed", lambda level: _size(level.measured_bytes), MEASURED),
         _Row("device memory", lambda level: _size(level.memory_bytes), MEASURED),
+        _Row("host memory, sketch", lambda level: _size(level.sketch_host_bytes), ESTIMATED),
         _Row("training per round", lambda level: _time(level.training_seconds), speed_basis),
         _Row("transfers per round", lambda level: _time(level.transfer_seconds), ESTIMATED),
     )

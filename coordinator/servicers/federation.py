@@ -469,6 +469,7 @@ def message_of(task: MaskedTask) -> pb.MaskedTask:
         step=_STEPS[task.step],
         min_organisations=task.min_organisations,
         offers_confirmation=task.offers_confirmation,
+        offers_wide_cores=task.offers_wide_cores,
         members=[
             pb.MaskedMember(
                 client_id=member.client_id,

@@ -43,14 +43,15 @@ def secure_sketch_sum(manifest: Manifest, sketches: Sequence[tuple[SimulatedClie
 
 
 def _summed(roster: Roster, kept: Mapping[str, KeptTraining], spec: AdapterSpec, global_rank: int) -> MaskedSum:
-    totals: dict[int, Words] = {}
+    sums: dict[int, list[Words]] = {}  # by piece, because their words differ in width
     for client_id, own in kept.items():
         segments: dict[int, list[Words]] = {}
         with blas().limit(limits=1):
             for segment, _, words in QuantizedUpdate(own, roster, client_id).pieces():
                 segments.setdefault(segment, []).append(words)
         for segment, pieces in segments.items():
-            totals[segment] = np.concatenate(pieces) + totals.get(segment, np.uint16(0))
+            sums[segment] = list(map(np.add, sums[segment], pieces)) if segment in sums else pieces
+    totals = {segment: np.concatenate([words.view(np.uint16) for words in pieces]) for segment, pieces in sums.items()}
     return dequantized(roster, kept, lambda segment, *_: totals[segment], spec, global_rank)
 
 
@@ -58,7 +59,9 @@ def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
     name = task.client.client_id
     has_cores = has_trained_cores(update, manifest.update_layout(update.rank))
     member = Member(name, name, update.rank, task.client.num_examples, task.scaling, b"", b"", has_cores)
-    return replace(member, knows_moments=True, has_moments=task.sends_moments)
+    return replace(
+        member, knows_moments=True, has_moments=task.sends_moments, knows_wide_cores=manifest.aggregation.wide_cores
+    )
 
 
 def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:

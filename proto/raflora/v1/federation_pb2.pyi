@@ -464,16 +464,18 @@ class Task(_message.Message):
     def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
-    __slots__ = ("step", "min_organisations", "members", "offers_confirmation")
+    __slots__ = ("step", "min_organisations", "members", "offers_confirmation", "offers_wide_cores")
     STEP_FIELD_NUMBER: _ClassVar[int]
     MIN_ORGANISATIONS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     OFFERS_CONFIRMATION_FIELD_NUMBER: _ClassVar[int]
+    OFFERS_WIDE_CORES_FIELD_NUMBER: _ClassVar[int]
     step: MaskedStep
     min_organisations: int
     members: _containers.RepeatedCompositeFieldContainer[MaskedMember]
     offers_confirmation: bool
-    def __init__(self, step: _Optional[_Union[MaskedStep, str]] = ..., min_organisations: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MaskedMember, _Mapping]]] = ..., offers_confirmation: bool = ...) -> None: ...
+    offers_wide_cores: bool
+    def __init__(self, step: _Optional[_Union[MaskedStep, str]] = ..., min_organisations: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MaskedMember, _Mapping]]] = ..., offers_confirmation: bool = ..., offers_wide_cores: bool = ...) -> None: ...
 
 class MaskedMember(_message.Message):
     __slots__ = ("client_id", "lora_rank", "keys", "sealed", "has_arrived", "confirmation")

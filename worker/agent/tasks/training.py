@@ -21,6 +21,7 @@ from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.training_roster import steps_in
+from raflora.common.secure_aggregation.vectors import wide_core_bytes
 from raflora.common.system.failpoints import reach
 from raflora.worker import egress
 from raflora.worker.agent.drift_store import DriftStore
@@ -52,7 +53,9 @@ class Training(UploadKind):
     @property
     def upload_bytes(self) -> int:
         """See UploadKind."""
-        return self._site.update_layout.size_bytes
+        site = self._site
+        may_be_wide = site.task.masked is not None and site.task.masked.offers_wide_cores
+        return site.update_layout.size_bytes + wide_core_bytes(site.terms.spec, site.terms.global_rank) * may_be_wide
 
     async def compute(self) -> tuple[Path, Description]:
         """See UploadKind."""

@@ -236,7 +236,9 @@ def _masked(task: pb.MaskedTask) -> MaskedTask:
     members = (
         MaskedMember(m.client_id, m.lora_rank, m.keys, m.sealed, m.has_arrived, m.confirmation) for m in task.members
     )
-    return MaskedTask(_STEPS[task.step], task.min_organisations, tuple(members), task.offers_confirmation)
+    return MaskedTask(
+        _STEPS[task.step], task.min_organisations, tuple(members), task.offers_confirmation, task.offers_wide_cores
+    )
 
 
 def answer_to(task: Task, asked: MaskedTask, content: bytes) -> pb.AnswerStepRequest:
