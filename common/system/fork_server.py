@@ -46,6 +46,8 @@ def serve(listener: socket.socket, imported_with: Mapping[str, str]) -> None:
     `imported_with` is the result of `read_at_import` before the imports. A client whose environment differs in these
     variables gets no child. The server itself never returns: it exits with all its children when standard input closes.
     """
+    if not hasattr(os, "pidfd_open"):  # conda's builds lack it
+        sys.exit("this Python has no os.pidfd_open, so each process starts without the fork server")
     freeze_imports()  # otherwise garbage collection in the children would copy the shared pages
     if not _is_fit_to_fork():
         sys.exit("a library started threads on import, and they would not survive a fork")
