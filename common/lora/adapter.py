@@ -11,9 +11,9 @@ from math import floor, prod
 
 import numpy as np
 from numpy.typing import NDArray
-from threadpoolctl import threadpool_limits
 
 from raflora.common.errors import AdapterMismatch, InvalidRequest, WrongRank
+from raflora.common.system.blas import single_threaded_blas
 
 Array = NDArray[np.float32]
 
@@ -228,7 +228,7 @@ def initial_adapter(spec: AdapterSpec, rank: int, seed: int) -> Adapter:
     """
     check_rank(spec, rank)
     # The result can depend on the number of BLAS threads, and extra threads do not speed up such narrow matrices.
-    with threadpool_limits(limits=1):
+    with single_threaded_blas():
         return Adapter(_initial_factors(spec, rank, seed), initial_tensors(spec, seed))
 
 

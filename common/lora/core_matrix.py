@@ -17,7 +17,6 @@ from math import ceil
 from typing import Any
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import (
     CORE,
@@ -31,6 +30,7 @@ from raflora.common.lora.adapter import (
     initial_tensors,
 )
 from raflora.common.modes import TrainedParts
+from raflora.common.system.blas import single_threaded_blas
 
 MIN_STRENGTH = 1e-4  # the minimum strength of a direction
 _MIN_COLUMN_NORM = np.float32(
@@ -95,7 +95,7 @@ def as_lora(adapter: Adapter, spec: AdapterSpec, *, scaling: float) -> Adapter:
     """
     modules = {}
     tensors = dict(adapter.tensors)
-    with threadpool_limits(limits=1):  # the result can depend on the number of BLAS threads
+    with single_threaded_blas():  # the result can depend on the number of BLAS threads
         for module in spec.modules:
             core = tensors.pop(name_of_core(module.name)).astype(np.float64)
             left, strengths, right = np.linalg.svd(core)

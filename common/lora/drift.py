@@ -15,12 +15,12 @@ from types import MappingProxyType
 from typing import TypeAlias
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.core_matrix import core_delta, directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.system.blas import single_threaded_blas
 
 Drift: TypeAlias = Mapping[str, Array]  # by the wire name of a core matrix, [global_rank, global_rank]
 
@@ -36,7 +36,7 @@ def received_factors(own: Adapter, remainder: Remainder, *, scaling: float) -> d
 def local_result(received: Mapping[str, Factors], cores: Mapping[str, Array]) -> dict[str, Factors]:
     """Return the received adapter plus the core matrices that the site trained on it."""
     result = {}
-    with threadpool_limits(limits=1):  # the result can depend on the number of BLAS threads
+    with single_threaded_blas():  # the result can depend on the number of BLAS threads
         for name, factors in received.items():
             lengths = np.linalg.norm(factors.lora_A, axis=1)  # a core multiplies normalized rows
             added = core_delta(name, factors, cores[name_of_core(name)]) / lengths
@@ -47,7 +47,7 @@ def local_result(received: Mapping[str, Factors], cores: Mapping[str, Array]) ->
 def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], recipe: Recipe = FIRST) -> Drift:
     """Return this round's drift, from the received adapter and the site's `local_result` of the round before."""
     drift = {}
-    with threadpool_limits(limits=1):
+    with single_threaded_blas():
         for name, factors in received.items():
             units = directions_of(name, factors)
             own = result[name]

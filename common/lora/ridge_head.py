@@ -12,11 +12,11 @@ the label's entry on the diagonal of the second moment exceeds the sum of all la
 """
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer
 from raflora.common.recipe.versions import FIRST, Recipe
+from raflora.common.system.blas import single_threaded_blas
 
 _MIN_VARIANCE = 1e-6  # relative to the mean square; less is within the rounding error of the statistics
 
@@ -37,7 +37,7 @@ def with_ridge_head(
     covariance, cross = np.hsplit(moment - np.outer(means[:width], means), [width])
     if np.trace(covariance) <= _MIN_VARIANCE * np.trace(moment):
         return None
-    with threadpool_limits(limits=1):  # the result can depend on the number of threads
+    with single_threaded_blas():  # the result can depend on the number of threads
         weight = np.linalg.solve(
             covariance + recipe.head_shrinkage * np.trace(covariance) / width * np.eye(width), cross
         ).T

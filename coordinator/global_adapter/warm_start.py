@@ -9,7 +9,6 @@ from pathlib import Path, PurePosixPath
 from typing import TypeAlias
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Array, Factors, MixedRankAdapter, initial_adapter
@@ -17,6 +16,7 @@ from raflora.common.lora.core_matrix import directions, name_of_core
 from raflora.common.lora.head_statistics import output_layer_of
 from raflora.common.lora.target_range import in_standard_units
 from raflora.common.modes import TrainedParts
+from raflora.common.system.blas import single_threaded_blas
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation.low_rank import product_singular_values, truncate_product
 from raflora.coordinator.aggregation.stacking import canonical
@@ -93,7 +93,7 @@ def warm_adapter(given: GivenAdapter, manifest: Manifest) -> tuple[Adapter, Warm
     _check_layers(given, manifest)
     usual = initial_adapter(manifest.spec, manifest.adapter.global_rank, manifest.rounds.seed)
     head, added = _head(given, manifest)
-    with threadpool_limits(limits=1):  # the result can depend on the number of BLAS threads
+    with single_threaded_blas():  # the result can depend on the number of BLAS threads
         if manifest.trained_parts is TrainedParts.CORE:
             cores, kept = _cores(given, manifest)
             adapter = Adapter({}, {**manifest.first_adapter().tensors, **cores, **head})

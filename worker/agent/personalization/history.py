@@ -3,6 +3,7 @@
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from pathlib import Path
 
 from pydantic import TypeAdapter, ValidationError
@@ -85,7 +86,7 @@ def read_history(state_dir: Path) -> TrainingHistory | None:
     """Read the history. Return None if the file is missing or corrupt, in which case nothing can be resumed."""
     try:
         content = (state_dir / WORK / _FILE).read_bytes().replace(b'"core_beside":', b'"extra_core_rank":')  # of 0.4.0
-        return TypeAdapter(TrainingHistory).validate_json(content)
+        return _codec().validate_json(content)
     except (OSError, ValidationError):
         return None
 
@@ -141,7 +142,7 @@ def answer(state_dir: Path) -> None:
 
 
 def _write(state_dir: Path, past: TrainingHistory) -> None:
-    write_durably(state_dir / WORK / _FILE, TypeAdapter(TrainingHistory).dump_json(past))
+    write_durably(state_dir / WORK / _FILE, _codec().dump_json(past))
 
 
 def held_out(data: DataConfig) -> str:
@@ -178,3 +179,8 @@ def record_opt_outs(state_dir: Path, past: TrainingHistory, asked: DataConfig) -
     settings = past.settings.model_copy(update={"data": with_opt_outs_of(past.settings.data, asked)})
     load = replace(past.federation.load, config_json=settings.model_dump_json())
     _write(state_dir, replace(past, federation=replace(past.federation, load=load)))
+
+
+@cache
+def _codec() -> TypeAdapter[TrainingHistory]:
+    return TypeAdapter(TrainingHistory)

@@ -79,6 +79,7 @@ def _noise_at(rung: int) -> float:
     return float(MIN_NOISE * (MAX_NOISE / MIN_NOISE) ** (rung / _NOISE_LEVELS))
 
 
+@lru_cache(maxsize=1024)  # searches for the noise try the same levels
 def _cost_of(before: tuple[Steps, ...], steps: tuple[Steps, ...], delta: float) -> float:
     """Return the epsilon of `before` and `steps` together. The work for `before` is cached across calls."""
     if not (before or steps):

@@ -7,7 +7,6 @@ from math import prod, sqrt
 from pathlib import Path
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec
 from raflora.common.lora.codec import Layout, StoredAdapter, module_in, tensor_in
@@ -29,6 +28,7 @@ from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.training_roster import summed_core_limit
 from raflora.common.secure_aggregation.vectors import METERS, segment_words, tensors_in_order, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
+from raflora.common.system.blas import single_threaded_blas
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
 
 
@@ -200,7 +200,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     head_noise = [MaskStream(b"frozen head" + kept.channel_key, 0)] if trained.freezes_head else []
     target.unlink(missing_ok=True)  # some file systems flush a truncated and rewritten file immediately
     # A product can depend on the number of BLAS threads, and a restarted site must send the same bytes.
-    with target.open("wb") as file, threadpool_limits(limits=1):
+    with target.open("wb") as file, single_threaded_blas():
         for place, tensor, words in update.pieces():
             added, subtracted = masks[place]
             for pad in (*added, *(head_noise if tensor and not tensor.endswith((CORE, MOMENTS)) else ())):

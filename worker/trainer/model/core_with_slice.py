@@ -11,7 +11,6 @@ from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 import torch
-from threadpoolctl import threadpool_limits
 from torch import nn
 from torch.nn import functional
 from torch.utils.hooks import RemovableHandle
@@ -22,6 +21,7 @@ from raflora.common.lora.drift import Drift
 from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.remainder import Remainder
 from raflora.common.recipe.versions import Recipe
+from raflora.common.system.blas import single_threaded_blas
 from raflora.worker.trainer.model.fused_core import FusedCore
 from raflora.worker.trainer.model.moment_sums import add_products
 
@@ -226,7 +226,7 @@ def moment_sums(added: Iterable[Removable]) -> dict[torch.Tensor, torch.Tensor]:
 def collected_moments(added: Iterable[Removable], add_up: Callable[[torch.Tensor], None]) -> dict[str, Array]:
     """Return the input moments by wire name, if any. `add_up` sums a tensor over the site's processes, in place."""
     found = {}
-    with threadpool_limits(limits=1, user_api="blas"):  # the result can depend on the number of threads
+    with single_threaded_blas():  # the result can depend on the number of threads
         for each in added:
             if isinstance(each, CoreBeside) and each.products is not None:
                 products = each.products.cpu().double()

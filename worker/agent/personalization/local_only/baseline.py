@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
-from threadpoolctl import threadpool_limits
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.head_statistics import HeadStatistics, Numbers, OutputLayer, output_layer_for
 from raflora.common.lora.ridge_head import with_ridge_head
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.system.blas import single_threaded_blas
 from raflora.worker.agent.personalization.recipe import WARM_UP, Stage, local_only
 
 EXTRA_EPOCHS = 10
@@ -67,7 +67,7 @@ def with_own_head(adapter: Adapter, layer: OutputLayer, statistics: HeadStatisti
     moment = statistics.second_moment
     if np.count_nonzero(counts) < 2 or not np.trace(moment) > 0:
         return None
-    with threadpool_limits(limits=1):  # the result can depend on the number of threads
+    with single_threaded_blas():  # the result can depend on the number of threads
         weight, bias = _discriminant(statistics)
         if not layer.has_bias:  # the direction u with u . x = 1 stands in for the bias
             ridge = _RIDGE * np.trace(moment) * np.eye(layer.width)
