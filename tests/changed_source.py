@@ -20,12 +20,12 @@ def copy_source(folder):
     return shutil.copytree(ROOT / "raflora", folder / "raflora")
 
 
-def run_on_copy(folder, test_file):
-    """Run a file of tests/ on the copy in this folder, and return pytest's output. The tests must pass."""
+def run_on_copy(folder, *test_files):
+    """Run files of tests/ on the copy in this folder, and return pytest's output. The tests must pass."""
     environment = {name: text for name, text in os.environ.items() if name != TRAINERS_VARIABLE}
     options = ("-o", f"pythonpath={ROOT / 'tests'}", "-p", "no:cacheprovider", f"--basetemp={folder / 'runs'}")
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", *options, str(ROOT / "tests" / test_file)],
+        [sys.executable, "-m", "pytest", "-q", *options, *(ROOT / "tests" / file for file in test_files)],
         cwd=folder,
         env={**environment, "PYTHONPATH": str(folder)},
         capture_output=True,

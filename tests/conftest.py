@@ -3,8 +3,10 @@
 import gc
 import logging
 import os
+import runpy
 import signal
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import pytest
 import structlog
@@ -19,6 +21,10 @@ pytest_plugins = ["tiers"]
 
 # One CPU core per test process, and results that do not depend on the thread count. Set before torch is imported.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+_STARTUP = Path(__file__).with_name("startup")
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (os.environ.get("PYTHONPATH"), str(_STARTUP))))
+runpy.run_path(str(_STARTUP / "sitecustomize.py"))
 
 # A background shell job ignores SIGINT, and the subprocesses that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -39,7 +45,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
-        freeze_imports()
+        gc.freeze()
         gc.enable()
 
 

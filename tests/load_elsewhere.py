@@ -4,6 +4,7 @@ Reads {"jobs": [{"lines", "inputs", "hidden"}]} from standard input; jobs that h
 output of each job's `model`. It imports nothing from raflora, and removes every checkout from the import path.
 """
 
+import gc
 import importlib.util
 import json
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 OURS = ("worker", "cli", "common", "coordinator", "raflora")
 HELD = ("raflora/v1",)  # import paths that contain this are removed
 
+gc.disable()  # it would take a third of the time
 asked = json.load(sys.stdin)
 sys.path[:] = [path for path in sys.path if not any((Path(path) / name).exists() for name in HELD)]
 sys.meta_path[:] = [finder for finder in sys.meta_path if "raflora" not in type(finder).__module__]
@@ -43,3 +45,4 @@ for job in asked["jobs"]:
     for name in job["hidden"]:
         del sys.modules[name]
 print(json.dumps({"answers": answers, "found": [name for name in OURS if importlib.util.find_spec(name)]}))
+gc.freeze()

@@ -35,6 +35,8 @@ from raflora.worker.config import SitePolicy
 
 PROGRAM = Path(__file__).resolve()
 TRAINER = PROGRAM.with_name("reference_trainer.py")
+_STARTUP = PROGRAM.with_name("startup")
+_COMMAND = (sys.executable, str(TRAINER))
 STOPS = ("head", "round")
 LATE_SITE = "dan"  # it has no privacy budget, so all the noise of a stopped sum follows from the stored secrets
 STOPPED_ROUND = 2
@@ -102,7 +104,7 @@ def archive_of(mode):
 
 def run(release, program, verb, mode, folder):
     """Run `begin` or `finish` of a copy of this file at both stops, with a release's code and its test helpers."""
-    environment = release.environment | {"PYTHONPATH": f"{release.source}:{release.source / 'tests'}"}
+    environment = release.environment | {"PYTHONPATH": f"{release.source}:{release.source / 'tests'}:{_STARTUP}"}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # or every trainer compiles its imports again
     command = [sys.executable, program, verb, mode]
     done = subprocess.run(
@@ -144,10 +146,10 @@ async def begin(mode, stop):
     await asyncio.to_thread(hang.unlink)
 
 
-async def finish(mode):
+async def finish(mode, trainer=_COMMAND):
     """Let the federation in the current folder go on to its end."""
     async with serving(_config(mode)) as address:
-        await _start_workers(mode, address)
+        await _start_workers(mode, address, trainer)
 
 
 def _issue_identities():
@@ -174,10 +176,9 @@ def _config(mode):
     return config_of(Path("coordinator"), **_COMMON | MODES[mode])
 
 
-def _start_workers(mode, address):
+def _start_workers(mode, address, trainer=_COMMAND):
     policies = _BUDGETS if mode == "private" else _EXACT_COUNT if mode.startswith("language") else _DP_SGD
     sites = (site_of(Path(), address, name, SitePolicy.model_validate(policies.get(name, {}))) for name in RANKS)
-    trainer = (sys.executable, str(TRAINER))
     only_rounds = {"home": "off", "compared_prompts": 0}
     return asyncio.gather(*(work(site.model_copy(update=only_rounds), trainer) for site in sites))
 

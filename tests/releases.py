@@ -41,7 +41,7 @@ class Release:
         if self.source == ROOT:
             return dict(os.environ)
         others = {name: text for name, text in os.environ.items() if name != TRAINERS_VARIABLE}
-        return {**others, "PYTHONPATH": str(self.source)}
+        return {**others, "PYTHONPATH": f"{self.source}:{ROOT / 'tests/startup'}"}
 
     def run(self, *arguments: str) -> str:
         """What a verb that ends by itself printed; it must succeed."""

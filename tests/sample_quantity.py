@@ -1,4 +1,4 @@
-"""Real federations with the quantity `confident`. test_sample_quantity.py runs this file on a source that has it."""
+"""Real federations with the quantity `confident`. test_contributing_samples.py runs this on a source that has it."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Federations with the sample training rule. test_sample_training_rule.py runs this file on a source that has it."""
+"""Federations with the sample training rule. test_contributing_samples.py runs this file on a source that has it."""
 
 from dataclasses import replace
 

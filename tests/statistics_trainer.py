@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import tiny_trainer
+from trainer_fork_server import without_torch
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec, TensorShape
 from raflora.common.lora.codec import Layout, decode, encode
@@ -42,7 +43,7 @@ SPEC = AdapterSpec(
     tiny_trainer.SPEC.modules, (TensorShape("classifier.bias", (3,)), TensorShape("classifier.weight", (3, 4)))
 )
 NUM_EXAMPLES = 40
-COMMAND = (sys.executable, __file__)
+COMMAND = without_torch("statistics_trainer")
 
 
 def statistics_of(

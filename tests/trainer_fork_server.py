@@ -42,7 +42,7 @@ def forking_trainers() -> Iterator[None]:
     _FOLDER.mkdir(mode=0o700)
     try:
         with (
-            _serving(_FOLDER / "trainers", ("-m", "raflora.worker.trainer.fork_server"), "causal-lm"),
+            _serving(_FOLDER / "trainers", (str(Path(__file__).with_name("torch_fork_server.py")),), "causal-lm"),
             _serving(_FOLDER / "others", (torch_free_fork_server.__file__,)),
         ):
             os.environ[TRAINERS_VARIABLE] = str(_FOLDER / "trainers")

@@ -2,12 +2,12 @@
 
 import math
 import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from canned_coordinator import Canned
+from trainer_fork_server import without_torch
 
 from raflora.common.lora.codec import digest_of
 from raflora.v1 import status_pb2 as pb
@@ -42,7 +42,7 @@ class PageProcess:
 @contextmanager
 def web(coordinator: str, *flags: str) -> Iterator[PageProcess]:
     """Run the web dashboard for this coordinator."""
-    command = [sys.executable, "-m", "raflora.cli.main", "web", "--coordinator", coordinator, "--listen", "127.0.0.1:0"]
+    command = [*without_torch("raflora.cli.main"), "web", "--coordinator", coordinator, "--listen", "127.0.0.1:0"]
     process = subprocess.Popen([*command, *flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None

@@ -351,7 +351,7 @@ def process_environment() -> dict[str, str]:
     """Return a minimal environment for a federation's processes, independent of the caller's shell."""
     return {
         "PATH": "/usr/bin:/bin",
-        "PYTHONPATH": f"{TESTS.parent}:{TESTS.parent / 'proto'}",
+        "PYTHONPATH": f"{TESTS.parent}:{TESTS.parent / 'proto'}:{TESTS / 'startup'}",
         "OPENBLAS_NUM_THREADS": "1",
         "GRPC_VERBOSITY": "NONE",
         "HF_HUB_OFFLINE": "1",  # the model is no folder, so every worker would ask the hub for it

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -13,6 +12,7 @@ import torch
 from coordinators import config_of, observing, serving, to_toml
 from peft import PeftModel
 from tiny_models import tiny_llama, word_problems
+from trainer_fork_server import without_torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raflora.v1 import status_pb2
@@ -59,7 +59,7 @@ async def working(*files: Path) -> AsyncIterator[None]:
     for file in files:
         with file.with_name("log").open("wb") as log:
             started = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", "raflora.cli.main", "worker", "--config", str(file)), stdout=log, stderr=log
+                *(*without_torch("raflora.cli.main"), "worker", "--config", str(file)), stdout=log, stderr=log
             )
         processes.append(started)
     try:
@@ -97,7 +97,7 @@ async def test_two_workers_of_different_ranks_train_a_language_model(tmp_path: P
         rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
         clients = (await observer.status.ListClients(status_pb2.ListClientsRequest())).clients
         export = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "raflora.cli.main", "export", str(tmp_path / "exported"), "--coordinator", address)
+            *(*without_torch("raflora.cli.main"), "export", str(tmp_path / "exported"), "--coordinator", address)
         )
         assert await asyncio.wait_for(export.wait(), SECONDS) == 0
     # Sites are weighted by their number of records, even if they pack several into one sequence.

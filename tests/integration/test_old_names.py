@@ -18,15 +18,15 @@ ROOT = Path(__file__).resolve().parents[2]
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder that holds the package as a wheel does."""
     folder = tmp_path_factory.mktemp("site")
-    shutil.copytree(ROOT / "raflora", folder / "raflora", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(ROOT / "raflora", folder / "raflora")
     shutil.copy(folder / "raflora/old_names.pth", folder / "raflora.pth")
     return folder
 
 
 def run(folder: Path, program: str, here: Path) -> str:
     """The program's output, in an interpreter that has our dependencies and this folder, and knows no checkout."""
-    others = [path for path in sys.path if path.endswith("site-packages")]
-    begin = f"import site, sys; sys.path += {others!r}; site.addsitedir({str(folder)!r})\n"
+    others = [path for path in sys.path if path.endswith(("site-packages", "startup"))]
+    begin = f"import site, sys; sys.path += {others!r}; import sitecustomize; site.addsitedir({str(folder)!r})\n"
     command = [sys.executable, "-S", "-c", begin + program]
     return subprocess.run(command, cwd=here, capture_output=True, text=True, check=True, timeout=240).stdout
 
@@ -109,7 +109,10 @@ def test_other_programs_do_not_find_the_old_top_level_names(installed: Path, tmp
     assert found[-1] == "[None, None, None, None]"
 
 
-def test_a_strangers_folder_of_that_name_is_collected_as_without_us(installed: Path, tmp_path: Path) -> None:
+def test_a_strangers_folder_of_that_name_is_collected_as_without_us(
+    installed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     (tmp_path / "worker/inner").mkdir(parents=True)
     (tmp_path / "worker/inner/test_mine.py").write_text(
         "def test_mine(): import worker; assert worker.__file__ is None"

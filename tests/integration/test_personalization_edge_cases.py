@@ -1,20 +1,19 @@
 """Personalization runs between rounds, resumes after a stop or a kill, and never disrupts the federation."""
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import headed_trainer
 import pytest
 import tiny_trainer
 from coordinators import serving
 from faults.workers import TRAINER, tiny_federation, worker_config
 from scripted_coordinator import MANIFEST_DIGEST
 from structlog.testing import capture_logs
+from trainer_fork_server import without_torch
 from worker_site import RANK, SLICE, InstantClock, train
 
 from raflora.common.errors import ConfigError
@@ -93,7 +92,7 @@ async def test_provisional_results_and_progress_are_reported(tmp_path: Path) -> 
     federation = tiny_federation(tmp_path / "c", rounds__num_rounds=4, rounds__evaluate_every=0)
     async with serving(federation) as address:
         where = config.coordinator.model_copy(update={"address": address})
-        headed = (sys.executable, headed_trainer.__file__)
+        headed = without_torch("headed_trainer")
         said = await worked(config.model_copy(update={"coordinator": where}), headed)
     # Each training gets 4 more of the 40 records right. There are four rounds, then one local fine-tuning.
     first, *provisional, last = [line for line in said if "local-only" in line and "%" in line]
@@ -133,7 +132,7 @@ async def test_a_closed_form_head_stays_frozen_while_the_baseline_trains_its_own
     num_test_examples: int, tmp_path: Path
 ) -> None:
     config = worker_config("127.0.0.1:0", tmp_path, "ada")  # no connection is made
-    trainer = RecordingTrainer(60.0, (sys.executable, headed_trainer.__file__))
+    trainer = RecordingTrainer(60.0, without_torch("headed_trainer"))
     load = Load(config.model_dump_json(), ModelOrder("sequence-classification", (), (), ("head",), RANK, 7), "tiny")
     plans = dict.fromkeys((1, 2, 3), replace(PLAN, freezes_head=True, muon_step=0.05))
     past = history.TrainingHistory(history.Federation(load, "f" * 64, "float32", RANK), plans)
@@ -162,7 +161,7 @@ async def bench(folder: Path, *mishaps: str, has_head: bool = False) -> AsyncIte
     """Yield the context of a site that has trained two rounds, with a loaded trainer."""
     config = worker_config("127.0.0.1:0", folder, "ada")  # no connection is made
     order = ModelOrder("sequence-classification", (), (), ("head",) if has_head else (), RANK, 7)
-    trainer = TrainerProcess(60.0, (sys.executable, headed_trainer.__file__) if has_head else TRAINER)
+    trainer = TrainerProcess(60.0, without_torch("headed_trainer") if has_head else TRAINER)
     try:
         load = Load(config.model_dump_json(), order, "tiny")
         loaded = await trainer.load(load)

@@ -20,19 +20,21 @@ The secure language model cannot go on to the same bytes. Its sites hold results
 token layers and must not be sent. The sites compute their sketches again, and the open round starts again.
 """
 
+import asyncio
 import json
 import sqlite3
 import tarfile
 from collections import defaultdict
-from contextlib import closing
+from contextlib import chdir, closing
 from functools import cache
 from hashlib import sha256
 
 import pytest
 from masking_sites import RANKS
-from reference_runs import LATE_SITE, MODES, PROGRAM, STOPS, archive_of, origin_of, run
-from releases import TODAY, release_of
+from reference_runs import LATE_SITE, MODES, PROGRAM, STOPS, TRAINER, archive_of, finish, origin_of, run
+from releases import release_of
 from statistics_trainer import SPEC
+from trainer_fork_server import without_torch
 
 from raflora.common.version import software_version
 
@@ -60,7 +62,7 @@ def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release_at, tmp_pat
         with tarfile.open(archive_of(mode)) as archive:
             archive.extractall(tmp_path / copy, filter="tar")
     run(release_at(revision), tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
-    run(TODAY, PROGRAM, "finish", mode, tmp_path / "today")
+    finish_today(mode, tmp_path / "today")
 
     for stop in STOPS:
         if version == "0.5.0" and MODES[mode].get("adapter__core"):
@@ -80,7 +82,7 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
     with tarfile.open(archive_of("language-secure")) as archive:
         archive.extractall(tmp_path, filter="tar")
     num_stored = {stop: len(events_in(tmp_path / stop)) for stop in STOPS}
-    run(TODAY, PROGRAM, "finish", "language-secure", tmp_path)
+    finish_today("language-secure", tmp_path)
 
     for stop in STOPS:
         events = events_in(tmp_path / stop)
@@ -94,6 +96,12 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         assert senders <= {"bob", LATE_SITE}, "one sends no moments, and the other had not trained yet"
     for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
         assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
+
+
+def finish_today(mode, folder):
+    for stop in STOPS:
+        with chdir(folder / stop):
+            asyncio.run(finish(mode, without_torch(TRAINER.stem)))
 
 
 def correct_tensor_counts(folder, *, stored):

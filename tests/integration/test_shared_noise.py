@@ -14,6 +14,7 @@ from masking_sites import RANKS, site_of, stored
 from reference_runs import TRAINER, _config, archive_of, origin_of
 from releases import release_of
 from structlog.testing import capture_logs
+from trainer_fork_server import without_torch
 
 from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, shared_noise_lines
 from raflora.common.auth.identity import Role
@@ -35,7 +36,7 @@ def site(name, address="localhost:1", keys=None, privacy=STRICT, token=""):
 
 
 def run(sites):
-    return asyncio.gather(*(work(each, (sys.executable, str(TRAINER))) for each in sites))
+    return asyncio.gather(*(work(each, without_torch(TRAINER.stem)) for each in sites))
 
 
 def key_in_refusal(config):

@@ -9,6 +9,7 @@ forked here too. Nothing is computed before the fork, because neither torch's th
 import runpy
 import socket
 import sys
+from collections.abc import Callable
 
 from raflora.common.settings import disable_native_jit, read_at_import, share_cores
 from raflora.common.system.fork_server import serve
@@ -16,8 +17,8 @@ from raflora.worker.config import CUSTOM
 from raflora.worker.trainer.hub_code import refuse_hub_code
 
 
-def main() -> None:
-    """Import the trainer's dependencies, then run each requested module in a forked child."""
+def main(preload: Callable[[], None] = lambda: None) -> None:
+    """Import the trainer's dependencies and call `preload`, then run each requested module in a forked child."""
     listener = socket.socket(fileno=int(sys.argv[1]))
     environment = read_at_import()
     share_cores()
@@ -37,6 +38,7 @@ def main() -> None:
 
     for name in set(sys.argv[2:]) - {CUSTOM}:
         task_named(name)  # imports the dependencies specific to this task
+    preload()
     serve(listener, environment)
     np.random.seed()  # reseed NumPy in each child; Python reseeds its own generator after a fork
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
