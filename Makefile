@@ -17,10 +17,12 @@ help:
 setup: $(INSTALLED)  ## create .venv with all dependencies (reruns when the pins change)
 
 # Half of the installed code. Python compiles the few of these modules that it needs when it first imports them.
-RARELY_IMPORTED := /tests/|/site-packages/(transformers/models|torch/testing|ray|moto|mlflow|databricks|fontTools)/
+RARELY_IMPORTED := /tests/|/site-packages/(transformers/models|torch/testing|ray|moto|mlflow|databricks|fontTools|chardet|mypyc?|lm_eval|pip|coreweave_evaluations|sympy/physics|torch/(onnx|_vendor))/
+COMPILE := $(BIN)/python -m compileall -q -x '$(RARELY_IMPORTED)'
 
 # torch comes first and pinned: a loose requirement would let pip look at several builds of gigabytes each.
-# pip compiles one module after the other, and that is half of the work here; compileall does it on every core.
+# pip compiles one module after the other, and that is half of the work here; compileall does it on every core,
+# and begins with torch while pip resolves the rest.
 $(INSTALLED): pyproject.toml constraints.txt
 	@command -v $(PYTHON) >/dev/null || { echo "There is no $(PYTHON). Install Python 3.11 or newer, or name one: make setup PYTHON=/path/to/python" >&2; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "$(PYTHON) is $$($(PYTHON) --version 2>&1); Python 3.11 or newer is needed. Name one: make setup PYTHON=/path/to/python" >&2; exit 1; }
@@ -30,11 +32,12 @@ $(INSTALLED): pyproject.toml constraints.txt
 	@$(PIP_INSTALL) --upgrade pip
 	@$(PIP_INSTALL) torch
 	@echo "... transformers, PEFT and the rest ..."
-	@$(PIP_INSTALL) --editable '.[science,dicom,speech,quantized,evaluation,tracking,postgres,store]' --group dev
+	@$(COMPILE) $(VENV)/lib/*/site-packages/torch $(VENV)/lib/*/site-packages/sympy >/dev/null & trap wait EXIT; \
+	  $(PIP_INSTALL) --editable '.[science,dicom,speech,quantized,evaluation,tracking,postgres,store]' --group dev
 	@$(PIP_INSTALL) --no-deps sacroml==2.0.1  # the reference for the leakage test's metrics, which need only scikit-learn
 	@$(BIN)/python -c 'import sys; sys.path.insert(0, "proto"); import generate; generate.install_generator()'
 	@echo "... compiling ..."
-	@$(BIN)/python -m compileall -q -j 0 -x '$(RARELY_IMPORTED)' $(VENV)/lib >/dev/null || true  # a few packages bring templates that are no Python
+	@$(COMPILE) -j 0 $(VENV)/lib >/dev/null || true  # a few packages bring templates that are no Python
 	@touch $@
 
 # `make check` runs these tests, so the tiers below omit them.

@@ -167,14 +167,19 @@ def imports_of(source: Source) -> tuple[Import, ...]:
     return tuple(_imports_in(source))
 
 
+@cache
+def _nodes_of(source: Source) -> tuple[ast.AST, ...]:
+    return tuple(ast.walk(source.tree))
+
+
 def _imports_in(source: Source) -> Iterator[Import]:
     deferred = {
         id(inner)
-        for outer in ast.walk(source.tree)
+        for outer in _nodes_of(source)
         if isinstance(outer, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda) or _is_typing_only(outer)
         for inner in ast.walk(outer)
     }
-    for node in ast.walk(source.tree):
+    for node in _nodes_of(source):
         at_top = id(node) not in deferred
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -324,7 +329,7 @@ def sending_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
         if not source.path.startswith("worker/"):
             continue
         used = [(found.line, ".".join(found.name.split(".")[-2:])) for found in imports_of(source)]
-        used += [(node.lineno, ast.unparse(node)) for node in ast.walk(source.tree) if isinstance(node, ast.Attribute)]
+        used += [(node.lineno, ast.unparse(node)) for node in _nodes_of(source) if isinstance(node, ast.Attribute)]
         for line, name in used:
             for calls, patterns in CALLED_ONLY_IN.items():
                 if _matches(name, calls) and not _matches(source.path, patterns):
@@ -334,7 +339,7 @@ def sending_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 def assignment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
     """Yield each `a, b = x, y` that could be one assignment per line, which a swap cannot."""
     for source in sources:
-        for node in ast.walk(source.tree):
+        for node in _nodes_of(source):
             match node:
                 case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
                     assigned = {ast.unparse(target) for target in targets}
@@ -349,7 +354,7 @@ def step_size_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
     for source in sources:
         if _matches(source.path, STEP_SIZE_IN):
             continue
-        for node in ast.walk(source.tree):
+        for node in _nodes_of(source):
             operands = ast.iter_child_nodes(node) if isinstance(node, ast.BinOp | ast.AugAssign) else ()
             if any(STEP_SIZE_NAME.fullmatch(ast.unparse(operand)) for operand in operands):
                 yield Breach(source.path, node.lineno, "a factor on Muon's step belongs in common/recipe/step_size.py")
@@ -358,7 +363,7 @@ def step_size_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 def peft_key_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
     """Strings with PEFT's key prefix outside the one file that knows it."""
     for source in sources:
-        for node in ast.walk(source.tree):
+        for node in _nodes_of(source):
             if not isinstance(node, ast.Constant) or not isinstance(node.value, str):
                 continue
             if PEFT_KEY_PREFIX in node.value and source.path != PEFT_KEYS_IN:
@@ -372,7 +377,7 @@ def environment_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
         if source.path in {ENVIRONMENT_IN, *HANDS_ENVIRONMENT_ON}:
             continue
         lines = [i.line for i in imports_of(source) if i.name in {f"os.{name}" for name in names}]
-        for node in ast.walk(source.tree):
+        for node in _nodes_of(source):
             if isinstance(node, ast.Attribute) and node.attr in names and ast.unparse(node.value) == "os":
                 lines.append(node.lineno)
         for line in lines:
@@ -383,7 +388,7 @@ def inherited_environment_breaches(sources: Iterable[Source]) -> Iterator[Breach
     """Yield subprocesses without `env`. They read the live environment, which another thread may be reallocating."""
     starts = {"subprocess.Popen", "subprocess.run", "subprocess.check_output", "asyncio.create_subprocess_exec"}
     for source in sources:
-        for node in ast.walk(source.tree):
+        for node in _nodes_of(source):
             is_start = isinstance(node, ast.Call) and ast.unparse(node.func) in starts
             if is_start and not any(keyword.arg == "env" for keyword in node.keywords):
                 yield Breach(source.path, node.lineno, "a subprocess needs env=, such as current_environment()")
@@ -395,7 +400,7 @@ def unsafe_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
         for found in imports_of(source):
             if found.package in CODE_CARRIERS or found.name == "torch.load":
                 yield Breach(found.path, found.line, f"{found.name} runs code from data; it is never used")
-        for node in ast.walk(source.tree):
+        for node in _nodes_of(source):
             if isinstance(node, ast.Attribute) and ast.unparse(node) == "torch.load":
                 yield Breach(source.path, node.lineno, "torch.load runs code from data; it is never used")
             if isinstance(node, ast.keyword) and node.arg in {"trust_remote_code", "allow_pickle"}:
@@ -407,7 +412,7 @@ def unsafe_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
 def length_breaches(sources: Iterable[Source]) -> Iterator[Breach]:
     """Functions that are too long. A function's docstring does not count."""
     for source in sources:
-        for node in ast.walk(source.tree):
+        for node in _nodes_of(source):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 docstring = node.body[0].end_lineno - node.body[0].lineno + 1 if ast.get_docstring(node) else 0
                 lines = (node.end_lineno or node.lineno) - node.lineno + 1 - docstring

@@ -59,6 +59,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # The product syncs every file that it writes, and a disk makes the tests wait for that.
     if config.option.in_memory and not config.option.basetemp and has_room(MEMORY):
         config.option.basetemp = folder = tempfile.mkdtemp(prefix="pytest-", dir=MEMORY)
+        tempfile.tempdir = os.environ.setdefault("TMPDIR", str(MEMORY))  # `folder` is closed to PostgreSQL's user
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
     if config.option.resume and not config.option.record:
         raise pytest.UsageError("--resume needs --record")

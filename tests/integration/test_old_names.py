@@ -27,7 +27,7 @@ def run(folder: Path, program: str, here: Path) -> str:
     """The program's output, in an interpreter that has our dependencies and this folder, and knows no checkout."""
     others = [path for path in sys.path if path.endswith(("site-packages", "startup"))]
     begin = f"import site, sys; sys.path += {others!r}; import sitecustomize; site.addsitedir({str(folder)!r})\n"
-    command = [sys.executable, "-S", "-c", begin + program]
+    command = [sys.executable, "-E", "-S", "-c", begin + program]
     return subprocess.run(command, cwd=here, capture_output=True, text=True, check=True, timeout=240).stdout
 
 
