@@ -109,7 +109,8 @@ def test_one_instruction_for_all_records_still_gives_a_test_split(tmp_path):
 
 
 def test_a_small_site_holds_out_one_record_and_keeps_it(site):
-    few = [one for one in NOTES if one["n"] in loaded(site, NOTES).train][:5]
+    trained = loaded(site, NOTES).train
+    few = [one for one in NOTES if one["n"] in trained][:5]
     first = loaded(site, few)
     first.records.note(Use.TRAINED, 1)
     assert len(first.test) == 1
