@@ -10,51 +10,29 @@ Results are appended to a file as they arrive, and a later run omits those that 
 import argparse
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import pairwise
+from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-import numpy as np
-
 from benchmarks import testbed
 from benchmarks.common.report import print_table
-from raflora.common.recipe.defaults import defaults_of
+from benchmarks.testbed_sites import DEFAULTS, SHARES, Testbed, default_config, load_testbed
+from raflora.common.recipe.round_plan import evaluation_interval
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.manifest import Manifest
-from raflora.simulation.clients.local_work import EvaluationSet
-from raflora.simulation.clients.torch_work import Examples, TorchWork
-from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
 from raflora.simulation.engine.timing import Speed
-from raflora.worker.config import DataConfig, ModelConfig
-from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.tasks.data import load_data
-from raflora.worker.trainer_protocol import ModelOrder
 
-TASK = "causal-lm"
-GLOBAL_RANK = 32
-SHARES = {"airline": 1.0, "finance": 0.45, "media": 0.2, "software": 0.1}  # of the largest site's records
 SLOWEST = {"largest": "airline", "smallest": "software"}
-ARMS = ("wait", "drop", "finish-in")  # the default; the rules up to 0.6.0; a quarter of the default's time
+ARMS = ("default", "finish-in", "drop")  # "finish-in" has a quarter of the time, and "drop" the rules up to 0.6.0
+EQUAL_SPEEDS = ("none", "default")
 _SLOW = Speed(1.0, bytes_per_second=1.25e6)  # 10 Mbit/s
 _FAST = Speed(30.0, bytes_per_second=1.25e7)
-_MAX_TOKENS = 60
-_TEST_RECORDS = 150  # per site
 
 Row = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class Bench:
-    """The model with all records, and the sites. A site's `validation` holds its test records."""
-
-    work: TorchWork
-    sites: Sequence[SimulatedClient]
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -72,12 +50,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     rows = [
         row for line in given.results.read_text().splitlines() if (row := json.loads(line))["records"] == given.records
     ]
-    missing = [(s, arm) for s in SLOWEST for arm in ARMS if not any((r["slowest"], r["arm"]) == (s, arm) for r in rows)]
+    done = {(row["slowest"], row["arm"]) for row in rows}
+    missing = [case for case in (*product(SLOWEST, ARMS), EQUAL_SPEEDS) if case not in done]
     with TemporaryDirectory() as folder:
-        bench = _bench(given.data / "multidogo", given.records, Path(folder)) if missing else None
+        bench = load_testbed(given.data, SHARES, given.records, Path(folder)) if missing else None
         for slowest, arm in missing:
             assert bench is not None
-            rows.append({"records": given.records, "slowest": slowest, "arm": arm, **run(bench, SLOWEST[slowest], arm)})
+            rows.append(
+                {"records": given.records, "slowest": slowest, "arm": arm, **run(bench, SLOWEST.get(slowest, ""), arm)}
+            )
             with given.results.open("a") as file:
                 print(json.dumps(rows[-1]), file=file)
     _print(rows)
@@ -85,82 +66,44 @@ def main(arguments: Sequence[str] | None = None) -> None:
         _plot(rows, given.figure)
 
 
-def run(bench: Bench, slowest: str, arm: str) -> Row:
-    """Run one federation. Return the time and each site's test loss after every round."""
+def run(bench: Testbed, slowest: str, arm: str) -> Row:
+    """Run one federation. Return the time and each site's test loss after about ten of its rounds."""
     speeds = {site.client_id: _SLOW if site.client_id == slowest else _FAST for site in bench.sites}
     speeds = {name: replace(speed, uploads_partial_updates=arm != "drop") for name, speed in speeds.items()}
-    row = defaults_of(TASK)
-    per_round = {
-        site.client_id: site.num_examples / row.parts / speeds[site.client_id].examples_per_second
-        for site in bench.sites
-    }
-    own_seconds = row.rounds * per_round.pop(slowest)
+    per_pass = {site.client_id: site.num_examples / speeds[site.client_id].examples_per_second for site in bench.sites}
+    passes = DEFAULTS.rounds / DEFAULTS.parts
+    *_, second_longest, longest = sorted(per_pass.values())
     rounds = {
-        "num_rounds": row.rounds,
-        "min_clients": len(bench.sites),
+        "passes": passes,
         "quorum": 2,
-        "evaluate_every": 0,
-        "round_deadline_seconds": 1.5 * max(per_round.values()),
-        "max_wait_seconds": 0 if arm == "drop" else 72_000,
-        "finish_in": f"{own_seconds / 4:.0f}s" if arm == "finish-in" else "off",
+        "round_deadline_seconds": 1.5 * second_longest / DEFAULTS.parts,
+        "finish_in": f"{passes * longest / 4:.0f}s" if arm == "finish-in" else "off",
+        **({"num_rounds": DEFAULTS.rounds} if arm == "drop" else {"max_wait_seconds": 72_000}),
     }
-    settings = default_settings(GLOBAL_RANK, TASK)
-    settings["adapter"]["target_modules"] = ["all-linear"]
-    config = CoordinatorConfig.model_validate(
-        {"name": "slow", "model": {"base_model": testbed.MODEL, "task": TASK}, "rounds": rounds, **settings}
-    )
     work = bench.work
-    setup = Setup(Manifest.of(config, work.spec, work.base_model_digest), bench.sites, work, speeds=speeds)
+    setup = Setup(
+        Manifest.of(default_config(rounds), work.spec, work.base_model_digest), bench.sites, work, speeds=speeds
+    )
     checkpoint = initialize_federation(setup).checkpoint
     curve = []
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
-        tests = {site.client_id: EvaluationSet("validation", site.validation) for site in bench.sites}
-        losses = {name: work.evaluate(checkpoint.adapter, test, scaling=1.0).loss for name, test in tests.items()}
-        curve.append({"seconds": round(checkpoint.now, 1), **{name: round(loss, 4) for name, loss in losses.items()}})
+        state = checkpoint.state
+        if checkpoint.is_over or not state.round % evaluation_interval(state.known_rules.num_rounds):
+            curve.append({"seconds": round(checkpoint.now, 1), **bench.losses(checkpoint.adapter, "test")})
     missed = sum(len(bench.sites) - len(record.contributions) for record in checkpoint.state.history)
-    return {"own_seconds": own_seconds, "missed": missed, "curve": curve}
-
-
-def _bench(data: Path, largest: int, folder: Path) -> Bench:
-    train = [_pairs(data / "train.jsonl", name, round(share * largest)) for name, share in SHARES.items()]
-    test = [_pairs(data / "test.jsonl", name, _TEST_RECORDS) for name in SHARES]
-    pairs = [pair for part in (*train, *test) for pair in part]
-    testbed.save_model(pairs, folder / "model")
-    file = folder / "records.jsonl"
-    file.write_text("".join(json.dumps(testbed.record_of(pair)) + "\n" for pair in pairs))
-    order = ModelOrder(TASK, (), ("all-linear",), (), lora_rank=8, seed=0)
-    model = load_model(ModelConfig(path=str(folder / "model"), device="cpu", offline=True), order)
-    config = DataConfig(train=str(file), test=str(file), prompt_column="prompt", response_column="response")
-    preparation = model.task.prepare(model.folder, model.base, model.labels, config)
-    examples = load_data(config, preparation, seed=0, offline=True, task=TASK).train
-    assert len(examples) == len(pairs), "the sites are ranges of the records"
-    ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, (*train, *test))]))]
-    sites = [SimulatedClient(name, 8, ranges[n], ranges[len(SHARES) + n]) for n, name in enumerate(SHARES)]
-    return Bench(TorchWork(model, Examples(examples, (), preparation.collator)), sites)
-
-
-def _pairs(file: Path, site: str, count: int) -> list[testbed.Pair]:
-    rows = [row for line in file.read_text().splitlines() if (row := json.loads(line))["site"] == site]
-    pairs = testbed.tokenized([row["request"] for row in rows], [row["json"] for row in rows])
-    short = [pair for pair in pairs if sum(map(len, pair)) <= _MAX_TOKENS]
-    if len(short) < count:
-        raise SystemExit(f"{file} has {len(short)} short records of {site}, but {count} are needed")
-    return short[:count]
+    return {"own_seconds": passes * longest, "rounds": checkpoint.state.round, "missed": missed, "curve": curve}
 
 
 def _print(rows: Sequence[Row]) -> None:
     table = []
     for row in rows:
-        slowest = SLOWEST[row["slowest"]]
         last = row["curve"][-1]
-        others = np.mean([last[name] for name in SHARES if name != slowest])
-        duration = last["seconds"] / row["own_seconds"]
-        table.append(
-            (row["slowest"], row["arm"], str(row["missed"]), f"{duration:.2f}", f"{last[slowest]:.3f}", f"{others:.3f}")
-        )
-    columns = ("slowest site", "arm", "missed rounds", "duration / its own training", "its loss", "the others' loss")
-    print_table(columns, table, title=f"{testbed.MODEL} on MultiDoGO")
+        duration = f"{last['seconds'] / row['own_seconds']:.2f}"
+        losses = (f"{last[name]:.3f}" for name in SHARES)
+        table.append((row["slowest"], row["arm"], f"{row['missed']} of {row['rounds']}", duration, *losses))
+    columns = ("slowest site", "arm", "missed rounds", "duration / longest training", *SHARES)
+    print_table(columns, table, title=f"{testbed.MODEL} on MultiDoGO: test loss by site")
 
 
 def _plot(rows: Sequence[Mapping[str, Any]], file: Path) -> None:

@@ -16,16 +16,18 @@ from raflora.common.text.formatting import plain
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.provenance import may_return_to
 from raflora.coordinator.federation.requests import ChangeTraining, Retrain, RollBack
+from raflora.coordinator.federation.schedule import LENGTH_SETTINGS
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Transition
 from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
-from raflora.coordinator.manifest import ADJUSTABLE, training_of
+from raflora.coordinator.manifest import ADJUSTABLE, passes_of, training_of
 from raflora.coordinator.settings_checks import check_secure_aggregation, check_time_limit
 
 NUM_ROUNDS = "rounds.num_rounds"
+PASSES = "rounds.passes"
 FINISH_IN = "rounds.finish_in"
-KEYS = (*(f"training.{name}" for name in ADJUSTABLE), NUM_ROUNDS, FINISH_IN)
+KEYS = (*(f"training.{name}" for name in ADJUSTABLE), PASSES, NUM_ROUNDS, FINISH_IN)
 STEP_SETTINGS = ("local_steps", "local_epochs", "batch_size")
 _MAX_BATCH_SIZE = 1 << 16  # workers reject a larger one
 _MAX_STEPS = (1 << 32) - 1  # the most that a task can carry
@@ -48,14 +50,14 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
         raise InvalidRequest(
             f"training: at most batch_size {_MAX_BATCH_SIZE} and local_steps {_MAX_STEPS} are possible"
         )
-    if config.aggregation.masked:
+    if config.aggregation.masked and wanted.keys() & LENGTH_SETTINGS:
         try:
             check_secure_aggregation(config.model_copy(update={"training": training}))
         except ConfigError as error:
             raise InvalidRequest(str(error)) from None
     num_rounds = 0
     if NUM_ROUNDS in given:
-        num_rounds = _validated("rounds", config.rounds, {"num_rounds": given[NUM_ROUNDS]}).num_rounds
+        num_rounds = _validated("rounds", config.rounds, {"num_rounds": given[NUM_ROUNDS]}).num_rounds or 0
     finish_in = ""
     if FINISH_IN in given:
         rounds = _validated("rounds", config.rounds, {"finish_in": given[FINISH_IN]})
@@ -64,13 +66,21 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
         except ConfigError as error:
             raise InvalidRequest(str(error)) from None
         finish_in = rounds.finish_in
-    return ChangeTraining(initial, {name: getattr(training, name) for name in wanted}, num_rounds, finish_in)
+    passes = _passes(config, given) if PASSES in given else 0.0
+    return ChangeTraining(initial, {name: getattr(training, name) for name in wanted}, num_rounds, finish_in, passes)
+
+
+def _passes(config: CoordinatorConfig, given: Mapping[str, str]) -> float:
+    if given.keys() & {NUM_ROUNDS, *(f"training.{name}" for name in LENGTH_SETTINGS)} or not passes_of(config):
+        raise InvalidRequest(f"{PASSES}: other settings fix the number or length of the rounds; set {NUM_ROUNDS}")
+    return _validated("rounds", config.rounds, {"passes": given[PASSES]}).passes or 0.0
 
 
 def budget_warning(transition: Transition, request: ChangeTraining) -> str:
     """Return what an accepted change means for the sites with a privacy budget, or "" if it does not concern them."""
     private = sum(client.profile.privacy is not None for client in transition.state.enrolled_to_train)
-    if not (private and transition.events and (request.num_rounds or request.settings.keys() & set(STEP_SETTINGS))):
+    changes_steps = request.num_rounds or request.passes or request.settings.keys() & set(STEP_SETTINGS)
+    if not (private and transition.events and changes_steps):
         return ""
     return (
         f"{private} of the sites divided a privacy budget among the rounds that were announced. With fewer rounds they "

@@ -236,8 +236,12 @@ def _checked_duration(text: str) -> str:
 class RoundsConfig(Section):
     """Round scheduling: the number of rounds, client sampling, quorum, timeouts and retries."""
 
-    num_rounds: int = Field(ge=1, le=100_000)
-    """Number of training rounds. `raflora set rounds.num_rounds=N` and rollbacks change it until you edit it here."""
+    passes: float | None = Field(default=None, ge=0.001, le=10_000)
+    """Passes over each site's records. The coordinator divides them into rounds by the sites' sizes, speeds and links,
+    unless `num_rounds`, `training.local_steps` or a `training.local_epochs` other than 1 is set."""
+    num_rounds: int | None = Field(default=None, ge=1, le=100_000)
+    """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
+    you edit it here."""
     continue_schedule: bool = False
     """When a restart changes `num_rounds`, continue the learning rate schedule from the current rate. If false, the
     schedule is recomputed for the new number of rounds, and the rate jumps. `raflora init` enables it."""
@@ -270,7 +274,7 @@ class RoundsConfig(Section):
     """Heartbeat timeout in seconds. A worker that is silent for this long counts as lost until it reconnects."""
     evaluate_every: int = Field(default=1, ge=0)
     """Evaluation interval in rounds: how often all clients evaluate the global adapter. The last round is evaluated as
-    well. 0 disables evaluation."""
+    well. 0 disables evaluation. If it is not set, rounds that follow from `passes` are evaluated about ten times."""
     max_failures: int = Field(default=2, ge=1)
     """Number of times that a client may fail its task in one round before the round continues without it."""
     max_attempts: int = Field(default=3, ge=1)
@@ -606,6 +610,8 @@ class CoordinatorConfig(Section):
     @model_validator(mode="after")
     def _validate_across_sections(self) -> "CoordinatorConfig":
         rounds = self.rounds
+        if rounds.passes is None and rounds.num_rounds is None:
+            raise ValueError("rounds.passes or rounds.num_rounds is required")
         if rounds.quorum > 1 and rounds.quorum != int(rounds.quorum):
             raise ValueError(f"rounds.quorum {rounds.quorum}: expected a fraction up to 1 or a whole number of updates")
         if rounds.quorum > max(1, rounds.min_clients):

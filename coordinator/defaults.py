@@ -6,6 +6,7 @@ from the defaults in config.py, which must not change because existing settings 
 
 import json
 import tomllib
+from math import ceil
 from typing import Any, Literal
 
 from raflora.common.lora.adapter import MAX_NUMBERS
@@ -181,23 +182,23 @@ def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
     return min(rank, narrowest_layer or rank)
 
 
-def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False) -> str:
-    """Return the line of [rounds] that sets their number. A warm start has no closed-form head."""
+def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False, passes: float | None = None) -> str:
+    """Return the line of [rounds] that says how long to train. A warm start has no closed-form head."""
     row = defaults_of(task)
     if method == "core" or (row.head and (is_warm or not task)):
         row = CUSTOM_SCRIPT  # its rounds suit a head that is trained
-    line = f"num_rounds = {row.rounds}"
-    if row.parts > 1:
-        return f"{line:<33} # {row.rounds / row.parts:g} epochs, more at small sites; a language model overfits soon"
-    if row.merge == "moments":
-        return f"{line:<33} # each is one epoch; a language model overfits after a few"
-    return f"{line:<33} # each is one epoch; add more if the test loss is still falling" if row.head else line
+    line = f"passes = {passes or row.rounds / row.parts:g}"
+    advice = (
+        "a language model overfits soon" if row.merge == "moments" else "add more if the test loss is still falling"
+    )
+    return f"{line:<33} # over each site's records; {advice}"
 
 
-def private_rounds(num_classes: int) -> str:
+def private_rounds(num_classes: int, passes: float | None = None) -> str:
     """Return a private federation's lines of [rounds]. The more classes, the more of the work its head does."""
     every = 5 if num_classes <= FIRST.few_classes else 3 if num_classes < FIRST.many_classes else 2
-    return _PRIVATE_ROUNDS.format(rounds=3 * every, every=every)
+    rounds = ceil(passes or 3 * every)  # each is one pass
+    return _PRIVATE_ROUNDS.format(rounds=rounds, every=ceil(rounds / 3))
 
 
 def evaluation_section(task: str) -> str:

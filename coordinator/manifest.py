@@ -5,7 +5,7 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from functools import cached_property
-from math import sqrt
+from math import ceil, sqrt
 from pathlib import Path
 from typing import Any, Self
 
@@ -55,7 +55,7 @@ from raflora.coordinator.config import (
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import PartialSteps
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.state import Recovery, Rules, StoppingRules, Timing
+from raflora.coordinator.federation.state import Planning, Recovery, Rules, StoppingRules, Timing
 
 FORMAT = 1  # the manifest's format version; a coordinator rejects unknown versions
 _FROZEN_SECTIONS = ("model", "adapter", "rounds", "ranks", "aggregation", "training")
@@ -92,6 +92,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("adapter", "core_merge"): "mean",
     ("adapter", "bases"): "random",
     ("adapter", "head"): "trained",
+    ("rounds", "passes"): None,
     ("training", "core_optimizer"): "adamw",
     ("training", "drift_correction"): False,
     ("training", "epoch_parts"): 1,
@@ -106,7 +107,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
 _NEWER_WARM_START_FIELDS = ("chat_template", "is_reference")
 
 # For these settings, the manifest holds the initial value and the rules hold the current one.
-_MAY_CHANGE = {("rounds", "num_rounds")}
+_MAY_CHANGE = {("rounds", "num_rounds"), ("rounds", "passes")}
 # The training settings that `raflora set` changes. The manifest holds their initial values.
 ADJUSTABLE = ("learning_rate", "decay", "final_fraction", "local_steps", "local_epochs", "batch_size")
 
@@ -389,7 +390,7 @@ class Manifest:
         `num_rounds` and `training` are the values in effect when the round opened, here and in the methods below.
         Without them, the federation's initial values are used.
         """
-        return (training or training_of(self.training)).rate(round_number, num_rounds or self.rounds.num_rounds)
+        return (training or training_of(self.training)).rate(round_number, num_rounds or num_rounds_of(self))
 
     def change_limit(
         self, round_number: int, num_examples: int, *, num_rounds: int = 0, training: Training | None = None
@@ -451,6 +452,7 @@ class Manifest:
         )
         facts = RoundFacts(
             task=self.model.task,
+            shortening=1.0 if training.passes is None or training.local_steps else min(1.0, training.local_epochs),
             learning_rate=rate,
             skew=head.skew_factor,
             corrected_sites=num_sites if self.corrects_drift else 0,
@@ -512,13 +514,17 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
     tries = source.recovery.max_rollbacks
     usual = source.recovery.usual_learning_rate
+    passes = passes_of(source)
+    is_spaced = "evaluate_every" not in rounds.model_fields_set
+    needs_training = tries or rounds.continue_schedule or passes
     return Rules(
+        planning=Planning(epoch_parts_of(source), is_spaced) if passes else None,
         timing=_timing_of(rounds),
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,
         is_warm=isinstance(source, Manifest) and source.warm_start is not None,
         recovery=Recovery(tries, usual, source.aggregation.max_change is not None) if tries else None,
-        training=training_of(source.training) if tries or rounds.continue_schedule else None,
+        training=replace(training_of(source.training), passes=passes) if needs_training else None,
         has_momentum=bool(source.aggregation.momentum),
         exchanges_statistics=exchanges,
         has_data_bases=source.adapter.has_data_bases,
@@ -527,7 +533,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         sums_reports=sums_reports(source),
         epsilon=source.aggregation.epsilon,
         head_queries=tuple(map(str, HEAD_QUERIES)) if exchanges and is_private else (),
-        num_rounds=rounds.num_rounds,
+        num_rounds=num_rounds_of(source),
         global_rank=source.adapter.global_rank,
         seed=rounds.seed,
         min_clients=rounds.min_clients,
@@ -557,6 +563,26 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
             fallback_metric=LOSS if has_fallback else "",
         ),
     )
+
+
+def passes_of(source: Manifest | CoordinatorConfig) -> float | None:
+    """Return the passes from which the coordinator derives the rounds, or None if the settings fix the rounds."""
+    training = source.training
+    is_fixed = source.rounds.num_rounds or training.local_steps or training.local_epochs != 1
+    return None if is_fixed or source.aggregation.protection is Protection.PRIVATE else source.rounds.passes
+
+
+def num_rounds_of(source: Manifest | CoordinatorConfig) -> int:
+    """Return the number of rounds before any change. With `rounds.passes`, each has one part of an epoch."""
+    return source.rounds.num_rounds or ceil(round((source.rounds.passes or 0) * epoch_parts_of(source), 6))
+
+
+def epoch_parts_of(source: Manifest | CoordinatorConfig) -> int:
+    """Return `Manifest.epoch_parts`, also for the settings of a new federation."""
+    if isinstance(source, Manifest):
+        return source.epoch_parts
+    has_parts = source.adapter.merges_by_moments and source.training.core_optimizer == "muon"
+    return source.training.epoch_parts if has_parts else 1
 
 
 def _timing_of(rounds: RoundsConfig) -> Timing | None:
@@ -662,6 +688,8 @@ def _frozen_settings(source: Manifest | CoordinatorConfig) -> dict[str, dict[str
     frozen = {}
     for name in _FROZEN_SECTIONS:
         settings = getattr(source, name).model_dump(mode="json", exclude=_EXCLUDED_SETTINGS.get(name))
+        if name == "rounds" and settings["num_rounds"]:
+            del settings["passes"]  # it has no effect
         frozen[name] = {
             key: value for key, value in settings.items() if value != _OMITTED_DEFAULTS.get((name, key), ...)
         }

@@ -46,8 +46,9 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State, part_of
 from raflora.coordinator.federation.step import Command, Transition
-from raflora.coordinator.federation.transitions.deadlines import upload_by
+from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.transitions.members import enrolled, member
+from raflora.coordinator.federation.workload import continued_round
 from raflora.coordinator.global_adapter.noised_sums import sum_request
 from raflora.coordinator.global_adapter.publishing import PublishedAdapter, Publisher
 from raflora.coordinator.global_adapter.slices import BlobReference
@@ -120,7 +121,8 @@ class Task:
     rank_reason: str = field(default="", kw_only=True)  # why the rank is below the granted one, if it is
     sum_request: SumRequest | None = field(default=None, kw_only=True)  # in a private federation
     quantity: str = field(default="", kw_only=True)  # as in RoundOpened
-    time_limit_seconds: float = field(default=0.0, kw_only=True)  # see `upload_by`; 0: none
+    time_limit_seconds: float = field(default=0.0, kw_only=True)  # see `time_limit_of`; 0: none
+    continues_round: int | None = field(default=None, kw_only=True)  # see `continued_round`
 
 
 @dataclass(frozen=True)
@@ -500,10 +502,11 @@ class CoordinatorService:
             sum_request=request,
             quantity=opened.quantity,
             time_limit_seconds=self._time_limit(transition.state, now_open),
+            continues_round=continued_round(state, opened, client_id),
         )
 
     def _time_limit(self, state: State, opened: OpenRound) -> float:
-        seconds = upload_by(state, opened) - self.engine.now
+        seconds = time_limit_of(state, opened, self.engine.now)
         return max(_SHORTEST_LIMIT_SECONDS, seconds) if isfinite(seconds) else 0.0
 
     def _sum_request(self, state: State, opened: OpenRound) -> SumRequest:

@@ -31,7 +31,7 @@ from raflora.common.tasks import CUSTOM, TASKS
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.head import Head
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
@@ -146,7 +146,7 @@ def _config(task, protection, spec, training):
     settings = _written(task, protection, spec.largest_rank, 0)
     settings["adapter"] |= {"target_modules": ["all-linear"], "modules_to_save": ["classifier"]}
     settings["training"] |= training
-    settings["rounds"] |= {"evaluate_every": 0}
+    settings["rounds"] |= {"evaluate_every": 0, "num_rounds": num_rounds_of(CoordinatorConfig.model_validate(settings))}
     return CoordinatorConfig.model_validate(settings)
 
 

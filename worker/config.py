@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, create_model, field_validator, model_validator
 
 from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS
+from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.common.reports.quantities import SWITCHED
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
@@ -456,6 +457,9 @@ class WorkerConfig(Section):
     the final adapter. 0: no page."""
     threads: int = Field(default=0, ge=0)
     """Number of CPU threads for training. 0: one per CPU core."""
+    checkpoint_seconds: float = Field(default=CHECKPOINT_SECONDS, ge=0)
+    """Time between two checkpoints within a round, from which a restarted worker goes on. DP-SGD and custom scripts
+    take none."""
     batch_size: int | None = Field(default=None, ge=1)
     """Micro-batch size: the number of examples that fit in memory at once. Gradient accumulation makes up the
     federation's full batch size. Unset: the full batch at once, or the micro-batch size that `raflora probe`

@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.data_summary import DataSummary, summary_from
@@ -111,6 +112,8 @@ class Train:
     drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
     sends_moments: bool = False  # the update also contains the cores' input moments (common/lora/moments.py)
     time_limit: TimeLimit | None = None  # None: take all steps
+    cursor: Cursor | None = None  # None: the plan alone selects the examples
+    checkpoint_dir: str = ""  # for this task's checkpoints; empty: it takes none
 
 
 @dataclass(frozen=True)
@@ -150,6 +153,7 @@ class Sketch:
     sketch_path: str
     rank: int  # of the sketch
     plan: TrainingPlan
+    time_limit: TimeLimit | None = None
 
 
 @dataclass(frozen=True)
@@ -249,6 +253,7 @@ class Trained:
     is_private: bool = False  # trained with DP-SGD as specified by Train.privacy
     steps: int = 0  # optimizer steps; 0: not reported
     planned_steps: int = 0  # if the time limit ended the training before these; 0: it did not
+    position: float = 0.0  # where the next round continues; 0: the request had no cursor
 
 
 @dataclass(frozen=True)
@@ -344,7 +349,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - 
             remainder = _remainder(content)
             privacy = _privacy(content)
             examples = tuple(content.pop("examples", ()))
-            limit = TimeLimit(**fields) if (fields := content.pop("time_limit", None)) else None
+            limit = _time_limit(content)
+            content["cursor"] = Cursor(**fields) if (fields := content.get("cursor")) else None
             return Train(
                 plan=plan, remainder=remainder, privacy=privacy, examples=examples, time_limit=limit, **content
             )
@@ -353,7 +359,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - 
         case "Collect":
             return Collect(given=_evaluate(content.pop("given")), **content)
         case "Sketch":
-            return Sketch(given=_evaluate(content.pop("given")), plan=TrainingPlan(**content.pop("plan")), **content)
+            plan = TrainingPlan(**content.pop("plan"))
+            return Sketch(given=_evaluate(content.pop("given")), plan=plan, time_limit=_time_limit(content), **content)
         case "Compare":
             return Compare(given=_evaluate(content.pop("given")), **content)
         case "End":
@@ -376,6 +383,11 @@ def _evaluate(content: dict[str, Any]) -> Evaluate:
 def _remainder(content: dict[str, Any]) -> RemainderFile | None:
     fields = content.pop("remainder", None)
     return None if fields is None else RemainderFile(**fields)
+
+
+def _time_limit(content: dict[str, Any]) -> TimeLimit | None:
+    fields = content.pop("time_limit", None)
+    return None if fields is None else TimeLimit(**fields)
 
 
 def _privacy(content: dict[str, Any]) -> Privacy | None:

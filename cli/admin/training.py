@@ -16,10 +16,10 @@ from raflora.v1 import admin_pb2, admin_pb2_grpc
 async def set_(*settings: str, format: Format = "table", connection: Connection = Connection()) -> None:
     """Change training settings, starting with the next round.
 
-    SETTINGS are KEY=VALUE pairs, as in `raflora set training.learning_rate=3e-3`. The keys are rounds.num_rounds,
-    rounds.finish_in and, under training., learning_rate, decay, final_fraction, local_steps, local_epochs and
-    batch_size. The next round trains at a new learning rate, which then decays. Leave the settings file as it is: the
-    journal keeps the change.
+    SETTINGS are KEY=VALUE pairs, as in `raflora set training.learning_rate=3e-3`. The keys are rounds.passes,
+    rounds.num_rounds, rounds.finish_in and, under training., learning_rate, decay, final_fraction, local_steps,
+    local_epochs and batch_size. The next round trains at a new learning rate, which then decays. Leave the settings
+    file as it is: the journal keeps the change.
     """
     request = admin_pb2.SetTrainingRequest(settings=_pairs(settings))
     async with reach(connection) as channel:

@@ -32,6 +32,7 @@ from raflora.v1 import admin_pb2, admin_pb2_grpc
 from raflora.worker import egress
 from raflora.worker.agent.local_audit import Export, measure_at_site
 from raflora.worker.agent.personalization.history import TrainingHistory, read_history, with_opt_outs_of
+from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, unit_in
@@ -97,7 +98,7 @@ async def audit(
     notes = [
         tested,
         *_caveats(settings, past, measured),
-        *_before_a_whole_epoch(past, given),
+        *_untrained_records(settings, past, given),
         f"The most exposed records stay at this site: {folder / EXPOSED_FILE}",
     ]
     rows = (words.attack_row(f"{name}, per {kind}", one) for kind, own in attacks.items() for name, one in own.items())
@@ -185,9 +186,6 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measuremen
         yield "There is no result per person, because neither data.group_column nor data.group_by is set."
     if budget := settings.policy.privacy:
         yield _what_the_budget_covers(report_on(settings.state_dir, budget, unit=unit_to_report(settings)))
-    sent = egress.read_entries(settings.state_dir)[0]
-    if cut := sum("planned_steps" in entry.get("report", ()) for entry in sent):
-        yield f"This site has sent {cut} partial updates. {UNTRAINED_RECORDS}"
     if data.opt_out:
         yield "Persons who opted out are not tested, although earlier rounds may have trained on them."
     if data.test:
@@ -196,7 +194,15 @@ def _caveats(settings: WorkerConfig, past: TrainingHistory, measured: Measuremen
         yield "Verbatim passages are not looked for under DPO, which trains on preferences and not on texts."
 
 
-def _before_a_whole_epoch(past: TrainingHistory, given: Export | None) -> Iterator[str]:
+def _untrained_records(settings: WorkerConfig, past: TrainingHistory, given: Export | None) -> Iterator[str]:
+    ends = read_positions(settings.state_dir, past.federation.manifest_digest)
+    if rounds := [number for number in ends.keys() & past.plans.keys() if not given or number <= given.round]:
+        if (passes := round(ends[max(rounds)], 2)) < 1:
+            yield f"This site's rounds made {passes:g} passes over its records. {UNTRAINED_RECORDS}"
+        return
+    sent = egress.read_entries(settings.state_dir)[0]
+    if cut := sum("planned_steps" in entry.get("report", ()) for entry in sent):
+        yield f"This site has sent {cut} partial updates. {UNTRAINED_RECORDS}"
     plans = [plan for number, plan in past.plans.items() if plan.epoch_parts and (not given or number <= given.round)]
     trained = {plan.part_number % plan.epoch_parts for plan in plans}
     if plans and len(trained) < plans[0].epoch_parts:

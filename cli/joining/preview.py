@@ -12,6 +12,7 @@ from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
 from raflora.common.modes import Protection
 from raflora.common.privacy.noise import DEFAULT_DELTA
+from raflora.common.recipe.round_plan import MAX_ROUNDS
 from raflora.common.reports.counts import CountsStatus, class_names, explain_status
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
@@ -20,6 +21,7 @@ from raflora.common.reports.quantities import BASIS_SKETCH, DATA_SUMMARY, HEAD_S
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
+from raflora.worker.agent.guard.policy import has_builtin_steps
 from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.privacy.counts import has_noised_counts
@@ -113,7 +115,10 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
                 fewest=handshake.min_organisations,
             )
         )
-        if policy.privacy is None:
+        if handshake.plans_rounds and has_builtin_steps(config):
+            fewest = max(policy.min_examples, (MIN_BATCHES - 1) * handshake.batch_size + 1)
+            yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, records=fewest)
+        elif policy.privacy is None:
             yield disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES)
     if handshake.protection.is_masked:
         yield disclosure.MASKING

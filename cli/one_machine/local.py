@@ -26,6 +26,7 @@ from raflora.cli.watching.gains import gains_table
 from raflora.cli.watching.training_screen import verdict_line
 from raflora.common.errors import ConfigError
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.manifest import num_rounds_of, passes_of
 from raflora.v1 import status_pb2
 from raflora.worker.agent.personalization.messages import reason_in
 from raflora.worker.config import WorkerConfig
@@ -87,7 +88,8 @@ async def local(
     files = replace(files, worker_overrides=(*script_overrides, *_shared_machine_overrides(sites)), states=states)
     export = None if export_to is None else Export(export_to, base_model, training[0])
     with LocalScreen(stdout_console() if format == "table" else stderr_console(), logs) as screen:
-        rounds = counted(config.rounds.num_rounds, "round")
+        passes = passes_of(config)
+        rounds = f"{passes:g} pass{'es' * (passes != 1)}" if passes else counted(num_rounds_of(config), "round")
         number = counted(len(names), "worker")
         screen.title(f"{config.name}: {rounds}, {number}, logs in {logs}")
         story = await run_until_signal(
@@ -178,7 +180,7 @@ def _missing_gain_reason(site: WorkerConfig, logs: Path) -> str:
 def lacks_evaluations(config: CoordinatorConfig, story: RunRecord) -> bool:
     """Return whether evaluations were due during this run and none of them succeeded."""
     every = config.rounds.evaluate_every
-    last = config.rounds.num_rounds
+    last = num_rounds_of(config)
     due = [one for one in story.rounds if every and (one.round % every == 0 or one.round == last)]
     return bool(due) and not any(one.evaluations for one in due)
 
@@ -188,7 +190,7 @@ def _show(story: RunRecord, screen: LocalScreen, untold: Mapping[str, str]) -> N
         screen.say(
             "",
             "This federation had already finished, so nothing was trained. To continue it, increase rounds.num_rounds "
-            "(or evaluation.patience after an early stop). To start over, use a new state_dir.",
+            "or rounds.passes (or evaluation.patience after an early stop). To start over, use a new state_dir.",
         )
     last = story.last_round
     if not last.round:

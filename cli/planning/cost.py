@@ -34,7 +34,7 @@ from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_fa
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.state import Profile, part_of
-from raflora.coordinator.manifest import remainder_bytes, rules_of
+from raflora.coordinator.manifest import epoch_parts_of, num_rounds_of, remainder_bytes, rules_of
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.worker.config import SitePolicy
 
@@ -210,7 +210,7 @@ def _pace(inputs: PlanInputs, site: PlannedSite, level: LevelPlan, cohort: int) 
     if not (seconds := training_seconds(config, site)):
         return None
     examples = min(seconds, _allowed_seconds(inputs, level)) * site.profile.examples_per_second
-    rounds = config.rounds.num_rounds * cohort / len(inputs.sites)
+    rounds = num_rounds_of(config) * cohort / len(inputs.sites)
     return SitePace(site.name, seconds + level.transfer_seconds, rounds * examples / site.profile.num_examples)
 
 
@@ -331,8 +331,7 @@ def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
         return 0.0
     if training.local_steps:
         return training.local_steps * training.batch_size / speed
-    parts = training.epoch_parts if config.adapter.merges_by_moments and training.core_optimizer == "muon" else 1
-    examples = max(map(len, parts_of(site.profile.num_examples, parts, training.batch_size)))
+    examples = max(map(len, parts_of(site.profile.num_examples, epoch_parts_of(config), training.batch_size)))
     return training.local_epochs * examples / speed if site.knows_examples else 0.0
 
 
@@ -362,7 +361,7 @@ def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Tr
     number = len(inputs.sites)
     drawn = cohort / number
     every = rounds.evaluate_every
-    last = rounds.num_rounds
+    last = num_rounds_of(inputs.config)
     evaluated = sum(done % every == 0 or done == last for done in range(1, last + 1)) if every else 0
     # The next round reuses the slice that was downloaded for evaluation. The final slice is only evaluated.
     only_trained = last - (evaluated - 1 if evaluated else 0)

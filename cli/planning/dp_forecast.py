@@ -15,6 +15,7 @@ from raflora.cli.planning.cost import PlanInputs, PlannedSite, slowest_training,
 from raflora.common.privacy.noise import gaussian_mu
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.coordinator.config import TrainingConfig
+from raflora.coordinator.manifest import num_rounds_of
 from raflora.worker.agent.privacy.accounting import MAX_NOISE, MIN_DELTA, MIN_NOISE, noise_for
 from raflora.worker.agent.privacy.budget import delta_of
 from raflora.worker.config import PrivacyPolicy
@@ -154,7 +155,7 @@ def _batch(inputs: PlanInputs, budget: PrivacyPolicy, cohort: int, size: int, cl
     epochs = 0.0 if planned.local_steps else planned.local_epochs * size / planned.batch_size
     training = planned.model_copy(update={"batch_size": size, "local_epochs": epochs or planned.local_epochs})
     weights = weights_of(inputs.sites)
-    rounds = inputs.config.rounds.num_rounds
+    rounds = num_rounds_of(inputs.config)
     lasting = budget.rounds or rounds
     each = {records: _steps(training, records) for records in set(weights)}
     steps = {records: min(rounds, lasting) * count for records, count in each.items()}

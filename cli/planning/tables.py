@@ -19,6 +19,7 @@ from raflora.cli.support.formatting import NOTHING, counted, human_seconds, name
 from raflora.cli.support.output import open_table
 from raflora.common.modes import Protection
 from raflora.common.text.formatting import human_bytes
+from raflora.coordinator.manifest import num_rounds_of
 
 EXACT = "exact"
 ESTIMATED = "estimated"
@@ -65,7 +66,6 @@ def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
 def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
     """Return the plan for JSON output, in bytes and seconds and grouped by basis. Unknown values are None."""
     inputs = assumed.inputs
-    rounds = inputs.config.rounds
     traffic = plan.traffic
     return {
         "federation": inputs.config.name,
@@ -92,7 +92,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
         ],
         "levels": [_level_json(level) for level in plan.levels],
         "totals": {
-            "rounds": rounds.num_rounds,
+            "rounds": num_rounds_of(assumed.inputs.config),
             "cohort": plan.cohort,
             EXACT if traffic.is_exact else ESTIMATED: {
                 "down_bytes_round": traffic.down_round,
@@ -100,7 +100,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
                 "down_bytes": traffic.down_total,
                 "up_bytes": traffic.up_total,
             },
-            "time": _time_json(plan, rounds.num_rounds),
+            "time": _time_json(plan, num_rounds_of(assumed.inputs.config)),
         },
         "partitions": [
             {
@@ -172,7 +172,7 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
 def _conclusion(plan: FederationPlan, assumed: PlanAssumptions) -> Iterator[str]:
     """Yield what a consortium must know first: the GPU, the traffic, the time and the cost of privacy."""
     levels = plan.levels
-    num_rounds = assumed.inputs.config.rounds.num_rounds
+    num_rounds = num_rounds_of(assumed.inputs.config)
     ranks = _span([level.rank for level in levels], str)
     yield f"This plan is for {counted(len(assumed.inputs.sites), 'site')} at rank {ranks}."
     if all(level.least_bytes for level in levels):
@@ -211,7 +211,7 @@ def _header(plan: FederationPlan, assumed: PlanAssumptions) -> Text:
     number = len(assumed.inputs.sites)
     header = Text(" · ".join(about), style="bold")
     every = "all of them" if plan.cohort == number else f"{plan.cohort} of them"
-    rounds = counted(config.rounds.num_rounds, "round")
+    rounds = counted(num_rounds_of(config), "round")
     header.append(f"\n{counted(number, 'site')}, {every} in each of {rounds}", "not bold")
     return header
 
@@ -271,7 +271,7 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
 
 
 def _totals_table(plan: FederationPlan, inputs: PlanInputs) -> Table:
-    num_rounds = inputs.config.rounds.num_rounds
+    num_rounds = num_rounds_of(inputs.config)
     table = open_table()
     table.add_column("at the coordinator")
     for heading in ("per round", f"all {num_rounds} rounds" if num_rounds > 1 else "total"):

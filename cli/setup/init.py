@@ -115,6 +115,8 @@ class UpdateOptions:
     epsilon: Annotated[float | None, Parameter(validator=Number(gt=0, lte=100))] = None
     """Design the federation for differential privacy, and propose this budget to each site; 8 is a usual choice.
     Implies --secure-aggregation."""
+    passes: Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))] = None
+    """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task."""
 
 
 def init(
@@ -217,7 +219,7 @@ def _settings(
     narrowest = sections.narrowest
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]
-    rounds = default_rounds(task, updates.method, is_warm=is_warm)
+    rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes)
     defaults = default_sections(
         updates.method, masked=masked, narrowest_layer=narrowest, task=task, per_rank=per_rank, is_warm=is_warm
     )
@@ -225,7 +227,7 @@ def _settings(
         if updates.masked is False or task == CUSTOM:
             raise ConfigError(_NOT_PRIVATE)
         defaults = private_sections(updates.epsilon, narrowest_layer=narrowest, task=task, per_rank=per_rank)
-        rounds = private_rounds(len(chosen["model"].get("labels", ())))
+        rounds = private_rounds(len(chosen["model"].get("labels", ())), updates.passes)
     if masked and fewest > MIN_ORGANISATIONS:
         defaults["aggregation"] += f"min_organisations = {fewest}\n"
     usual_rate = tomllib.loads(defaults["training"])["learning_rate"]

@@ -60,7 +60,7 @@ def describe_training(training: status_pb2.TrainingSettings) -> str:
         return f"no round after round {training.round - 1} is planned; add some with `raflora set rounds.num_rounds=N`"
     is_flat = training.final_learning_rate == training.learning_rate
     decay = "" if is_flat else f", and round {training.num_rounds} at {training.final_learning_rate:.3g}"
-    epochs = f"{training.local_epochs:g} {'epoch' if training.local_epochs == 1 else 'epochs'}"
+    epochs = f"{training.local_epochs:.3g} {'epoch' if training.local_epochs == 1 else 'epochs'}"
     if training.epoch_parts > 1:
         epochs += f" on 1/{training.epoch_parts} of the records"
     length = counted(training.local_steps, "step") if training.local_steps else epochs

@@ -118,7 +118,9 @@ def condition_of(assignment: pb.AssignmentStatus) -> str:
 
 
 def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> float | None:
-    """Estimate the remaining time from the mean duration of recent rounds. Return None if there is no estimate."""
+    """Estimate the remaining time, from recent rounds if the coordinator does not. None if there is no estimate."""
+    if status.HasField("pace") and not status.paused:
+        return json_number(status.pace.seconds_left)
     if status.phase == pb.PHASE_FINISHED or status.paused or not recent_seconds:
         return None
     rounds = status.num_rounds - status.last_round.round

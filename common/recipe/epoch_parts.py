@@ -8,6 +8,7 @@ from itertools import pairwise
 from math import ceil
 
 import numpy as np
+from numpy.typing import NDArray
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.step_size import step_for_parts
@@ -36,8 +37,12 @@ def examples_in_round(plan: TrainingPlan, num_examples: int) -> int:
 
 def part_indices(plan: TrainingPlan, num_examples: int) -> list[int]:
     """Return the indices of the examples that the plan's round trains on."""
-    order = np.random.default_rng(0).permutation(num_examples)
-    return sorted(order[_current_part(plan, num_examples)].tolist())
+    return sorted(shuffled(num_examples)[_current_part(plan, num_examples)].tolist())
+
+
+def shuffled(num_examples: int) -> NDArray[np.int64]:
+    """Return the fixed order of a site's examples, of which the parts are ranges."""
+    return np.random.default_rng(0).permutation(num_examples)
 
 
 def plan_for_site(plan: TrainingPlan, num_examples: int, min_examples: int = 1) -> TrainingPlan:

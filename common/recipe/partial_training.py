@@ -1,11 +1,14 @@
 """Partial updates: when a site that runs out of time stops, and the weight of what it then uploads."""
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from math import ceil
 
 from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
+CHECKPOINT_SECONDS = 300.0  # between two checkpoints of a round at a site
 _RESERVE = 0.1  # of the time limit, for writing the update and for delays
 _UPLOAD_MARGIN = 1.5
 
@@ -24,21 +27,17 @@ def training_seconds(time_limit: float, *, left: float, upload_seconds: float) -
     return max(0.0, left - _RESERVE * time_limit - _UPLOAD_MARGIN * upload_seconds)
 
 
-def may_stop(limit: TimeLimit, done: int, planned: int) -> bool:
-    """Return whether training may end after `done` of the `planned` steps.
+def stopping_points(limit: TimeLimit, planned: int, block_ends: Sequence[int] = ()) -> Mapping[int, int]:
+    """Return the numbers of steps after which training may end early, each with the steps from it to the next end.
 
-    It also leaves out at least MIN_BATCHES. Otherwise, the difference from the input moments of a complete round on the
-    same records would describe only a few of them. In a secure sum, a site takes a share of its steps, or a coordinator
-    could shorten all updates but one until they no longer hide it.
+    A round of blocks (cursor.py) ends only between two. Any round leaves out at least MIN_BATCHES. Otherwise, the
+    difference from the input moments of a complete round on the same records would describe only a few of them. In a
+    secure sum, a site takes a share of its steps, or a coordinator could shorten all updates but one until they no
+    longer hide it.
     """
-    has_share = not limit.is_masked or done * MAX_EPOCH_PARTS >= planned
-    return has_share and limit.min_steps <= done <= planned - MIN_BATCHES
-
-
-def is_out_of_time(limit: TimeLimit, done: int, planned: int, *, elapsed: float, step_seconds: float) -> bool:
-    """Return whether the next step at which training may end would come too late."""
-    steps = 1 if may_stop(limit, done + 1, planned) else planned - done
-    return elapsed + steps * step_seconds > limit.seconds
+    fewest = max(limit.min_steps, planned / MAX_EPOCH_PARTS if limit.is_masked else 0)
+    ends = [done for done in block_ends or range(planned) if fewest <= done <= planned - MIN_BATCHES]
+    return {done: following - done for done, following in pairwise([*ends, planned])}
 
 
 def partial_weight(num_examples: int, done: int, planned: int, batch_size: int) -> int:

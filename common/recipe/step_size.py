@@ -24,6 +24,7 @@ class StepFactors:
     skew: float = 1.0  # less if each site has only a few of the classes
     ratio: float = 1.0  # of Muon's step to the learning rate
     sites: float = 1.0  # less if few sites correct their drift
+    rounds: float = 1.0  # less if the coordinator has divided the passes into more rounds
     limit: float = inf  # on the product up to here
     bases: float = 1.0  # less between bases from the data, where a step does more
     # The site's, for the whole round
@@ -40,7 +41,7 @@ class StepFactors:
 def step_size(factors: StepFactors) -> Any:
     """Return the spectral norm of the step. Another order of the product would change the last bits of adapters."""
     product = factors.rate * factors.skew * factors.ratio * factors.sites
-    planned = min(product, factors.limit) * factors.bases
+    planned = min(product * factors.rounds, factors.limit) * factors.bases
     at_site = planned * factors.parts * factors.whitening
     scheduled = at_site * factors.warmup * factors.length
     return scheduled * factors.layer * factors.damping * factors.slope
@@ -55,6 +56,7 @@ class RoundFacts:
     skew: float  # see `rate_under_skew`
     corrected_sites: int  # the size of the cohort if it corrects drift, or 0
     has_data_bases: bool
+    shortening: float = 1.0  # the length of a round that the coordinator has planned, over that of a whole one
 
 
 def planned_step(recipe: Recipe, facts: RoundFacts) -> float:
@@ -64,6 +66,7 @@ def planned_step(recipe: Recipe, facts: RoundFacts) -> float:
         skew=facts.skew,
         ratio=recipe.muon_ratio,
         sites=site_factor(facts.corrected_sites, recipe) if facts.corrected_sites else 1.0,
+        rounds=facts.shortening**recipe.shortening_power,
         limit=MAX_MUON_STEP,
         bases=recipe.data_bases_step if facts.has_data_bases else 1.0,
     )

@@ -82,7 +82,7 @@ def explain_bases(state: State) -> str:
 
 def has_paused_for_divergence(state: State) -> bool:
     """Return whether the federation paused itself because training diverged, and nothing has been changed since."""
-    latest = state.changes[-1] if state.changes else None
+    latest = state.last_intervention
     if state.pause_reason.startswith(DIVERGED):
         return latest is None or latest.after_round < state.round
     recovering = state.rules.recovery if state.rules else None

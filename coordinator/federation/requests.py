@@ -202,6 +202,7 @@ class ChangeTraining:
     settings: Mapping[str, Any]  # by the field names of Training
     num_rounds: int = 0  # 0: unchanged
     finish_in: str = ""  # a duration from now, or "off"; empty: unchanged
+    passes: float = 0.0  # 0: unchanged
 
 
 @dataclass(frozen=True)

@@ -53,6 +53,11 @@ class Update:
     training_seconds: float = 0.0
     partial: PartialSteps | None = None  # None: the client took all steps
 
+    @property
+    def share_of_steps(self) -> float:
+        """The share of its planned steps that the client took."""
+        return self.partial.steps / self.partial.planned_steps if self.partial else 1.0
+
 
 @dataclass(frozen=True)
 class Evaluation:
@@ -301,6 +306,11 @@ class RoundRecord:
     def longest_training_seconds(self) -> float:
         """The training time of the slowest client."""
         return max((each.update.training_seconds for each in self.contributions), default=0.0)
+
+    @property
+    def overhead_seconds(self) -> float:
+        """The time until the adapter was published that the slowest client did not spend on training."""
+        return max(0.0, self.published_at - self.opened_at - self.longest_training_seconds)
 
     @property
     def has_its_reports(self) -> bool:

@@ -10,6 +10,8 @@ from dataclasses import dataclass, replace
 from math import cos, pi
 from typing import Literal
 
+LENGTH_SETTINGS = frozenset({"local_steps", "local_epochs"})  # an operator who sets one fixes the length of the rounds
+
 
 @dataclass(frozen=True)
 class Training:
@@ -23,6 +25,8 @@ class Training:
     batch_size: int
     first_round: int = 1  # the round in which the decay starts
     start_fraction: float = 1.0  # of learning_rate, in that round
+    # With `rounds.passes`, each site continues where it stopped. 0: the operator has fixed the rounds since.
+    passes: float | None = None
 
     def fraction(self, number: int, num_rounds: int) -> float:
         """Return the fraction of `learning_rate` at which a round trains."""
@@ -57,3 +61,4 @@ class Change:
     configured_rounds: int  # rounds.num_rounds in the settings, which applies again only once it is edited
     to_round: int | None = None  # for a rollback, the round whose adapter became the global adapter again
     tries: int = 0  # the automatic rollbacks in a row, including this one; 0: an operator made the change
+    is_planned: bool = False  # the coordinator derived it from the passes, and `tries` says nothing

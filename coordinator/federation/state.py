@@ -15,6 +15,7 @@ from math import ceil
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.common.modes import Protection
+from raflora.common.recipe.round_plan import evaluation_interval
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.coordinator.federation.claims import PrivacyClaim, weakest
@@ -105,6 +106,14 @@ class Timing:
 
 
 @dataclass(frozen=True)
+class Planning:
+    """The rules for deriving the rounds from `Training.passes`; see transitions/planning.py."""
+
+    epoch_parts: int
+    spaces_evaluations: bool  # `rounds.evaluate_every` is not set
+
+
+@dataclass(frozen=True)
 class Rules:
     """The operator's rules for rounds, ranks and stopping. Rules that the manifest does not freeze may change."""
 
@@ -135,13 +144,14 @@ class Rules:
     continues_schedule: bool = False  # added rounds continue from the current learning rate
     is_warm: bool = False  # the initial adapter is already trained
     recovery: Recovery | None = None
-    training: Training | None = None  # the initial settings; set only if `recovery` or `continues_schedule` needs them
+    training: Training | None = None  # the initial settings; set only if another of these rules needs them
     caps_rare_ranks: bool = False  # no client trains a rank whose secure sum could not be unmasked
     sums_reports: bool = False  # an evaluation also goes through the steps of `MaskedStep`
     epsilon: float | None = None  # proposed by a private federation, in which every task is a noised sum
     head_queries: tuple[str, ...] = ()  # its head takes one exchange for each of these
     has_data_bases: bool = False  # the one exchange is of basis sketches, and gives the initial adapter's directions
     timing: Timing | None = None
+    planning: Planning | None = None
 
     @property
     def max_wait_seconds(self) -> float:
@@ -202,6 +212,7 @@ class Profile:
     organisation: str = ""  # set by the coordinator, if the client sends head statistics or recovery is on
     data: DataSummary | None = None  # None: the worker said nothing about its data
     preprocessing: Preprocessing | None = None  # None: not reported
+    min_round_examples: int | None = None  # None: it cannot take short rounds
 
 
 @dataclass(frozen=True)
@@ -485,9 +496,21 @@ class State:
         return None if assignment is None or assignment.is_done or assignment.is_failed else assignment
 
     @property
+    def evaluation_interval(self) -> int:
+        """The number of rounds between two evaluations, or 0 if there are none."""
+        rules = self.known_rules
+        is_spaced = rules.planning is not None and rules.planning.spaces_evaluations
+        return evaluation_interval(rules.num_rounds) if is_spaced else rules.evaluate_every
+
+    @property
+    def last_intervention(self) -> Change | None:
+        """The latest change by an operator or by automatic recovery."""
+        return next((change for change in reversed(self.changes) if not change.is_planned), None)
+
+    @property
     def is_evaluation_due(self) -> bool:
         """Whether the rules require an evaluation of the latest adapter that has not happened yet."""
-        every = self.known_rules.evaluate_every
+        every = self.evaluation_interval
         if not every or not self.history or self.history[-1].evaluated_at is not None:
             return False
         if self.history[-1].is_discarded:

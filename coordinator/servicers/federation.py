@@ -41,7 +41,7 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.manifest import sums_reports, trained_parts_of
+from raflora.coordinator.manifest import passes_of, sums_reports, trained_parts_of
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
@@ -111,6 +111,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             response.model.has_reference = start.is_reference
         if (training := self._service.engine.state.training) is not None:
             response.batch_size = training.batch_size
+        response.plans_rounds = passes_of(self._service.config) is not None
         return response
 
     async def Join(self, request: pb.JoinRequest, context: _Context) -> pb.JoinResponse:
@@ -134,6 +135,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             num_eval_examples=request.profile.num_eval_examples,
             privacy=_claim(request.profile),
             sends_statistics=request.profile.sends_statistics,
+            min_round_examples=request.profile.min_round_examples or None,
             data=self._summary_in(request),
             preprocessing=_preprocessing_in(request),
         )
@@ -442,6 +444,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             evaluation=self._evaluation(task),
             deadline_seconds=task.deadline_seconds,
             time_limit_seconds=task.time_limit_seconds,
+            continues_round=task.continues_round,
             steps_changed=task.steps_changed,
             rank_reason=task.rank_reason,
             discarded_rounds=discarded[-_MAX_DISCARDED:],

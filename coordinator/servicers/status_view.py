@@ -18,7 +18,7 @@ from raflora.coordinator.federation.rounds import Assignment, Best, Contribution
 from raflora.coordinator.federation.scores import Score, counted_examples, scores_of
 from raflora.coordinator.federation.state import Client, Phase, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
@@ -70,7 +70,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         phase=f"PHASE_{state.phase.name}",
         paused=state.is_paused,
         round=opened.number if opened and not state.exchange else state.round + (state.phase is not Phase.FINISHED),
-        num_rounds=(state.rules or config.rounds).num_rounds,
+        num_rounds=state.rules.num_rounds if state.rules else num_rounds_of(config),
         explanation=service.explanation(),
         method=config.aggregation.method,
         manifest_digest=state.manifest_digest,

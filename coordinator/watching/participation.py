@@ -12,12 +12,14 @@ from typing import Any
 
 from raflora.common.modes import Protection
 from raflora.common.recipe.epoch_parts import count_parts
+from raflora.common.recipe.round_plan import Workload, duration_of, training_seconds_of
 from raflora.common.reports.protection import PrivacyRecord
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.rounds import Contribution, Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.scores import sites_in_score
 from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.workload import evaluation_seconds_left, rounds_left, workload_of
 from raflora.coordinator.manifest import Manifest, training_of
 
 
@@ -29,12 +31,12 @@ class Participation:
     passes: float  # over its training records
     updates: int
     partial_updates: int
-    expected_passes: float  # at the end, if the rounds left are like the latest one
+    expected_passes: float  # at the end, at the speeds of the latest rounds
 
 
 @dataclass(frozen=True)
 class Pace:
-    """When the federation will end, if the rounds left take as long as the latest one."""
+    """When the federation will end, at the speeds of the latest rounds."""
 
     seconds_left: float
     slowest: str  # the client that needs longest for a whole round; empty: none reported its time
@@ -56,14 +58,16 @@ def participation_in(state: State, manifest: Manifest, number: int) -> list[Part
     last_updates = id(state.history[number - 1].contributions) if number else 0
     passes, latest, updates, partial = _totals(_Rounds(state, manifest, number, last_updates))
     rules = state.known_rules
-    rounds_left = 0 if state.phase is Phase.FINISHED else max(0, rules.num_rounds - state.round)
+    remaining = 0 if state.phase is Phase.FINISHED else max(0, rules.num_rounds - state.round)
     if rules.fraction < 1 and number:  # the latest round is one of many samples
         num_rounds = len(state.lineage_of(number))
         latest = {name: total / num_rounds for name, total in passes.items()}
+    elif state.history and (load := workload_of(state, _began_at(state))):
+        latest = _passes_per_round(load, state, manifest)
     found = []
     for name in sorted({*updates, *_expected_sites(state)}):
         done = passes.get(name, 0.0)
-        found.append(Participation(name, done, updates[name], partial[name], done + rounds_left * latest.get(name, 0)))
+        found.append(Participation(name, done, updates[name], partial[name], done + remaining * latest.get(name, 0)))
     return found
 
 
@@ -83,6 +87,12 @@ def pace_of(state: State, now: float) -> Pace | None:
     timed = state.history[:-1] if state.phase is Phase.EVALUATING else state.history
     if not timed or state.open is None or state.open.quantity:
         return None
+    limit = max(0.0, state.finish_at - now) if state.finish_at else None
+    if load := workload_of(state, _began_at(state)):
+        plan = rounds_left(state)
+        seconds = duration_of(load, plan)
+        seconds += evaluation_seconds_left(state) - min(seconds / plan.rounds, now - _began_at(state))
+        return Pace(seconds, max(load.sites, key=lambda site: site.seconds).name if load.slowest_seconds else "", limit)
     record = timed[-1]
     began_at = state.history[-1].opened_at if state.phase is Phase.EVALUATING else now
     if state.open.kind is Kind.TRAIN:
@@ -91,7 +101,7 @@ def pace_of(state: State, now: float) -> Pace | None:
     seconds_left = max(0, state.known_rules.num_rounds - len(timed)) * record.seconds - elapsed
     slowest = max(record.contributions, key=_seconds_for_all_steps, default=None)
     name = slowest.client_id if slowest and slowest.update.training_seconds else ""
-    return Pace(max(0.0, seconds_left), name, max(0.0, state.finish_at - now) if state.finish_at else None)
+    return Pace(max(0.0, seconds_left), name, limit)
 
 
 def missing_from_training(state: State, sites: Sequence[Participation], number: int) -> Mapping[str, int]:
@@ -133,9 +143,25 @@ def _totals(rounds: _Rounds) -> tuple[Mapping[str, float], Mapping[str, float], 
     return passes, latest, updates, partial
 
 
+def _began_at(state: State) -> float:
+    return state.open.opened_at if state.open else state.history[-1].published_at
+
+
+def _passes_per_round(load: Workload, state: State, manifest: Manifest) -> dict[str, float]:
+    """Return what each site that is present will train in each of the planned rounds."""
+    plan = rounds_left(state)
+    training = state.training or training_of(manifest.training)
+    found = {}
+    for site in (site for site in load.sites if state.clients[site.name].is_active):
+        profile = state.clients[site.name].profile
+        whole = _planned_passes(profile.num_examples, training, 1 if profile.privacy else manifest.epoch_parts)
+        complete = 0.0 if profile.privacy else site.seconds * plan.local_epochs
+        found[site.name] = whole * (training_seconds_of(site, load, plan) / complete if complete else 1.0)
+    return found
+
+
 def _seconds_for_all_steps(contribution: Contribution) -> float:
-    cut = contribution.update.partial
-    return contribution.update.training_seconds * (cut.planned_steps / cut.steps if cut else 1.0)
+    return contribution.update.training_seconds / contribution.update.share_of_steps
 
 
 def _expected_sites(state: State) -> Iterator[str]:
@@ -154,9 +180,8 @@ def _passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[st
     found = {}
     for each in record.contributions:
         profile = state.clients[each.client_id].profile
-        cut = each.update.partial
         whole = planned(max(profile.num_examples, each.update.num_examples), 1 if profile.privacy else parts)
-        found[each.client_id] = whole * (cut.steps / cut.planned_steps if cut else 1.0)
+        found[each.client_id] = whole * each.update.share_of_steps
     return found
 
 

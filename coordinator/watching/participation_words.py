@@ -44,6 +44,17 @@ def training_sentences(state: State, sites: Sequence[Participation], number: int
     yield f"Passes over the sites' records: {_passes({each.client_id: each.passes for each in sites})}."
 
 
+def sample_sentences(state: State, scored: RoundRecord | None) -> Iterator[str]:
+    """Yield which sites have evaluated only a sample of their test records."""
+    samples = [
+        f"{name} ({result.num_examples:,} of {client.profile.num_eval_examples:,})"
+        for name, _, result in (scored.evaluations if scored else ())
+        if (client := state.clients.get(name)) and 0 < result.num_examples < client.profile.num_eval_examples
+    ]
+    if samples:
+        yield f"Scored on a sample of the test records: {_listed(samples)}."
+
+
 def pace_sentences(pace: Pace, sites: Sequence[Participation]) -> Iterator[str]:
     """Yield the time left, any time limit, and the passes that the sites will have completed by then."""
     slowest = f", and {pace.slowest} is the slowest site" if pace.slowest else ""

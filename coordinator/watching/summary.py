@@ -22,7 +22,12 @@ from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, main_score, score_in
 from raflora.coordinator.watching.participation import Pace, participation_in
-from raflora.coordinator.watching.participation_words import absence_headline, pace_sentences, training_sentences
+from raflora.coordinator.watching.participation_words import (
+    absence_headline,
+    pace_sentences,
+    sample_sentences,
+    training_sentences,
+)
 from raflora.coordinator.watching.private_quality import REMEDIES
 from raflora.coordinator.watching.verdict import Trend, Verdict
 
@@ -101,7 +106,10 @@ def _with_participation(quality: Answer, state: State, manifest: Manifest, score
     scored = state.record_of(score.round) if score and not score.rules.is_central else None
     absence = absence_headline(state, sites, number, scored)
     is_lacking = bool(absence) or any(2 * each.partial_updates > each.updates for each in sites)
-    sentences = tuple(training_sentences(state, sites, number))
+    sentences = (
+        *training_sentences(state, sites, number),
+        *sample_sentences(state, state.record_of(score.round) if score else None),
+    )
     return Answer(
         f"{absence} {quality.headline}".lstrip(),
         (*sentences, *quality.details) if is_lacking else (*quality.details, *sentences),

@@ -10,6 +10,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.scores import scores_of
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
+from raflora.coordinator.manifest import num_rounds_of
 from raflora.coordinator.service import CoordinatorService
 
 _MAX_WAIT_SECONDS = 60.0
@@ -23,7 +24,7 @@ def trackers_of(config: CoordinatorConfig) -> Trackers:
         "base_model": config.model.base_model,
         "task": config.model.task,
         "global_rank": str(config.adapter.global_rank),
-        "num_rounds": str(config.rounds.num_rounds),
+        "num_rounds": str(num_rounds_of(config)),
         "learning_rate": str(config.training.learning_rate),
         "batch_size": str(config.training.batch_size),
         "seed": str(config.rounds.seed),

@@ -193,6 +193,8 @@ def _course(metric: str, first: _Point, last: _Point) -> str:
 
 
 def _more_rounds(state: State) -> str:
+    if state.training and (passes := state.training.passes):
+        return f"add passes with `raflora set rounds.passes={passes + max(1, passes // 2):g}`"
     return f"add rounds with `raflora set rounds.num_rounds={state.round + max(2, state.round // 2)}`"
 
 

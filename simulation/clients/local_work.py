@@ -18,6 +18,7 @@ from raflora.common.lora.head_statistics import MIN_CLASS_RECORDS, HeadStatistic
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SumRequest
+from raflora.common.recipe.cursor import RoundBlocks
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.population import SimulatedClient
@@ -51,6 +52,7 @@ class LocalTask:
     checkpoint_steps: tuple[int, ...] = ()  # the steps after which a copy of the adapter is kept
     sends_moments: bool = False  # the update also holds the input moments of its core matrices
     stops_after: int = 0  # the steps of a client that runs out of time; 0: it takes all
+    blocks: RoundBlocks | None = None  # of a client that continues where it stopped
 
 
 @dataclass(frozen=True)

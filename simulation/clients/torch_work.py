@@ -257,7 +257,7 @@ def _freeze_gc() -> None:
 def _training_of(task: LocalTask, last: TrainerCache) -> Callable[..., WorkOutcome]:
     if task.privacy is None:
         stop = StopInTime(TimeLimit(0.0, min_steps=task.stops_after)) if task.stops_after else None
-        return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last, stop=stop)
+        return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last, stop=stop, blocks=task.blocks)
     # The noise is seeded so that a run is reproducible. A real site's noise never is.
     return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
 

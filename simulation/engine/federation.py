@@ -32,6 +32,7 @@ from raflora.common.lora.statistics_file import (
 )
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
+from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.partial_training import partial_weight
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
@@ -145,6 +146,7 @@ class Checkpoint:
     downloads: BaseDownloads = field(default_factory=BaseDownloads)  # downloads of base model changes
     earlier: Adapter | None = None  # the global adapter before `adapter`, while server momentum needs it
     drifts: Drifts = field(default_factory=dict)  # of the clients that trained in the last round
+    positions: Mapping[str, float] = field(default_factory=dict)  # with `rounds.passes`, in each client's records
 
     @property
     def freezes_head(self) -> bool:
@@ -204,6 +206,8 @@ def initialize_federation(setup: Setup) -> CheckpointUpdate:
     for client in setup.population:
         claim = claim_of(setup.privacy, client.num_examples) if has_noised_sums else None
         profile = Profile(client.rank, client.num_examples, privacy=claim, sends_statistics=setup.sends_statistics)
+        if rules.planning and setup.has_builtin_training and not setup.is_private:
+            profile = replace(profile, min_round_examples=1)
         driver.ask(Join(client.client_id, client.client_id, profile))
     driver.ask(Resume())
     return driver.advance()
@@ -233,6 +237,7 @@ class _FederationDriver:
         self._upload_bytes = 0
         self._trained: dict[str, Trained] = {}  # under secure aggregation, by client
         self._timings: dict[str, RoundTiming] = {}  # of the clients that are at work, if they have speeds
+        self._positions: dict[str, float] = {}  # after the updates of the current attempt
         self._whitening = b""  # between the sums of a private head, which all precede the first checkpoint
         self._started = time.perf_counter()
         self._cpu_started = time.process_time()
@@ -410,6 +415,7 @@ class _FederationDriver:
         tasks = self._tasks(opened, order)
         if isinstance(setup.work, ParallelWork):
             setup.work.expect([task for task, _ in tasks.values()])
+        self._positions = {}
         tokens = {}
         if self._timings:  # the clients start together, and finish in the order of their times
             order = sorted((a for a in order if a.client_id in tasks), key=lambda a: self._timings[a.client_id].seconds)
@@ -443,6 +449,7 @@ class _FederationDriver:
         setup = self._setup
         manifest = setup.manifest
         clients = {client.client_id: client for client in setup.population}
+        state = self.checkpoint.state
         handout = AdapterDistributor(manifest, self.checkpoint.adapter)
         handed_out = dict[int, ReceivedAdapter]()
         tasks = {}
@@ -455,7 +462,16 @@ class _FederationDriver:
                 handed_out[rank] = handout.for_rank(rank)
             got = handed_out[rank]
             client = clients[client_id]
-            plan = manifest.plan(opened.number, client_id, head=self.checkpoint.state.head, num_sites=len(order))
+            plan = manifest.plan(
+                opened.number,
+                client_id,
+                num_rounds=opened.num_rounds,
+                head=state.head,
+                training=opened.training,
+                num_sites=len(order),
+            )
+            cursor = Cursor(self.checkpoint.positions.get(client_id, 0.0))
+            continues = state.clients[client_id].profile.min_round_examples
             task = LocalTask(
                 client=client,
                 adapter=got.adapter,
@@ -464,9 +480,10 @@ class _FederationDriver:
                 method=manifest.aggregation.options,
                 remainder=got.remainder,
                 extra_core_rank=manifest.extra_core_rank,
-                privacy=privacy_of(setup.privacy, plan, client.num_examples, manifest.rounds.num_rounds),
+                privacy=privacy_of(setup.privacy, plan, client.num_examples, opened.num_rounds),
                 drift=self.checkpoint.drifts.get(client_id, {}),
                 sends_moments=setup.sends_moments,
+                blocks=round_blocks(cursor, plan, client.num_examples) if continues else None,
             )
             tasks[client_id] = self._timed(task, opened) if setup.speeds else task, got.digest
         return tasks
@@ -487,6 +504,7 @@ class _FederationDriver:
             transfer_bytes=sizes,
             time_limit=time_limit,
             is_masked=manifest.protection.is_masked,
+            block_ends=task.blocks.stops if task.blocks else (),
         )
         self._timings[name] = timing
         return replace(task, stops_after=timing.partial.steps if timing.partial else 0)
@@ -541,9 +559,11 @@ class _FederationDriver:
         if manifest.protection.is_masked:
             weighted = replace(task.client, train=task.client.train[:examples])
             self._trained[client_id] = replace(task, client=weighted), received
+        if task.blocks is not None:
+            self._positions[client_id] = task.blocks.position_after(task.stops_after)
         scaling = task.scaling
-        steps = manifest.steps(examples, partial=cut)
-        core_steps = manifest.core_steps(examples)
+        steps = manifest.steps(examples, opened.training, cut)
+        core_steps = manifest.core_steps(examples, opened.training)
         adapter, moments = split_moments(effective(received, scaling=scaling))
         return EffectiveUpdate(client_id, adapter, examples, steps, scaling, core_steps, moments)
 
@@ -619,6 +639,7 @@ class _FederationDriver:
             self.ask(SetRank(client_id, rank))
         earlier = previous if state.known_rules.has_momentum and state.round else None
         self.checkpoint = replace(self.checkpoint, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
+        self.checkpoint = replace(self.checkpoint, positions={**self.checkpoint.positions, **self._positions})
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record)))
 
     def _simulation_record(self, newest_change_bytes: int, base: BaseChange, drifts: Drifts) -> "SimulatedRecord":

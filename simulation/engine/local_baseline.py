@@ -14,6 +14,7 @@ from functools import partial
 from statistics import fmean
 
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
+from raflora.coordinator.manifest import num_rounds_of
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient, pooled_client
@@ -30,7 +31,7 @@ MAX_PENDING_CLIENTS = 64  # the maximum number of trained adapters that wait in 
 def run_local_baseline(run: RunPlan, setup: Setup, told: Callable[[int], None]) -> Results:
     """Run the baseline and return its rows, averaged over the clients of each rank. `told` gets the number done."""
     started = time.perf_counter()
-    rounds = setup.manifest.rounds.num_rounds
+    rounds = num_rounds_of(setup.manifest)
     ranks = [client.rank for client in setup.population]
     cpu_seconds = math.nan
     try:
@@ -111,7 +112,7 @@ def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) ->
     manifest = initial.manifest
     clients = run.experiment.clients
     plan = plan_for_site(manifest.plan(1, client.client_id), client.num_examples)
-    of_all_rounds = manifest.steps(examples_in_round(plan, client.num_examples)) * manifest.rounds.num_rounds
+    of_all_rounds = manifest.steps(examples_in_round(plan, client.num_examples)) * num_rounds_of(manifest)
     if run.arm.pooled and manifest.training.local_steps:
         of_all_rounds *= clients.count  # the steps of all clients; with epochs, its record count covers that
     steps = math.ceil(of_all_rounds * clients.per_round / clients.count)

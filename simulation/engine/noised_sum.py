@@ -14,7 +14,7 @@ from raflora.common.secure_aggregation.roster import Member
 from raflora.coordinator.federation.claims import PrivacyClaim
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.global_adapter.noised_sums import Unmasked, shares_of_head
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.experiment import PrivacySection
 from raflora.worker.agent.privacy.budget import sum_delta, sum_noise
 from raflora.worker.config import PrivacyPolicy
@@ -37,7 +37,7 @@ def share_of_whole(manifest: Manifest, state: State, query: Query) -> float:
             if each is query:
                 return left * share
             left *= 1 - share
-    return left / manifest.rounds.num_rounds
+    return left / num_rounds_of(manifest)
 
 
 def noised_sum(values: Mapping[str, Numbers], state: State, share: float, seed: str) -> Unmasked:

@@ -24,7 +24,7 @@ from raflora.coordinator.config import (
     RoundsConfig,
 )
 from raflora.coordinator.federation.rounds import OpenRound
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import LocalWork, WorkDiverged
 from raflora.simulation.data.contents import InputDigests
@@ -272,20 +272,20 @@ class _RunObserver:
 
     def personalized(self, clients: int) -> None:
         """Report how many clients have finished local-only training or personalization, as a heartbeat."""
-        num_rounds = self.setup.manifest.rounds.num_rounds
+        num_rounds = num_rounds_of(self.setup.manifest)
         self._report(num_rounds, clients, len(self.setup.population))
 
     def trained_locally(self, clients: int) -> None:
         """Report how many clients of a local-only run are done, as the equivalent fraction of the rounds."""
         num_clients = len(self.setup.population)
-        number, rest = divmod(clients * self.setup.manifest.rounds.num_rounds, num_clients)
+        number, rest = divmod(clients * num_rounds_of(self.setup.manifest), num_clients)
         self._report(number, rest, num_clients)
 
     def _trained(self, opened: OpenRound, done: int) -> None:
         self._report(opened.number - 1, done, len(opened.assignments))
 
     def _report(self, number: int, done: int, invited: int) -> None:
-        num_rounds = self.setup.manifest.rounds.num_rounds
+        num_rounds = num_rounds_of(self.setup.manifest)
         self._on_progress(RunProgress(number, num_rounds, done, invited, self._accuracy))
 
     def _evaluate(self, candidate: Candidate) -> Evaluations:

@@ -1,11 +1,12 @@
 """The simulated time that a client needs for a round, and where it stops if that is more than it has."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
-from raflora.common.recipe.partial_training import TimeLimit, is_out_of_time, may_stop, training_seconds
+from raflora.common.recipe.partial_training import TimeLimit, stopping_points, training_seconds
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.coordinator.federation.rounds import PartialSteps
 
@@ -36,21 +37,16 @@ def timing_of(
     transfer_bytes: tuple[int, int],
     time_limit: float,
     is_masked: bool = False,
+    block_ends: Sequence[int] = (),
 ) -> RoundTiming:
     """Return the timing of a client that downloads and uploads so many bytes, and stops as a worker does."""
     download, upload = (size / speed.bytes_per_second for size in transfer_bytes)
     plan = plan_for_site(plan, num_examples)
-    done = planned = steps_in(plan, examples_in_round(plan, num_examples))
+    done = planned = block_ends[-1] if block_ends else steps_in(plan, examples_in_round(plan, num_examples))
     step_seconds = plan.batch_size / speed.examples_per_second
     if speed.uploads_partial_updates:
         seconds = training_seconds(time_limit, left=time_limit - download, upload_seconds=0.0 if is_masked else upload)
-        limit = TimeLimit(seconds, is_masked=is_masked)
-        stops = (
-            step
-            for step in range(planned)
-            if may_stop(limit, step, planned)
-            and is_out_of_time(limit, step, planned, elapsed=step * step_seconds, step_seconds=step_seconds)
-        )
-        done = next(stops, planned)
+        points = stopping_points(TimeLimit(seconds, is_masked=is_masked), planned, block_ends)
+        done = next((step for step, more in points.items() if (step + more) * step_seconds > seconds), planned)
     partial = PartialSteps(done, planned) if done < planned else None
     return RoundTiming(download + done * step_seconds + upload, done * step_seconds, partial)

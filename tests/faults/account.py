@@ -29,6 +29,9 @@ KILLED_BY: Mapping[str, frozenset[str]] = MappingProxyType(
         "tests/scenarios/test_two_coordinators.py::test_a_kill_at_every_step_of_a_takeover_changes_nothing": frozenset(
             {"seat.locked", "seat.taken", "room.linked", "seat.moved"}
         ),
+        "tests/scenarios/test_kills_in_rounds.py::test_a_trainer_that_is_killed_every_few_steps_loses_nothing": (
+            frozenset({"checkpoint.saved"})
+        ),
         "tests/unit/test_journal_chain.py::test_a_migration_survives_being_killed_at_any_step": frozenset(
             {"schema.migrating", "schema.migrated"}
         ),

@@ -44,6 +44,7 @@ class Setting:
     bug: str = ""
     is_masked: bool = False  # secure aggregation
     masks_all: bool = False  # with it, core matrices, server momentum and secure reports
+    has_partial_updates: bool = False  # of the sites of rank 2, which continue where they stopped
 
     @property
     def ranks_of(self) -> Mapping[str, int]:
@@ -385,6 +386,9 @@ def write_settings(folder: Path, setting: Setting) -> None:
         federation["adapter"] |= {"core": True}
         federation["aggregation"] |= {"secure_reports": True, "momentum": "auto"}
         federation["training"] |= {"core_optimizer": "muon"}
+    if setting.has_partial_updates:
+        federation["rounds"]["passes"] = federation["rounds"].pop("num_rounds")
+        federation["training"] |= {"local_steps": 0, "batch_size": 2}
     (folder / "federation.toml").write_text(to_toml(federation))
     (folder / "records.jsonl").write_text("{}\n")
     for number, (client, rank) in enumerate(setting.ranks_of.items(), start=1):

@@ -192,6 +192,9 @@ class SeededTrainer(TrainerProcess):
     async def train(self, request: Train, on_progress: OnProgress) -> Trained:  # noqa: ARG002 - too quick for progress
         """Write the update as worker/trainer/process.py does."""
         await asyncio.to_thread(_train, request)
+        if request.cursor is not None and request.lora_rank == 2:  # the smallest device runs out of time
+            position = request.cursor.position + 0.5
+            return Trained(self._num_examples, 1.0, {"train_loss": 0.25}, steps=4, planned_steps=8, position=position)
         return Trained(self._num_examples, seconds=1.0, metrics={"train_loss": 0.25})
 
     async def evaluate(self, request: Evaluate, on_progress: OnProgress) -> Evaluated:  # noqa: ARG002
@@ -214,6 +217,7 @@ def _train(request: Train) -> None:
     start = decode(Path(request.slice_path).read_bytes(), layout, "slice")
     rest = read_remainder(request, SPEC)
     felt = [round(float(abs(factors.lora_A).sum()) * 1000) for factors in rest.values()]  # so that its bytes matter
+    felt += [round(1000 * request.cursor.position)] if request.cursor else []
     noise = np.random.default_rng([request.plan.seed, *felt])
     modules = {
         name: Factors(_shaken(factors.lora_A, noise), _shaken(factors.lora_B, noise))

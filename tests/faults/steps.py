@@ -93,6 +93,7 @@ STEPS: Mapping[str, str] = MappingProxyType(
         "download.dropped": "worker: the old slice is removed",
         "task.training": "worker: the request is about to be sent to the trainer",
         "task.trained": "worker: the trainer has responded",
+        "checkpoint.saved": "trainer: a checkpoint within a round is durable",
         "result.writing": "trainer: the update is about to be written",
         "result.written": "trainer: the update is written",
         "egress.writing": "worker: a line of the egress report is about to be written",

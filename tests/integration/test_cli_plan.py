@@ -419,3 +419,12 @@ def test_speeds_in_tokens_give_the_duration_the_slowest_site_and_its_passes(fini
     assert [(site["name"], round(site["passes"], 2)) for site in time["sites"]] == [("clinic", passes), ("lab", 3.0)]
     assert main(["plan", str(file), *sites, "--tokens-per-second", "nobody=5"]) != 0
     assert "expected a site's NAME=NUMBER" in capsys.readouterr().err
+
+
+def test_passes_are_planned_as_the_shortest_rounds_that_the_sites_allow(tmp_path, capsys):
+    file = write_federation(tmp_path, write_spec(tmp_path), rounds={"passes": 3}, training={"learning_rate": 1e-3})
+    sites = ("--site", "clinic=8:10000", "--site", "lab=8:2000", "--tokens", "500")
+    speeds = ("--tokens-per-second", "clinic=400", "--tokens-per-second", "lab=12000")
+    totals = planned(capsys, file, *sites, *speeds)["totals"]
+    assert totals["rounds"] == 3 * (2000 // (4 * 16))
+    assert [site["passes"] for site in totals["time"]["sites"]] == pytest.approx([3, 3])

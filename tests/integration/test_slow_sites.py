@@ -33,22 +33,24 @@ async def run(capsys, *arguments):
     return said.out
 
 
-async def federate(capsys, task, flags, *overrides):
-    """Run one round in the current folder. Return its record, the status and the model card."""
+async def federate(capsys, task, flags, *overrides, rounds="rounds.num_rounds=1", records=RECORDS, tested=12):
+    """Run a federation in the current folder. Return its rounds, the status and the model card."""
     case = CASES[task]
     model = str(case.save(Path.cwd() / "model"))
     labels = ("--labels", ",".join(case.labels)) if case.labels else ()
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
     await run(capsys, "init", "fed", "--model", model, "--task", task, *labels, *address, *flags)
-    overrides = ("rounds.num_rounds=1", "rounds.min_clients=3", "training.batch_size=4", *overrides)
+    overrides = (rounds, "rounds.min_clients=3", "training.batch_size=4", *overrides)
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=overrides)
     async with serving(config):
         sites = []
-        for name, count in RECORDS.items():
+        for name, count in records.items():
             token = (await run(capsys, "site", "add", name, "--folder", "fed")).strip()
             data = case.write(Path.cwd() / f"data/{name}.jsonl", range(count))
-            test = case.write(Path.cwd() / f"data/{name}-test.jsonl", range(170, 182))
+            test = case.write(
+                Path.cwd() / f"data/{name}-test.jsonl", range(count + 10, count + 10 + (tested if name == "c" else 12))
+            )
             settings = ('home="off"', "compared_prompts=0", f"data.test={json.dumps(str(test))}")
             file = await ensure_settings(JoinOptions(token, data, model, rank=2, yes=True), settings)
             sites.append(settings_of(WorkerConfig, file))
@@ -56,7 +58,7 @@ async def federate(capsys, task, flags, *overrides):
         status = await run(capsys, "status", "--identity", "fed/operator")
         await run(capsys, "export", "adapter", "--model", model, "--identity", "fed/operator")
     return (
-        stored(config).history[0],
+        stored(config).history,
         " ".join(status.split()),
         await asyncio.to_thread(Path("adapter/README.md").read_text),
     )
@@ -65,7 +67,9 @@ async def federate(capsys, task, flags, *overrides):
 @pytest.mark.parametrize("flags", [PLAIN, SECURE, pytest.param(("--epsilon", "8"), id="private")])
 async def test_a_new_federation_waits_for_every_site_that_makes_progress(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    record, status, _ = await federate(capsys, "sequence-classification", flags, "rounds.round_deadline_seconds=0.05")
+    (record,), status, _ = await federate(
+        capsys, "sequence-classification", flags, "rounds.round_deadline_seconds=0.05"
+    )
     assert [(each.client_id, each.update.partial) for each in record.contributions] == [
         (name, None) for name in RECORDS
     ]
@@ -77,7 +81,7 @@ async def test_a_new_federation_waits_for_every_site_that_makes_progress(flags, 
 @pytest.mark.parametrize("flags", [PLAIN, SECURE])
 async def test_under_a_time_limit_a_large_site_uploads_its_first_steps(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    record, status, card = await federate(capsys, "causal-lm", (*flags, "--finish-in", "0.001s"))
+    (record,), status, card = await federate(capsys, "causal-lm", (*flags, "--finish-in", "0.001s"))
     *small, large = (each.update for each in record.contributions)
     assert [(update.partial, update.num_examples) for update in small] == [(None, 32)] * 2
     assert (large.partial.steps, large.partial.planned_steps, large.num_examples) == (4, 13, 50)
@@ -89,3 +93,18 @@ async def test_under_a_time_limit_a_large_site_uploads_its_first_steps(flags, tm
     await asyncio.to_thread(main, ["audit", "c"])
     assert "This site has sent 1 partial updates." in " ".join(capsys.readouterr().out.split())
     assert "can repeat training texts" in " ".join((await run(capsys, "privacy", "c")).split())
+
+
+@pytest.mark.parametrize("flags", [PLAIN, SECURE])
+async def test_planned_rounds_continue_in_the_records_and_score_a_sample(flags, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    hurried = "rounds.round_deadline_seconds=0.01"  # so that no evaluation fits
+    records = {"a": 32, "b": 32, "c": 128}
+    history, status, _ = await federate(
+        capsys, "sequence-classification", flags, hurried, rounds="rounds.passes=1", records=records, tested=700
+    )
+    assert [(record.training.local_epochs, len(record.contributions)) for record in history] == [(0.5, 3)] * 2
+    for name in records:
+        positions = await asyncio.to_thread(Path(name, "positions.json").read_text)
+        assert json.loads(positions)["after_round"] == {"1": 0.5, "2": 1.0}
+    assert "Scored on a sample of the test records: c (100 of " in status

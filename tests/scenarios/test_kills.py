@@ -15,7 +15,7 @@ from faults.steps import STEPS
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.slow]
 SEED = 20261123
-SMALL = Setting(rounds=3, ranks=(2, 4, 8, 16), evaluate_every=2)
+SMALL = Setting(rounds=3, ranks=(2, 4, 8, 16), evaluate_every=2, has_partial_updates=True)
 
 
 @pytest_asyncio.fixture

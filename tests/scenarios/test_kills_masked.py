@@ -14,7 +14,7 @@ from faults.steps import STEPS
 
 pytestmark = [pytest.mark.slow]
 SEED = 20261221
-SMALL = Setting(rounds=2, ranks=(2, 2, 2, 4, 4, 4), evaluate_every=2, is_masked=True)
+SMALL = Setting(rounds=2, ranks=(2, 2, 2, 4, 4, 4), evaluate_every=2, is_masked=True, has_partial_updates=True)
 WHOLE = replace(SMALL, ranks=(2, 2, 4, 8), evaluate_every=1, masks_all=True)  # the rare ranks are capped
 
 

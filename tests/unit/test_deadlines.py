@@ -10,6 +10,8 @@ from rounds import ADA, BOB, CEM, EVERYBODY, At, after, claims, evaluates, publi
 from raflora.common.errors import InvalidRequest
 from raflora.common.text.durations import parse_duration
 from raflora.coordinator.adjustments import change_request
+from raflora.coordinator.federation.events import evolve
+from raflora.coordinator.federation.leaving import ClientLost
 from raflora.coordinator.federation.requests import ChangeRules, ChangeTraining, Tick
 from raflora.coordinator.federation.rounds import Update
 from raflora.coordinator.federation.schedule import Training
@@ -131,3 +133,11 @@ def test_a_private_federation_says_why_it_has_no_time_limit(tmp_path):
     config = config_of(tmp_path, aggregation__method="core", aggregation__masked=True, aggregation__epsilon=8)
     with pytest.raises(InvalidRequest, match="each of its sums reads all records"):
         change_request(config, started(), {"rounds.finish_in": "1h"})
+
+
+@pytest.mark.parametrize(("heard_at", "is_awaited"), [(100.0, False), (400.0, True)])
+def test_a_round_waits_for_the_restart_of_a_site_that_has_a_checkpoint(heard_at, is_awaited):
+    state = evolve(only_cem_is_left(timing=WAITING, round_deadline_seconds=1800.0), ClientLost(CEM, heard_at))
+    state = at(state, heard_at + 90, progress_at=heard_at)
+    assert (state.phase is Phase.TRAINING) == is_awaited
+    assert at(state, heard_at + 1800, progress_at=heard_at).phase is Phase.AGGREGATING

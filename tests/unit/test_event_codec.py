@@ -23,6 +23,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "min_organisations": True,
         "has_data_bases": True,
         "timing": True,
+        "planning": True,
         **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},
@@ -38,7 +39,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
     },
     "clients": {
         "__all__": {
-            "profile": {"sends_statistics", "organisation", "data", "preprocessing"},
+            "profile": {"sends_statistics", "min_round_examples", "organisation", "data", "preprocessing"},
             "changed_preprocessing": True,
         }
     },

@@ -53,17 +53,17 @@ def test_a_stored_recipe_gets_none_of_the_rules_of_recipe_4(tmp_path, version):
 
 
 @pytest.mark.parametrize(
-    ("task", "method", "is_warm", "rounds"),
+    ("task", "method", "is_warm", "passes"),
     [
         ("regression", "raflora", False, 8),
         ("regression", "raflora", True, 40),
         ("regression", "core", False, 40),
         ("seq2seq", "raflora", False, 40),
-        ("causal-lm", "raflora", True, 9),
+        ("causal-lm", "raflora", True, 3),
     ],
 )
-def test_a_closed_form_head_needs_few_rounds(task, method, is_warm, rounds):
-    assert default_rounds(task, method, is_warm=is_warm).startswith(f"num_rounds = {rounds}")
+def test_a_closed_form_head_needs_few_passes(task, method, is_warm, passes):
+    assert default_rounds(task, method, is_warm=is_warm).startswith(f"passes = {passes} ")
 
 
 def language_manifest(tmp_path, **changes):

@@ -270,6 +270,8 @@ class Agent:
         sends_sketch = BASIS_SKETCH.name in offer.sent
         sends_statistics = layer is not None or sends_sketch
         profile = _profile_of(settled, told, max_rank, sends_statistics=sends_statistics, of_sums=is_private)
+        if handshake.plans_rounds:
+            profile = replace(profile, min_round_examples=policy.min_round_examples(config))
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
         if (sums := is_summing(config, handshake)) and (
@@ -502,6 +504,7 @@ def _join_entry(details: JoinDetails, offers: str, counts: NoisedCounts | None) 
     spec = details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
+    more += f"; takes short rounds, min_examples {profile.min_round_examples}" * bool(profile.min_round_examples)
     more += offers
     if details.preprocessing is not None:
         settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)

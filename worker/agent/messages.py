@@ -89,6 +89,7 @@ class HandshakeResult:
     wants_sums: tuple[str, ...] = ()  # the further quantities that the coordinator adds up
     sums_reports: bool = False  # evaluations and data summaries are summed securely
     epsilon: float = 0.0  # the budget that a private federation proposes; 0: it asks for no noised sums
+    plans_rounds: bool = field(default=False, kw_only=True)  # it derives the rounds from a number of passes
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
@@ -175,6 +176,7 @@ class RankProfile:
     num_eval_examples: int = 0  # 0: not reported
     privacy: PrivacyClaim | None = None
     sends_statistics: bool = False  # this site may be asked for head statistics
+    min_round_examples: int = 0  # 0: this site takes no short rounds
 
 
 @dataclass(frozen=True)
@@ -264,7 +266,8 @@ class Task:
     reference: Blob | None = None  # DPO's reference, in the form of `adapter`; None: the base model
     reference_remainder: Blob | None = None
     sum_request: SumRequest | None = None  # in a private federation
-    time_limit_seconds: float = field(default=0.0, kw_only=True)  # for training and upload; 0: no partial update
+    time_limit_seconds: float = field(default=0.0, kw_only=True)  # for training and upload, or a sample; 0: none
+    continues_round: int | None = field(default=None, kw_only=True)  # see positions.py; None: no cursor
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))

@@ -6,6 +6,7 @@ only for the same task on the same data. This module neither trains nor uses the
 
 import hashlib
 import json
+import shutil
 from dataclasses import asdict, dataclass
 from itertools import islice
 from pathlib import Path
@@ -19,6 +20,7 @@ from raflora.worker.readers.reading import file_of
 from raflora.worker.trainer_protocol import Trained
 
 _FILE = "update.json"
+_CHECKPOINTS = "checkpoint"
 # Settings that older releases lack. They are left out of the stamp when unset, so an upgrade causes no retraining.
 _NEWER_SETTINGS = frozenset(
     {"group_column", "ignore_columns", "image_range", "image_size", "keep_frozen", "one_hot", "skip_empty"}
@@ -30,7 +32,7 @@ _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", 
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
     *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
-    "time_limit_seconds",
+    *("time_limit_seconds", "continues_round"),
 )
 # Plan fields that older releases lack. They are left out of the work digest when unset.
 _NEWER_PLAN_FIELDS = fields_after("0.1.0")
@@ -103,6 +105,14 @@ def load_result(state_dir: Path, work: str | None, update_path: Path) -> Trainin
         return finished if blob_of(update_path) == finished.update else None
     except (OSError, ValueError, KeyError, TypeError):
         return None  # the caller trains again
+
+
+def keep_checkpoints(state_dir: Path, work: str) -> str:
+    """Delete the checkpoints (trainer/checkpoints.py) of all other work. Return the folder for this work's, if any."""
+    for folder in (state_dir / _CHECKPOINTS).glob("*"):
+        if folder.name != work:
+            shutil.rmtree(folder, ignore_errors=True)
+    return work and str(state_dir / _CHECKPOINTS / work)
 
 
 def blob_of(path: Path) -> Blob:

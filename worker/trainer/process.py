@@ -33,6 +33,7 @@ from raflora.common.lora.moments import split_moments
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
+from raflora.common.recipe.cursor import round_blocks
 from raflora.common.reports.sums import LEAKAGE
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
@@ -311,6 +312,7 @@ class _Trainer:
         )
 
     def _train(self, request: Train) -> Trained:
+        from raflora.worker.trainer.checkpoints import Checkpoints  # noqa: PLC0415
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import read_adapter  # noqa: PLC0415
@@ -322,9 +324,18 @@ class _Trainer:
             raise InvalidRequest("trainer: Train, but this worker is an evaluator and holds no training data")
         train = training_for(request.privacy, session.data)
         group = self._group or SINGLE_PROCESS
-        stop = StopInTime(request.time_limit, group.agree) if request.time_limit else None
+        plan = self._plan_for(request, session)
+        blocks = round_blocks(request.cursor, plan, len(session.data.train)) if request.cursor else None
+        stop = (
+            StopInTime(request.time_limit, group.agree, blocks.stops if blocks else ()) if request.time_limit else None
+        )
         if request.privacy is None:
-            train = partial(train, decays=request.decays, class_counts=session.data.class_counts, stop=stop)
+            train = partial(
+                train, decays=request.decays, class_counts=session.data.class_counts, stop=stop, blocks=blocks
+            )
+        if request.checkpoint_dir:
+            checkpoints = Checkpoints(Path(request.checkpoint_dir), session.config.checkpoint_seconds, group)
+            train = partial(train, checkpoints=checkpoints)
         session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
 
@@ -354,9 +365,12 @@ class _Trainer:
             Path(request.update_path).write_bytes(content)
         reach("result.written")
         metrics = {**outcome.metrics, "micro_batch": float(micro_batch)}
-        is_private = request.privacy is not None
-        steps = (stop.stopped_after, progress.total_steps) if stop and stop.stopped_after else (progress.total_steps,)
-        return Trained(session.data.num_examples, outcome.seconds, metrics, is_private, *steps)
+        cut = stop.stopped_after if stop else 0
+        steps = (cut, progress.total_steps) if cut else (progress.total_steps, 0)
+        position = blocks.position_after(cut) if blocks else 0.0
+        return Trained(
+            session.data.num_examples, outcome.seconds, metrics, request.privacy is not None, *steps, position
+        )
 
     def _slice_task(self, request: Train, session: _Session) -> "SliceTask":
         from raflora.worker.trainer.slice_training import SliceTask  # noqa: PLC0415
@@ -474,6 +488,7 @@ class _Trainer:
                 memory_batch=micro_batch,
                 report=progress,
                 group=self._group or SINGLE_PROCESS,
+                time_limit=request.time_limit,
             )
 
         sketch, _ = session.training.fit(

@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -26,12 +26,14 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.cursor import RoundBlocks
 from raflora.common.recipe.epoch_parts import part_indices, plan_for_site
 from raflora.common.reports.calibration import tempered_losses
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.tasks import task_spec
 from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.attributes import with_callback
+from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
@@ -118,6 +120,8 @@ def train(
     last: TrainerCache | None = None,
     class_counts: Sequence[int] = (),
     stop: TrainerCallback | None = None,
+    blocks: RoundBlocks | None = None,
+    checkpoints: Checkpoints | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place. Raises Diverged.
 
@@ -126,15 +130,15 @@ def train(
     includes the regularizer. With `decays`, the learning rate falls linearly to zero after the warmup. In a process
     group, every process calls this function and computes its part of each batch. `last` caches the Trainer for callers
     that train many clients in sequence. `class_counts` saves counting the labels for the logit adjustment.
-    `stop` is a callback that may end the training early.
+    `stop` is a callback that may end the training early. With `blocks`, it trains once on those, in their order.
     """
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
-    if plan.has_parts:
-        plan = plan_for_site(plan, len(examples))
-        examples = subset_of(examples, part_indices(plan, len(examples)))
+    all_examples = examples
+    plan, examples = _for_this_round(plan, examples, blocks)
     set_dropout(model, plan.lora_dropout)
     settings = _trainer_settings(plan, group, memory_batch, decays=decays)
+    settings |= {"train_sampling_strategy": "sequential"} if blocks else {}
     trainer = last.take(settings) if last else None
     seed = plan.seed % MAX_SEED
     if trainer is None:
@@ -149,9 +153,9 @@ def train(
     trainer.extra_loss = (lambda: _pruning_loss(model, pruning)) if pruning and prunes else None
     started = time.monotonic()
     adjusts = plan.freezes_head and not decays  # only personalization decays, and it should learn the class mix
-    adjusted = adjusted_logits(model, examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
+    adjusted = adjusted_logits(model, all_examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
     is_squared_error = task_spec(model.task.name).is_squared_error
-    whitening = _whitening_for(model, plan, group)
+    whitening = _whitening_for(model, group)
     with (
         with_callback(trainer, stop) if stop else nullcontext(),
         frozen_by_plan(model, plan),
@@ -163,22 +167,35 @@ def train(
             plan,
             full_loss,
             is_squared_error=is_squared_error,
-            whitening=whitening,
+            whitening=whitening if plan.uses_moments else None,
             slows_slice=True,
-        ),
+        ) as parts,
+        checkpoints.resuming(trainer, [*parts, *filter(None, [whitening])]) if checkpoints else nullcontext() as saved,
     ):
-        result = _run(trainer, tensor_cores(model.device)(trainer.train))
+        result = _run(trainer, tensor_cores(model.device)(lambda: trainer.train(saved)))
     seconds = time.monotonic() - started
     check_finite(trainer.model)
     if last and isinstance(trainer, ExactTrainer):
         last.put(trainer, settings)
+    if checkpoints and saved:
+        return WorkOutcome({"train_loss": checkpoints.mean_loss}, checkpoints.earlier_seconds + seconds)
     return WorkOutcome({"train_loss": float(result.training_loss)}, seconds)
 
 
-def _whitening_for(model: AdaptedModel, plan: TrainingPlan, group: Group) -> InputWhitening | None:
+def _for_this_round(
+    plan: TrainingPlan, examples: Sequence[Example], blocks: RoundBlocks | None
+) -> tuple[TrainingPlan, Sequence[Example]]:
+    """Return the examples that the round draws from, and the plan for these."""
+    own = plan_for_site(plan, len(examples))
+    if blocks is not None:
+        return replace(own, local_epochs=1.0), subset_of(examples, blocks.indices(plan.seed))
+    return own, subset_of(examples, part_indices(own, len(examples))) if plan.has_parts else examples
+
+
+def _whitening_for(model: AdaptedModel, group: Group) -> InputWhitening | None:
     """A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten."""
     sums = moment_sums(model.remainder)
-    return InputWhitening(sums, group) if plan.uses_moments and sums else None
+    return InputWhitening(sums, group) if sums else None
 
 
 def check_finite(model: nn.Module) -> None:

@@ -30,8 +30,9 @@ from raflora.coordinator.federation.requests import (
     RollBack,
 )
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
-from raflora.coordinator.federation.schedule import Change, Training
-from raflora.coordinator.federation.state import Phase, State
+from raflora.coordinator.federation.schedule import LENGTH_SETTINGS, Change, Training
+from raflora.coordinator.federation.state import Phase, Rules, State
+from raflora.coordinator.federation.workload import rounds_for
 
 
 def next_round(state: State) -> int:
@@ -43,12 +44,14 @@ def change_training(state: State, request: ChangeTraining, now: float) -> Decisi
     """Change the training settings or the number of rounds. An open round keeps the settings that it opened with."""
     current = state.training or request.initial
     before = state.known_rules.num_rounds
-    num_rounds = request.num_rounds or before
+    num_rounds = rounds_for(state, request.passes) if request.passes else request.num_rounds or before
     number = next_round(state)
     continued = current.continued(number, like=number, num_rounds=before)
     training = replace(continued, **request.settings)
     if "learning_rate" in request.settings:
         training = replace(training, start_fraction=1.0)
+    if request.passes or request.num_rounds or request.settings.keys() & LENGTH_SETTINGS:
+        training = _with_passes(training, request.passes)
     ends = (_end_in(parse_duration(request.finish_in), now),) if request.finish_in else ()
     if (training, num_rounds) == (continued, before):
         if not ends:
@@ -56,6 +59,7 @@ def change_training(state: State, request: ChangeTraining, now: float) -> Decisi
         training = current
     named = [f"training.{name} = {value}" for name, value in request.settings.items()]
     named += [f"rounds.num_rounds = {num_rounds}"] * bool(request.num_rounds)
+    named += [f"rounds.passes = {request.passes:g}"] * bool(request.passes)
     named += [f"rounds.finish_in = {request.finish_in}"] * bool(ends)
     sentence = f"from round {number} on: {', '.join(named)}"
     change = Change(state.round, sentence, training, num_rounds, state.configured_rounds)
@@ -67,20 +71,33 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
     """Apply the rules that the coordinator was restarted with. An unedited number of rounds overrides no change."""
     rules = request.rules
     before = state.known_rules.num_rounds
-    is_edited = rules.num_rounds != state.configured_rounds
+    passes = _passes_in(rules)
+    is_edited = rules.num_rounds != state.configured_rounds or passes != _passes_in(state.known_rules)
     if not is_edited:
         rules = replace(rules, num_rounds=before)
     events: tuple[Event, ...] = (RulesChanged(rules),) if rules != state.rules else ()
     if state.finish_at is not None and rules.finish_in_seconds != state.known_rules.finish_in_seconds:
         events += (_end_in(rules.finish_in_seconds, now),)
     current = state.training or rules.training
-    if is_edited and current is not None and (state.changes or rules.continues_schedule):
+    if is_edited and current is not None and (state.changes or rules.continues_schedule or passes):
         number = next_round(state)
-        sentence = f"from round {number} on: rounds.num_rounds = {rules.num_rounds}"
-        training = current.continued(number, like=number, num_rounds=before)
-        change = Change(state.round, sentence, training, rules.num_rounds, rules.num_rounds)
+        setting = f"rounds.passes = {passes:g}" if passes else f"rounds.num_rounds = {rules.num_rounds}"
+        training = _with_passes(current.continued(number, like=number, num_rounds=before), passes)
+        num_rounds = rounds_for(replace(state, rules=rules), passes) if passes else rules.num_rounds
+        change = Change(state.round, f"from round {number} on: {setting}", training, num_rounds, rules.num_rounds)
         return Outcome.ACCEPTED, (*events, TrainingChanged(change))
     return (Outcome.ACCEPTED, events) if events else NOTHING
+
+
+def _passes_in(rules: Rules) -> float:
+    return rules.training.passes or 0.0 if rules.training else 0.0
+
+
+def _with_passes(training: Training, passes: float) -> Training:
+    """Return the settings with these passes. With 0, the coordinator no longer derives the rounds."""
+    if passes:
+        return replace(training, passes=passes, local_steps=0)
+    return training if training.passes is None else replace(training, passes=0.0)
 
 
 def _end_in(seconds: float, now: float) -> EndSet:

@@ -7,13 +7,16 @@ from collections.abc import Callable, Iterable
 from math import inf
 from typing import TypeAlias
 
+from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import DeadlineMoved, EndSet
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
-from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.state import Membership, State
+from raflora.coordinator.federation.workload import evaluation_seconds_left
 
 ProgressTimes: TypeAlias = Callable[[str], float]  # when a client last made progress, on the federation's clock
 
+_SAMPLE_SHARE = 0.01  # of the time for all rounds, for a sketch or for one evaluation
 _MOST_OVERHEAD = 0.5  # of a round's time; a single slow evaluation must not leave the next round without training
 
 
@@ -33,6 +36,26 @@ def moved_deadline(
     patience = max(rules.round_deadline_seconds, rules.lease_ttl_seconds)  # the latter spans several heartbeats
     deadline = min(latest + patience, _last_deadline(state, opened))
     return DeadlineMoved(deadline) if deadline > now else None
+
+
+def may_resume(state: State, opened: OpenRound, assignment: Assignment) -> bool:
+    """Return whether a lost client has trained long enough to have a checkpoint, so that the round waits for it."""
+    client = state.clients[assignment.client_id]
+    is_training = opened.kind is Kind.TRAIN and opened.step is MaskedStep.WORK and assignment.lease_token > 0
+    has_checkpoint = is_training and (client.heard_at or 0.0) >= opened.opened_at + CHECKPOINT_SECONDS
+    return has_checkpoint and client.membership is Membership.LOST and state.known_rules.max_wait_seconds > 0
+
+
+def time_limit_of(state: State, opened: OpenRound, now: float) -> float:
+    """Return the time for a task: for training and its upload, or for a sample. Infinite if nothing is cut short."""
+    rules = state.known_rules
+    is_sketch = opened.kind is Kind.STATISTICS and rules.has_data_bases
+    is_evaluation = opened.kind is Kind.EVALUATE and not opened.quantity
+    if rules.planning is None or not (is_sketch or is_evaluation):
+        return upload_by(state, opened) - now
+    began_at = state.history[0].opened_at if state.history else opened.opened_at
+    share = _SAMPLE_SHARE * (state.finish_at - began_at) if state.finish_at else inf
+    return min(share, rules.round_deadline_seconds)
 
 
 def upload_by(state: State, opened: OpenRound) -> float:
@@ -69,6 +92,7 @@ def _end_of_share(state: State, opened: OpenRound) -> float:
     """Divide the time left among the rounds left, and keep what the last round needed besides training."""
     if not state.finish_at:
         return inf
-    share = (state.finish_at - opened.opened_at) / max(1, state.known_rules.num_rounds - state.round)
-    overhead = state.history[-1].seconds - state.history[-1].longest_training_seconds if state.history else 0.0
-    return opened.opened_at + share - min(max(0.0, overhead), _MOST_OVERHEAD * share)
+    rounds = max(1, state.known_rules.num_rounds - state.round)
+    share = (state.finish_at - opened.opened_at) / rounds
+    overhead = state.history[-1].overhead_seconds + evaluation_seconds_left(state) / rounds if state.history else 0.0
+    return opened.opened_at + share - min(overhead, _MOST_OVERHEAD * share)

@@ -99,7 +99,8 @@ def recovery(state: State, why: str, to_round: int | None, now: float) -> Rolled
     rules = state.known_rules
     current = state.training
     assert rules.recovery is not None and current is not None, "recovery is off"  # noqa: S101, PT018
-    tries = state.changes[-1].tries % (rules.recovery.max_rollbacks + 1) + 1 if state.changes else 1
+    earlier = state.last_intervention
+    tries = earlier.tries % (rules.recovery.max_rollbacks + 1) + 1 if earlier else 1
     is_pausing = tries > rules.recovery.max_rollbacks
     number = state.round + 1
     is_training = state.open is not None and state.open.kind is Kind.TRAIN

@@ -17,7 +17,13 @@ from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
 from raflora.coordinator.federation.scores import reason_to_stop
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.audits import due_audit
-from raflora.coordinator.federation.transitions.deadlines import ProgressTimes, first_end, moved_deadline, no_progress
+from raflora.coordinator.federation.transitions.deadlines import (
+    ProgressTimes,
+    first_end,
+    may_resume,
+    moved_deadline,
+    no_progress,
+)
 from raflora.coordinator.federation.transitions.divergence import (
     has_divergent_site,
     rollback_after_round,
@@ -27,6 +33,7 @@ from raflora.coordinator.federation.transitions.evaluations import due_in_evalua
 from raflora.coordinator.federation.transitions.exchanges import due_in_exchange, exchange_before_round
 from raflora.coordinator.federation.transitions.invitations import missing_invited, next_in_wait
 from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
+from raflora.coordinator.federation.transitions.planning import due_plan
 from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
 
 
@@ -46,7 +53,7 @@ def due(state: State, now: float, full_at: float = -inf, progress_at: ProgressTi
 
 
 def awaited(state: State, opened: OpenRound) -> tuple[Assignment, ...]:
-    """Return the assignments that can still complete: not done, not failed, and with an active client."""
+    """Return the assignments that can still complete: not done, not failed, and with a client at work."""
     return tuple(_awaited(state, opened))
 
 
@@ -71,7 +78,8 @@ def is_waiting_for_invited(state: State) -> bool:
 
 
 def _awaited(state: State, opened: OpenRound) -> Iterator[Assignment]:
-    return (a for a in opened.assignments if not a.is_done and not a.is_failed and state.clients[a.client_id].is_active)
+    pending = (a for a in opened.assignments if not a.is_done and not a.is_failed)
+    return (a for a in pending if state.clients[a.client_id].is_active or may_resume(state, opened, a))
 
 
 def _is_awaiting(state: State, opened: OpenRound) -> bool:
@@ -98,7 +106,8 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
         return next_in_wait(state, now)
     if end := first_end(state, now):
         return end
-    return exchange_before_round(state, now) or _initial_evaluation(state, now) or _next_round(state, now)
+    preparation = exchange_before_round(state, now) or _initial_evaluation(state, now) or due_plan(state, now)
+    return preparation or _next_round(state, now)
 
 
 def _initial_evaluation(state: State, now: float) -> RoundOpened | None:

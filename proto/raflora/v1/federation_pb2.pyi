@@ -129,7 +129,7 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -149,6 +149,7 @@ class HandshakeResponse(_message.Message):
     WANTS_SUMS_FIELD_NUMBER: _ClassVar[int]
     SUMS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     EPSILON_FIELD_NUMBER: _ClassVar[int]
+    PLANS_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     software_version: str
     federation: str
@@ -168,10 +169,11 @@ class HandshakeResponse(_message.Message):
     wants_sums: _containers.RepeatedScalarFieldContainer[str]
     sums_reports: bool
     epsilon: float
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ...) -> None: ...
+    plans_rounds: bool
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
-    __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics")
+    __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples")
     MAX_RANK_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -182,6 +184,7 @@ class RankProfile(_message.Message):
     NUM_EVAL_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     PRIVACY_FIELD_NUMBER: _ClassVar[int]
     SENDS_STATISTICS_FIELD_NUMBER: _ClassVar[int]
+    MIN_ROUND_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     max_rank: int
     device: str
     memory_bytes: int
@@ -192,7 +195,8 @@ class RankProfile(_message.Message):
     num_eval_examples: int
     privacy: PrivacyClaim
     sends_statistics: bool
-    def __init__(self, max_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., examples_per_second: _Optional[float] = ..., measured: _Optional[_Union[MemoryMeasurement, _Mapping]] = ..., evaluates_only: bool = ..., num_eval_examples: _Optional[int] = ..., privacy: _Optional[_Union[PrivacyClaim, _Mapping]] = ..., sends_statistics: bool = ...) -> None: ...
+    min_round_examples: int
+    def __init__(self, max_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., examples_per_second: _Optional[float] = ..., measured: _Optional[_Union[MemoryMeasurement, _Mapping]] = ..., evaluates_only: bool = ..., num_eval_examples: _Optional[int] = ..., privacy: _Optional[_Union[PrivacyClaim, _Mapping]] = ..., sends_statistics: bool = ..., min_round_examples: _Optional[int] = ...) -> None: ...
 
 class PrivacyClaim(_message.Message):
     __slots__ = ("epsilon", "delta", "shares_noise", "unit", "group_by")
@@ -416,7 +420,7 @@ class Result(_message.Message):
     def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds")
+    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds", "continues_round")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -439,6 +443,7 @@ class Task(_message.Message):
     RANK_REASON_FIELD_NUMBER: _ClassVar[int]
     SUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
     TIME_LIMIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CONTINUES_ROUND_FIELD_NUMBER: _ClassVar[int]
     kind: TaskKind
     round: int
     attempt: int
@@ -461,7 +466,8 @@ class Task(_message.Message):
     rank_reason: str
     sum_request: SumRequest
     time_limit_seconds: float
-    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ...) -> None: ...
+    continues_round: int
+    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ..., continues_round: _Optional[int] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
     __slots__ = ("step", "min_organisations", "members", "offers_confirmation")

@@ -17,7 +17,7 @@ from raflora.common.recipe.epoch_parts import examples_in_round
 from raflora.common.reports.quantities import SWITCHED
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
-from raflora.worker.config import PrivacyPolicy, SitePolicy
+from raflora.worker.config import PrivacyPolicy, SitePolicy, WorkerConfig
 from raflora.worker.egress import SentSoFar
 from raflora.worker.trainer_protocol import GENERATION
 
@@ -285,6 +285,16 @@ def check_budget(policy: SitePolicy, task: Task, spent: SentSoFar) -> None:
 def has_budget(policy: SitePolicy) -> bool:
     """Return whether the policy limits the number of results sent."""
     return any(limit is not None for limit in (policy.max_tasks_per_day, policy.max_updates, policy.max_evaluations))
+
+
+def has_builtin_steps(config: WorkerConfig) -> bool:
+    """Return whether the site trains with neither DP-SGD nor a custom script, which choose their own records."""
+    return config.policy.privacy is None and not config.trainer.script
+
+
+def min_round_examples(config: WorkerConfig) -> int:
+    """Return the fewest examples of a short round, or 0 if the site takes none. They would use up its result limit."""
+    return config.policy.min_examples if has_builtin_steps(config) and not has_budget(config.policy) else 0
 
 
 def steps_of(plan: TrainingPlan, num_examples: int) -> float:

@@ -71,7 +71,7 @@ class PersonalizationContext:
     @property
     def legs_alone(self) -> Sequence[Stage]:
         """The stages of the local-only baseline, which repeat the federation's rounds."""
-        return [local_only(Stage(plan, round=number)) for number, plan in sorted(self.past.plans.items())]
+        return [local_only(Stage(plan, round=number)) for number, plan in self.past.whole_rounds.items()]
 
     @property
     def last_legs(self) -> Sequence[Stage]:

@@ -69,7 +69,22 @@ class TrainingHistory:
     @property
     def rounds(self) -> Sequence[TrainingPlan]:
         """The training plans in round order."""
-        return [self.plans[number] for number in sorted(self.plans)]
+        return list(self.whole_rounds.values())
+
+    @property
+    def whole_rounds(self) -> Mapping[int, TrainingPlan]:
+        """The plans by round, with short rounds joined. Alone, a site gains nothing from restarting its optimizer."""
+        joined: list[tuple[int, TrainingPlan]] = []
+        for number, plan in sorted(self.plans.items()):
+            if joined and not self.is_of_own_code and 0 < joined[-1][1].local_epochs <= 1 - plan.local_epochs / 2:
+                first, begun = joined.pop()
+                steps = begun.local_steps + plan.local_steps
+                joined.append(
+                    (first, replace(begun, local_steps=steps, local_epochs=begun.local_epochs + plan.local_epochs))
+                )
+            else:
+                joined.append((number, plan))
+        return dict(joined)
 
 
 def begin(state_dir: Path, federation: Federation) -> None:
@@ -113,7 +128,8 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
         now = held_out(past.settings.data)
         spared = now if spared in (None, now) else ""
         # A custom script gets its original plan again, because it may count in epochs.
-        counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=0.0)
+        length = 0.0 if task.continues_round is None else task.plan.local_epochs  # only `whole_rounds` reads it
+        counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=length)
         if counted.skew_factor:  # it protects the mean over sites, and would hold back a site that trains alone
             counted = replace(counted, learning_rate=counted.learning_rate / counted.skew_factor, skew_factor=0.0)
         plans[task.round] = counted

@@ -58,7 +58,8 @@ class BasisSketch(UploadKind):
 
     async def _collect(self) -> None:
         site = self._site
-        request = Sketch(await site.fetch_slice(), str(self._path), self._layout.rank, site.task.plan)
+        limit = site.time_limit(site.task.time_limit_seconds) if site.task.time_limit_seconds else None
+        request = Sketch(await site.fetch_slice(), str(self._path), self._layout.rank, site.task.plan, limit)
         async with site.trainer("collect", "collecting statistics") as trainer:
             log.info("computing a basis sketch", directions=self._layout.rank)
             await trainer.collect(request, site.on_progress)

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from raflora.common.lora.codec import Layout
+from raflora.common.recipe.partial_training import TimeLimit
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.lease import Lease
@@ -98,6 +100,11 @@ class TaskContext:
             self.lease.set_activity(Progress(activity))
             yield self.worker.trainer
 
+    def time_limit(self, seconds: float) -> TimeLimit:
+        """Return a limit for the trainer, with the fewest steps that the site allows."""
+        min_steps = max(MIN_BATCHES, math.ceil(self.policy.min_examples / self.task.plan.batch_size))
+        return TimeLimit(seconds, min_steps, is_masked=self.task.masked is not None)
+
     def on_progress(self, report: ProgressMade) -> None:
         """Show the trainer's progress at the site, and put the part that may leave it into the heartbeats."""
         progress = Progress(report.activity, report.step, report.total_steps, report.train_loss)
@@ -105,7 +112,8 @@ class TaskContext:
         reported = reported_metrics(self.policy, {"loss": report.train_loss}) if reports_loss else {}
         told = reported_progress(self.policy, self.task, progress)
         self.lease.advance(replace(told, train_loss=reported.get("loss", 0.0)))
-        self._progress_log.note(report, math.inf if self.policy.privacy else self.lease.upload_by)
+        stops_in_time = self.task.kind is TaskKind.TRAIN and not self.policy.privacy
+        self._progress_log.note(report, self.lease.upload_by if stops_in_time else math.inf)
         self.worker.curve_logger.at(self.task, progress)
         self.worker.meter.at(self.task, report)
 

@@ -14,6 +14,7 @@ from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.privacy.disclosure import reported_evaluation
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
+from raflora.worker.agent.tasks.evaluation_sample import within_time
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
 from raflora.worker.trainer_protocol import Evaluated
 
@@ -86,7 +87,7 @@ class SliceEvaluation(ReportKind):
             quantities=site.terms.sums,
         )
         async with site.trainer("evaluate", "evaluating") as trainer:
-            evaluated = await trainer.evaluate(request, site.on_progress)
+            evaluated = await trainer.evaluate(await within_time(site, request, trainer), site.on_progress)
         await asyncio.to_thread(history.record_task, site.state_dir, task)
         check_finite(evaluated.metrics)
         site.worker.curve_logger.done(task, evaluated.metrics, {"examples": float(evaluated.num_examples)})

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
-from math import ceil, isinf
+from math import isinf
 from pathlib import Path
 from typing import TypeAlias
 
@@ -14,20 +14,28 @@ from raflora.common.lora.codec import check_file, read_tensor
 from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
+from raflora.common.recipe.cursor import Cursor, min_batches_for
 from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight, training_seconds
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
-from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.system.failpoints import reach
 from raflora.worker import egress
 from raflora.worker.agent.drift_store import DriftStore
-from raflora.worker.agent.guard.policy import steps_of
+from raflora.worker.agent.guard.policy import has_builtin_steps, steps_of
 from raflora.worker.agent.personalization import history
+from raflora.worker.agent.positions import record_position, start_position
 from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_speed
-from raflora.worker.agent.result_cache import TrainingResult, blob_of, load_result, save_result, work_digest
+from raflora.worker.agent.result_cache import (
+    TrainingResult,
+    blob_of,
+    keep_checkpoints,
+    load_result,
+    save_result,
+    work_digest,
+)
 from raflora.worker.agent.secure_aggregation.vector import KeptTraining, has_trained_cores
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
@@ -57,6 +65,7 @@ class Training(UploadKind):
     async def compute(self) -> tuple[Path, Description]:
         """See UploadKind."""
         done = await self._train_or_reuse()
+        await self._keep_position(done)
         words = egress.PRIVATE if done.trained.is_private else ""
         return self._path, self._describe(done, words, reported_metrics(self._site.policy, done.trained.metrics))
 
@@ -83,6 +92,7 @@ class Training(UploadKind):
             await asyncio.to_thread(check_file, self._path, site.update_layout, "own update")
         except AdapterMismatch:  # the worker was restarted with another policy on input moments
             raise TaskFailed("update_lost", "the update for secure aggregation was trained under other terms") from None
+        await self._keep_position(done)
         steps = steps_in(plan, done.trained.num_examples)
         trained = KeptTraining(
             slice=Path((await site.fetch_slice()).slice_path),
@@ -97,6 +107,10 @@ class Training(UploadKind):
             muon_reach=muon_reach(plan, steps),
         )
         return trained, self._describe(done, egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED, {})
+
+    async def _keep_position(self, done: TrainingResult) -> None:
+        if done.trained.position:
+            await asyncio.to_thread(record_position, self._site.state_dir, self._site.task, done.trained.position)
 
     def _describe(self, done: TrainingResult, words: str, metrics: Mapping[str, float]) -> Description:
         site = self._site
@@ -125,7 +139,11 @@ class Training(UploadKind):
         site = self._site
         task = site.task
         given = await site.fetch_adapter()
-        work = work_digest(task, site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments))
+        cursor = await asyncio.to_thread(self._cursor)
+        stamp = site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments)
+        work = work_digest(task, f"{stamp}{cursor or ''}")
+        # Data without a stamp may have changed since a checkpoint. Its size shows an opt-out.
+        checkpoint = f"{work}-{site.terms.num_examples}" if has_builtin_steps(site.worker.config) else ""
         if site.terms.data_stamp:
             cached = await asyncio.to_thread(self._load_result, work)
             if cached is not None and (cached.trained.is_private or site.policy.privacy is None):
@@ -143,10 +161,21 @@ class Training(UploadKind):
             trains_core=given.trains_core,
             extra_core_rank=site.terms.extra_core_rank,
             sends_moments=bool(site.terms.sends_moments),
+            cursor=cursor,
+            checkpoint_dir=await asyncio.to_thread(keep_checkpoints, site.state_dir, checkpoint),
         )
         done = await self._train(request)
         await asyncio.to_thread(save_result, site.state_dir, work, done)
+        await asyncio.to_thread(keep_checkpoints, site.state_dir, "")
         return done
+
+    def _cursor(self) -> Cursor | None:
+        site = self._site
+        task = site.task
+        if task.continues_round is None or task.plan.local_steps or not has_builtin_steps(site.worker.config):
+            return None
+        min_batches = min_batches_for(site.policy.min_examples, task.plan.batch_size)
+        return Cursor(start_position(site.state_dir, task), min_batches)
 
     def _load_result(self, work: str | None) -> TrainingResult | None:
         """Return the cached result, unless it holds the moments of token layers, which its cores reveal too."""
@@ -156,7 +185,7 @@ class Training(UploadKind):
     @property
     def _own_plan(self) -> TrainingPlan:
         site = self._site
-        if site.policy.privacy or site.worker.config.trainer.script:  # both draw from all records
+        if not has_builtin_steps(site.worker.config):  # it draws from all records
             return replace(site.task.plan, epoch_parts=0)
         return plan_for_site(site.task.plan, site.terms.num_examples, site.policy.min_examples)
 
@@ -168,9 +197,7 @@ class Training(UploadKind):
             return None
         # A masked update is uploaded in a later step, which has a deadline of its own.
         upload = site.worker.link.upload_seconds(self.upload_bytes) if site.task.masked is None else 0.0
-        min_steps = max(MIN_BATCHES, ceil(site.policy.min_examples / site.task.plan.batch_size))
-        seconds = training_seconds(site.task.time_limit_seconds, left=left, upload_seconds=upload)
-        return TimeLimit(seconds, min_steps, is_masked=site.task.masked is not None)
+        return site.time_limit(training_seconds(site.task.time_limit_seconds, left=left, upload_seconds=upload))
 
     def _as_partial(self, trained: Trained) -> Trained:
         task = self._site.task

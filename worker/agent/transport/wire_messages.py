@@ -64,6 +64,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         wants_sums=tuple(answer.wants_sums),
         sums_reports=answer.sums_reports,
         epsilon=answer.epsilon,
+        plans_rounds=answer.plans_rounds,
     )
 
 
@@ -123,6 +124,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
         evaluates_only=profile.evaluates_only,
         num_eval_examples=profile.num_eval_examples,
         sends_statistics=profile.sends_statistics,
+        min_round_examples=profile.min_round_examples,
     )
     if profile.measured is not None:
         message.measured.base_bytes = profile.measured.base_bytes
@@ -214,6 +216,7 @@ def task_of(task: pb.Task) -> Task:
         max_change=task.max_change,
         deadline_seconds=task.deadline_seconds,
         time_limit_seconds=task.time_limit_seconds if 0 < task.time_limit_seconds < _MAX_TIME_LIMIT_SECONDS else 0.0,
+        continues_round=task.continues_round if task.HasField("continues_round") else None,
         steps_changed=task.steps_changed,
         rank_reason=plain(task.rank_reason, 200),
         discarded_rounds=tuple(task.discarded_rounds),

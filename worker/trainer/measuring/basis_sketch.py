@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+import structlog
 import torch
 from torch import nn
 
@@ -14,14 +15,19 @@ from raflora.common.lora.adapter import Adapter, Factors, ModuleShape
 from raflora.common.lora.basis_sketch import bounded
 from raflora.common.lora.core_matrix import directions
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.partial_training import TimeLimit
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.moment_sums import counted_directions
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
+from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import Report, train
 
 _MAX_EXAMPLES = 256  # the leading directions hardly change with more
+
+log = structlog.get_logger()
 
 
 class _LayerSketch:
@@ -57,6 +63,7 @@ def collect_sketch(
     memory_batch: int | None,
     report: Report,
     group: Group = SINGLE_PROCESS,
+    time_limit: TimeLimit | None = None,
 ) -> Adapter:
     """Return the sketch of this rank under the loaded adapter. The plan gives the batch size and the seed.
 
@@ -65,12 +72,17 @@ def collect_sketch(
     """
     steps = -(-min(len(examples), _MAX_EXAMPLES) // plan.batch_size)
     idle = replace(plan, learning_rate=0.0, local_steps=steps, muon_step=0.0, warmup_steps=0, lora_dropout=0.0)
+    stop = StopInTime(time_limit, group.agree, range(0, steps, MIN_BATCHES)) if time_limit else None
     sketches = {module.name: _LayerSketch(module, rank) for module in model.spec.modules}
     sketched = {name: layer for name, layer in model.layers.items() if not model.is_token_layer(name)}
     with ExitStack() as hooks:
         for name, layer in sketched.items():
             hooks.enter_context(layer.register_forward_hook(sketches[name]))
-        train(model, examples, idle, collator=collator, memory_batch=memory_batch, report=report, group=group)
+        train(
+            model, examples, idle, collator=collator, memory_batch=memory_batch, report=report, group=group, stop=stop
+        )
+    if stop and stop.stopped_after:
+        log.warning("out of time; the sketch has fewer records", batches=stop.stopped_after, of=steps)
     group.agree()
     for sketch in sketches.values():
         group.add_up(sketch.of_inputs)

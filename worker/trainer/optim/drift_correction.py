@@ -1,6 +1,6 @@
 """The trainer's part of drift correction (common/lora/drift.py)."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 import torch
 
@@ -15,6 +15,14 @@ class DriftCorrection:
         pairs = zip(cores, drifts, strict=True) if drifts else ()
         self._drifts = [(core, core.new_tensor(drift) / Recipe.core_step) for core, drift in pairs]
         self._added = 0.0
+
+    def snapshot(self) -> dict[str, torch.Tensor]:
+        """See Resumable."""
+        return {"drift/added": torch.tensor(self._added, dtype=torch.float64)}
+
+    def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """See Resumable."""
+        self._added = float(saved["drift/added"])
 
     def undo(self) -> None:
         """Remove what was added, so that the cores hold only the site's own steps."""

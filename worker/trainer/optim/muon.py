@@ -83,6 +83,17 @@ class Muon(torch.optim.Optimizer):
         torch._foreach_sub_(cores, [step.to(core.device) for core, step in zip(cores, directions, strict=True)])
         return factors.damping
 
+    def snapshot(self) -> dict[str, torch.Tensor]:
+        """See Resumable."""
+        loss = torch.tensor(self._loss, dtype=torch.float64)
+        return {"muon/velocity": self._velocity, "muon/slope": self._slope, "muon/loss": loss}
+
+    def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """See Resumable."""
+        self._velocity.copy_(saved["muon/velocity"])
+        self._slope.copy_(saved["muon/slope"])
+        self._loss = float(saved["muon/loss"])
+
     def _directions(self, momentum: torch.Tensor, is_finite: torch.Tensor) -> torch.Tensor:
         if self._whitening is None:
             return orthogonalized(momentum)

@@ -15,6 +15,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.step_size import scheduled_factors
 from raflora.worker.trainer.attributes import override_attributes, with_callback
+from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
 from raflora.worker.trainer.optim.drift_correction import DriftCorrection
 from raflora.worker.trainer.optim.muon import Damping, Muon
@@ -78,15 +79,15 @@ def muon_for_cores(
     is_squared_error: bool = False,
     whitening: InputWhitening | None = None,
     slows_slice: bool = False,
-) -> Iterator[None]:
+) -> Iterator[list[Resumable]]:
     """Within the context, make the Trainer take `CoreStep`s, if the model has core matrices and the plan has Muon.
 
     `full_loss` and `is_squared_error` are those of `Damping`. Without `slows_slice`, the Trainer's learning rate is
-    already that of the slice.
+    already that of the slice. Yields the parts that a checkpoint must hold.
     """
     cores = named_cores(model) if plan.muon_step else {}
     if not cores:
-        yield
+        yield []
         return
     muon = Muon(cores, plan.recipe, Damping(full_loss, is_squared_error), whitening)
     drift = DriftCorrection(cores.values(), core_drifts(model))
@@ -97,4 +98,4 @@ def muon_for_cores(
         stack.callback(drift.undo)
         stack.enter_context(override_attributes(trainer, {"training_step": step.training_step}))
         stack.enter_context(override_attributes(trainer.args, {"max_grad_norm": 0.0}))  # the step clips
-        yield
+        yield [muon, drift]

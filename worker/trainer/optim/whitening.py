@@ -37,6 +37,20 @@ class InputWhitening:
                 self._steps -= 1
         return self._matrices
 
+    def snapshot(self) -> dict[str, torch.Tensor]:
+        """See Resumable. It includes the sums, which become the update's input moments."""
+        sums = {f"moments/{number}": products for number, products in enumerate(self._products.values())}
+        return {**sums, "whitening/steps": torch.tensor(self._steps), "whitening/matrices": self._matrices}
+
+    def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """See Resumable."""
+        for number, products in enumerate(self._products.values()):
+            products.copy_(saved[f"moments/{number}"])
+        self._steps = int(saved["whitening/steps"])
+        matrices = saved["whitening/matrices"].to(next(iter(self._products)).device)
+        # The solver's result is in column order, on which the last bits of a product depend.
+        self._matrices = matrices.mT.contiguous().mT if self._steps else matrices
+
 
 def whitening_matrices(products: torch.Tensor) -> torch.Tensor:
     """Return L^-1 for each sum of z z^T. A sum that is zero or not finite gives the identity."""

@@ -5,7 +5,7 @@ The gradient of a batch does not depend on the number of micro-batches. This mod
 
 import random
 from abc import abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from accelerate.state import AcceleratorState, PartialState
 from torch import nn
+from torch.utils.data import Subset
 from transformers import Trainer, TrainingArguments, set_seed
 
 from raflora.worker.trainer.tasks.data import LazyExamples
@@ -83,13 +84,14 @@ class TrainedPart(nn.Module):
 class _AnnouncingSampler:
     """A sampler that tells the examples its order, so that images are decoded while the GPU computes."""
 
-    def __init__(self, sampler: Any, examples: LazyExamples) -> None:
+    def __init__(self, sampler: Any, examples: LazyExamples, indices: Sequence[int]) -> None:
         self._sampler = sampler
         self._examples = examples
+        self._indices = indices  # of the examples that the sampler draws from
 
     def __iter__(self) -> Iterator[int]:
         order = list(self._sampler)
-        self._examples.expect(order)
+        self._examples.expect(self._indices[number] for number in order)
         yield from order
 
     def __len__(self) -> int:
@@ -102,8 +104,10 @@ class _AnnouncingSampler:
 def with_prefetching(loader: Any) -> Any:
     """Make a data loader of LazyExamples prepare them in threads, in the same order as before, and return it."""
     batches = loader.batch_sampler
-    if isinstance(loader.dataset, LazyExamples) and hasattr(batches, "sampler"):
-        batches.sampler = _AnnouncingSampler(batches.sampler, loader.dataset)
+    drawn = loader.dataset
+    examples, indices = (drawn.dataset, drawn.indices) if isinstance(drawn, Subset) else (drawn, range(len(drawn)))
+    if isinstance(examples, LazyExamples) and hasattr(batches, "sampler"):
+        batches.sampler = _AnnouncingSampler(batches.sampler, examples, indices)
     return loader
 
 

@@ -1,0 +1,105 @@
+"""A site's position in its shuffled records, from which each round continues. Pure.
+
+Each part of an epoch (epoch_parts.py) is divided into fixed, disjoint blocks of at least four batches. A round trains
+on whole blocks, and a partial update ends between two. The records of any two rounds therefore differ by whole blocks,
+and the difference of their input moments never describes only a few records.
+"""
+
+from dataclasses import dataclass
+from itertools import accumulate, count, pairwise, takewhile
+from math import ceil, floor
+
+import numpy as np
+
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.epoch_parts import parts_of, shuffled
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
+
+_TOLERANCE = 1e-4  # in batches; three thirds of a pass must reach its end
+
+
+@dataclass(frozen=True)
+class Cursor:
+    """Where a round begins."""
+
+    position: float = 0.0  # the passes over the records so far
+    min_batches: int = MIN_BATCHES  # in a block
+
+
+@dataclass(frozen=True)
+class RoundBlocks:
+    """The blocks of one round."""
+
+    blocks: tuple[range, ...]  # of batches, which are counted over all passes
+    end: float  # the position after all of them
+    num_examples: int
+    batch_size: int
+
+    @property
+    def stops(self) -> list[int]:
+        """The numbers of steps after which a block ends. The last one is that of the whole round."""
+        ends = list(accumulate(len(self._places(block)) for block in self._ordered))
+        between = [end // self.batch_size for end in takewhile(lambda end: not end % self.batch_size, ends[:-1])]
+        return [*between, ceil(ends[-1] / self.batch_size)]
+
+    def position_after(self, stopped_after: int) -> float:
+        """Return where the next round begins, if this one has stopped after so many steps. 0: it has taken all."""
+        if not stopped_after:
+            return self.end
+        return self._ordered[self.stops.index(stopped_after)].stop / self._batches_per_pass
+
+    def indices(self, seed: int) -> list[int]:
+        """Return the examples in the order of training. The seed shuffles each block."""
+        order = shuffled(self.num_examples)
+        generator = np.random.default_rng(seed)
+        return [int(index) for block in self._ordered for index in generator.permutation(order[self._places(block)])]
+
+    @property
+    def _ordered(self) -> list[range]:
+        """The blocks with a short last batch come last, where a partial update skips them.
+
+        Anywhere else, each later batch could span two blocks. Filling the batch would single out the repeated records.
+        """
+        return sorted(self.blocks, key=lambda block: len(self._places(block)) % self.batch_size > 0)
+
+    def _places(self, block: range) -> range:
+        start = block.start % self._batches_per_pass * self.batch_size
+        return range(start, min(self.num_examples, start + len(block) * self.batch_size))
+
+    @property
+    def _batches_per_pass(self) -> int:
+        return ceil(self.num_examples / self.batch_size)
+
+
+def round_blocks(cursor: Cursor, plan: TrainingPlan, num_examples: int) -> RoundBlocks:
+    """Return the blocks for the plan's share of a pass, and at least one. What is rounded off is trained next time."""
+    parts = parts_of(num_examples, plan.epoch_parts if plan.has_parts else 1, plan.batch_size)
+    of_a_pass = [block for part in parts for block in _blocks_in(part, plan.batch_size, cursor.min_batches)]
+    per_pass = of_a_pass[-1].stop
+    end = cursor.position + plan.local_epochs / len(parts)
+    offsets = count(floor(cursor.position) * per_pass, per_pass)
+    blocks: list[range] = []
+    for block in (range(offset + each.start, offset + each.stop) for offset in offsets for each in of_a_pass):
+        if blocks and block.stop > end * per_pass + _TOLERANCE:
+            break
+        if block.stop > cursor.position * per_pass + _TOLERANCE:
+            blocks.append(block)
+    return RoundBlocks(tuple(blocks), max(end, blocks[-1].stop / per_pass), num_examples, plan.batch_size)
+
+
+def min_batches_for(min_examples: int, batch_size: int) -> int:
+    """Return the batches in a block that has so many examples, even if its last batch has only one."""
+    return max(MIN_BATCHES, 1 + ceil((min_examples - 1) / batch_size))
+
+
+def blocks_per_part(num_examples: int, num_parts: int, batch_size: int, min_examples: int = 1) -> int:
+    """Return the number of blocks in a site's smallest part."""
+    batches = ceil(num_examples / batch_size) // num_parts
+    return max(1, batches // min_batches_for(min_examples, batch_size))
+
+
+def _blocks_in(part: range, batch_size: int, min_batches: int) -> list[range]:
+    first = part.start // batch_size
+    batches = ceil(len(part) / batch_size)
+    blocks = max(1, batches // min_batches)
+    return [range(*ends) for ends in pairwise(first + number * batches // blocks for number in range(blocks + 1))]

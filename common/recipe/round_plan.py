@@ -1,0 +1,104 @@
+"""The division of a federation's passes into rounds, by the sites' sizes, speeds and links. Pure.
+
+Work is counted like `training.local_epochs`: 1 is one pass over a part of each site's records (epoch_parts.py).
+docs/decisions/0045 has the reasons.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import ceil, floor, inf
+
+from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
+
+MAX_ROUNDS = 1000  # the state and every status grow with them
+EVALUATIONS = 10  # in a run
+_OVERHEAD_SHARE = 0.1  # of a round's time, for transfers and aggregation
+_LARGEST_SITE_BLOCKS = 4  # per round, since the optimizer starts anew in each
+_PLANNED_SHARE = 0.8  # of a time limit, for the work that no site can cut short
+_TOLERANCE = 1e-6
+
+
+@dataclass(frozen=True)
+class SiteWork:
+    """What one unit of work is for a site."""
+
+    name: str
+    blocks: int  # see cursor.py
+    seconds: float = 0.0  # 0: not known
+
+
+@dataclass(frozen=True)
+class Workload:
+    """What is left to do, and who does it."""
+
+    work: float
+    sites: Sequence[SiteWork]
+    overhead_seconds: float = 0.0  # of a round, besides its longest training; 0: not known
+    seconds_left: float = inf
+    is_masked: bool = False
+    max_rounds: int = MAX_ROUNDS
+
+    @property
+    def slowest_seconds(self) -> float:
+        """The time of the slowest site for one unit of work."""
+        return max(site.seconds for site in self.sites)
+
+    @property
+    def least_work(self) -> float:
+        """The work of a round in which the smallest site trains one block."""
+        return 1 / min(site.blocks for site in self.sites)
+
+
+@dataclass(frozen=True)
+class RoundPlan:
+    """A number of equal rounds."""
+
+    rounds: int
+    local_epochs: float
+    reason: str = ""  # why the rounds are not shorter
+
+
+def plan_rounds(load: Workload) -> RoundPlan:
+    """Return the shortest rounds that the sites allow. Only a time limit makes them longer than one unit of work."""
+    usable_seconds = _PLANNED_SHARE * load.seconds_left
+    work = load.work
+    if load.is_masked and load.slowest_seconds:  # no site of a secure sum does much less than the others
+        work = min(work, MAX_EPOCH_PARTS * usable_seconds / load.slowest_seconds)
+    smallest = min(load.sites, key=lambda site: site.blocks)
+    seconds = min(work * load.slowest_seconds / (1 - _OVERHEAD_SHARE), load.seconds_left)
+    bounds = {
+        "the sites have few records": work * max(site.blocks for site in load.sites) / _LARGEST_SITE_BLOCKS,
+        f"{smallest.name} has few records": work * smallest.blocks,
+        "transfers and aggregation take time": _ratio(_OVERHEAD_SHARE * seconds, load.overhead_seconds),
+        f"a run has at most {MAX_ROUNDS} rounds": load.max_rounds,
+    }
+    reason = min(bounds, key=lambda name: bounds[name])
+    rounds = max(1, ceil(work - _TOLERANCE), floor(bounds[reason] + _TOLERANCE))
+    one_block = max(site.seconds / site.blocks for site in load.sites)
+    in_time = _ratio(usable_seconds, one_block + load.overhead_seconds)
+    if in_time < rounds:
+        rounds = max(1, floor(in_time))
+        reason = "no more rounds fit into the time limit"
+    return RoundPlan(rounds, max(work / rounds, load.least_work), reason)
+
+
+def training_seconds_of(site: SiteWork, load: Workload, plan: RoundPlan) -> float:
+    """Return how long a site trains in each round: for all of its work, for its share of the time, or for the least."""
+    complete = plan.local_epochs * site.seconds
+    least = max(site.seconds / site.blocks, complete / MAX_EPOCH_PARTS if load.is_masked else 0.0)
+    return min(complete, max(least, load.seconds_left / plan.rounds - load.overhead_seconds))
+
+
+def duration_of(load: Workload, plan: RoundPlan) -> float:
+    """Return the time that the rounds take."""
+    longest = max(training_seconds_of(site, load, plan) for site in load.sites)
+    return plan.rounds * (longest + load.overhead_seconds)
+
+
+def evaluation_interval(num_rounds: int) -> int:
+    """Return the `evaluate_every` at which a run is evaluated about ten times."""
+    return max(1, round(num_rounds / EVALUATIONS))
+
+
+def _ratio(seconds: float, each: float) -> float:
+    return seconds / each if each else inf

@@ -1,0 +1,85 @@
+"""The work that a federation with `rounds.passes` has left, and the speeds that its latest rounds have shown."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from math import ceil, inf
+from statistics import median_low
+
+from raflora.common.recipe.cursor import blocks_per_part
+from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload
+from raflora.coordinator.federation.rounds import Kind, OpenRound, RoundRecord
+from raflora.coordinator.federation.state import State
+
+_MEASURED_ROUNDS = 5
+
+
+def workload_of(state: State, now: float) -> Workload | None:
+    """Return the workload after the latest published round. None if no rounds are left to derive from passes."""
+    rules = state.known_rules
+    training = state.training
+    if not (rules.planning and training and training.passes and state.enrolled_to_train):
+        return None
+    if state.round >= rules.num_rounds:
+        return None
+    recent = state.history[-_MEASURED_ROUNDS:]
+    seconds = _seconds_per_unit(recent)
+    sites = []
+    for client in state.enrolled_to_train:
+        fewest = client.profile.min_round_examples or client.profile.num_examples
+        blocks = blocks_per_part(client.profile.num_examples, rules.planning.epoch_parts, training.batch_size, fewest)
+        sites.append(SiteWork(client.client_id, blocks, seconds.get(client.client_id, 0.0)))
+    return Workload(
+        work=_work_left(state, training.passes),
+        sites=sites,
+        overhead_seconds=median_low([record.overhead_seconds for record in recent] or [0.0]),
+        seconds_left=max(0.0, state.finish_at - now - evaluation_seconds_left(state)) if state.finish_at else inf,
+        is_masked=rules.masks_updates,
+        max_rounds=MAX_ROUNDS - state.round,
+    )
+
+
+def rounds_left(state: State) -> RoundPlan:
+    """Return the rounds that are planned after the latest published one."""
+    return RoundPlan(state.known_rules.num_rounds - state.round, state.training.local_epochs if state.training else 1.0)
+
+
+def rounds_for(state: State, passes: float) -> int:
+    """Return the number of rounds in all, if they keep their length until these passes are complete."""
+    opened = [state.open] if state.open is not None and state.open.kind is Kind.TRAIN else []
+    work = max(0.0, _work_left(state, passes) - sum(map(_work_in, opened)))
+    return state.round + len(opened) + ceil(round(work / rounds_left(state).local_epochs, 6))
+
+
+def evaluation_seconds_left(state: State) -> float:
+    """Return the time for the evaluations of the rounds to come, if each takes as long as the latest one."""
+    every = state.evaluation_interval
+    durations = (each.evaluated_at - each.published_at for each in reversed(state.history) if each.evaluated_at)
+    return next(durations, 0.0) * (ceil(state.known_rules.num_rounds / every) - state.round // every) if every else 0.0
+
+
+def continued_round(state: State, opened: OpenRound, client_id: str) -> int | None:
+    """Return the client's latest round in the global adapter, or 0. None if the open round does not continue one."""
+    training = opened.training
+    if opened.kind is not Kind.TRAIN or training is None or training.passes is None or training.local_steps:
+        return None
+    own = (r for r in reversed(state.kept_history) if any(each.client_id == client_id for each in r.contributions))
+    return next((record.number for record in own), 0)
+
+
+def _work_left(state: State, passes: float) -> float:
+    planning = state.known_rules.planning
+    return max(0.0, passes * (planning.epoch_parts if planning else 1) - sum(map(_work_in, state.kept_history)))
+
+
+def _work_in(record: RoundRecord | OpenRound) -> float:
+    return record.training.local_epochs if record.training else 1.0
+
+
+def _seconds_per_unit(records: Sequence[RoundRecord]) -> Mapping[str, float]:
+    seconds: dict[str, float] = defaultdict(float)
+    work: dict[str, float] = defaultdict(float)
+    for record in records:
+        for each in record.contributions:
+            seconds[each.client_id] += each.update.training_seconds
+            work[each.client_id] += _work_in(record) * each.update.share_of_steps
+    return {name: seconds[name] / work[name] for name in work}

@@ -1,0 +1,43 @@
+"""kill -9 of a real trainer in the middle of its rounds."""
+
+import pytest
+from coordinators import config_of, serving
+from group_bench import site
+from masking_sites import stored
+from tiny_models import LLAMA_ORDER
+from trainer_fork_server import with_torch
+
+from raflora.coordinator.defaults import default_settings
+from raflora.worker.agent.run import work
+from raflora.worker.config import CoordinatorAddress
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+
+
+async def federate(folder, failpoints):
+    """Run a partial round of four steps, and return its adapter's digest, the site's position and its last failure."""
+    folder.mkdir()
+    written = default_settings(8, "causal-lm")
+    config = config_of(
+        folder / "coordinator",
+        model={"base_model": "llama", "task": "causal-lm"},
+        adapter={**written["adapter"], "target_modules": ["v_proj"], "bases": "random"},
+        training={**written["training"], "batch_size": 1, "epoch_parts": 1},
+        rounds={"passes": 1, "min_clients": 1, "evaluate_every": 0, "finish_in": "0.001s"},
+    )
+    async with serving(config) as address:
+        where = CoordinatorAddress(address=address)
+        ada = site(folder / "ada", LLAMA_ORDER, coordinator=where, home="off", checkpoint_seconds=0, compared_prompts=0)
+        ada.state_dir.mkdir()
+        await work(ada, with_torch("tests.armed_trainer", failpoints))
+    assert not list(ada.state_dir.glob("checkpoint/*"))
+    state = stored(config)
+    assert state.history[0].contributions[0].update.partial.steps == 4
+    return state.adapter_digest, (ada.state_dir / "positions.json").read_text(), state.clients["ada"].last_failure
+
+
+async def test_a_trainer_that_is_killed_every_few_steps_loses_nothing(tmp_path):
+    *expected, _ = await federate(tmp_path / "undisturbed", "")
+    *found, failure = await federate(tmp_path / "killed", "kill@checkpoint.saved:2")
+    assert failure.startswith("trainer_died")
+    assert found == expected
