@@ -19,7 +19,8 @@
     leakage.py         what the default leaks on the real sources
     token_recovery.py  which tokens can be read from a site's sketch, moments and update
     slow_sites.py      waiting for a slow site, dropping it, and a time limit
-    testbed.py         the small language model of slow_sites.py
+    short_rounds.py    planned rounds, compared with fixed ones
+    testbed*.py        the small language model and the sites of these two
     bleu.py            BLEU of a simulated federation on E2E
     large_model.py     what a rank-4 site needs for a 3B or 8B model
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem

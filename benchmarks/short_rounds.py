@@ -28,7 +28,7 @@ from raflora.simulation.engine.evaluation import evaluation_rows
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
 from raflora.simulation.engine.play import run_resources
 from raflora.simulation.engine.run import coordinator_config
-from raflora.simulation.schedule import first_plans
+from raflora.simulation.schedule import untuned_plans
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SHOWN = ("setting", "arm", "rounds", "validation_loss", "test_loss", "test_accuracy")
@@ -108,7 +108,7 @@ def _of_testbed(given: argparse.Namespace, folder: Path) -> Setting:
 def _of_experiment(given: argparse.Namespace, folder: Path) -> Setting:
     name, *overrides = given.experiment
     chosen = resolve_experiment(name, ExperimentOptions(arms=("default",), data=given.data, overrides=tuple(overrides)))
-    plan = first_plans(chosen.config)[0]
+    plan = untuned_plans(chosen.config)[0]
     files = Files(chosen.folder, Path("runs/cache").absolute(), folder / "base")
     material = run_resources(plan, prepare(chosen.config, files, lambda *_: None))
     clients = plan.experiment.clients

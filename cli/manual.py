@@ -35,7 +35,7 @@ _TOPICS = {
     "gpu-memory#gradient-accumulation-and-gradient-checkpointing": "gradient-accumulation gradient-checkpointing",
     "gpu-memory#qlora-and-precision": "4-bit mixed-precision qlora quantization",
     "gpu-sharing": "several-federations",
-    "slow-sites": "finish-in partial-update time-limit",
+    "slow-sites": "passes finish-in partial-update time-limit",
     "chat-templates": "deepseek gemma gpt-oss mistral qwen",
     "glossary#federated-learning": "cross-silo federated-learning",
     "glossary#non-iid-data": "data-heterogeneity dirichlet label-skew non-iid",

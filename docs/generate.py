@@ -130,7 +130,7 @@ def _option_row(argument: Argument) -> tuple[str, str, str]:
 # --- settings
 
 _MAIN_COORDINATOR_SETTINGS = {
-    "rounds.num_rounds": "The score is still rising at the end, or stops rising early.",
+    "rounds.passes": "The score is still rising at the end, or stops rising early.",
     "rounds.min_clients": "A round should not open until more sites are connected.",
     "rounds.quorum": "A round should need the updates of more or fewer sites.",
     "rounds.max_wait_seconds": "A slow site misses its rounds, or uploads partial updates.",

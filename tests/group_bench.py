@@ -23,6 +23,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, effec
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.remainder import Remainder, RemainderLayout, decode_remainder, quantize_adapter
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.cursor import Cursor
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
@@ -139,13 +140,17 @@ class Bench:
     alone: Alone
 
     async def teach(
-        self, plan: TrainingPlan, rank: int = RANK, report: Callable[[ProgressMade], None] = lambda _: None
+        self,
+        plan: TrainingPlan,
+        rank: int = RANK,
+        report: Callable[[ProgressMade], None] = lambda _: None,
+        **more: object,
     ) -> Trained:
         start = self.folder / "slice"
         await asyncio.to_thread(start.write_bytes, encode(random_adapter(self.spec, rank)))
         update = str(self.folder / "update")
         rest = await self.rest_above(rank)
-        return await self.trainer.train(Train(str(start), update, rank, 1.0, "float32", plan, rest), report)
+        return await self.trainer.train(Train(str(start), update, rank, 1.0, "float32", plan, rest, **more), report)
 
     async def rest_above(self, rank: int) -> RemainderFile:
         path = self.folder / f"remainder-{rank}"
@@ -161,6 +166,17 @@ class Bench:
         assert trained.metrics["train_loss"] == pytest.approx(train_loss, abs=1e-5)
         assert trained.num_examples == 21
         assert (seen[-1].step, seen[-1].total_steps) == ((3, 3) if plan.local_steps else (6, 6))
+
+    async def check_resumed(self) -> None:
+        """Train a round again from the checkpoint before its last step. The site must save one after every step."""
+        task = {"cursor": Cursor(), "checkpoint_dir": str(self.folder / f"checkpoint-{self.order.task}")}
+        read_update = (self.folder / "update").read_bytes
+        await self.teach(PLANS[1], **task)
+        expected = await asyncio.to_thread(read_update)
+        seen: list[ProgressMade] = []
+        await self.teach(PLANS[1], report=seen.append, **task)
+        assert seen[0].step >= 5
+        assert await asyncio.to_thread(read_update) == expected
 
     async def check_measured(self) -> None:
         rest = await self.rest_above(RANK)

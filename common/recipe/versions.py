@@ -23,7 +23,7 @@ class Recipe:
     # Muon's step (step_size.py)
     muon_ratio: float = 300.0  # the spectral norm of the largest step, over the learning rate
     full_steps: float = 16.0  # the noise of S steps grows with sqrt(S), so a round with more takes shorter ones
-    shortening_power: float = 0.5  # of a planned round's length, in its step
+    shortening_power: float = 0.5  # a planned round's share keeps the step that `full_steps` gives a whole one
     muon_momentum: float = 0.8  # below Muon's usual 0.95, because a round may have only a few steps
     min_slope: float = 1.0  # the slope vanishes once the records are fitted, and the steps then shrink too
     max_slope: float = 4.0  # the slope differs tenfold between models, so bounding it lets one setting serve all

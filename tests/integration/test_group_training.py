@@ -28,7 +28,9 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.nightly
 async def test_two_processes_train_and_evaluate_like_one(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     # A micro-batch of 3 does not divide a per-process batch of 2 or 4, so 2 or 1 is used.
-    images, texts = (site(tmp_path / order.task, order, batch_size=3) for order in (VIT_ORDER, LLAMA_ORDER))
+    images, texts = (
+        site(tmp_path / order.task, order, batch_size=3, checkpoint_seconds=0) for order in (VIT_ORDER, LLAMA_ORDER)
+    )
     sharded = texts.model_copy(update={"launch": LaunchConfig(processes=2, shard_base=True)})
     trainer = TrainerProcess(600, launch=LaunchConfig(processes=2))
 
@@ -47,6 +49,7 @@ async def test_two_processes_train_and_evaluate_like_one(tmp_path: Path, capfd: 
         shares = re.findall(r"the frozen base is sharded .* of=(\d+) .* weights_here=(\d+)", capfd.readouterr().err)
         assert [int(every) / int(here) for every, here in shares] == [2, 2]
         await bench.check_taught(PLANS[1], OTHER_RANK)
+        await bench.check_resumed()
         await bench.check_refusals_and_a_stop()
         await bench.check_measured()
     finally:

@@ -32,7 +32,7 @@ def training_of(task, folder, *, has_cursor):
     )
     blocks = round_blocks(Cursor(), plan, len(data.train)) if has_cursor else None
 
-    def run(name, until=None):
+    def run(name, until=None, memory_batch=4):
         steps = []
 
         def report(step, *_):
@@ -41,7 +41,7 @@ def training_of(task, folder, *, has_cursor):
                 raise Stopped("")
 
         trains = partial(train, blocks=blocks, checkpoints=Checkpoints(folder / name, 0.0, SINGLE_PROCESS))
-        update, outcome = train_slice(work._model, own, trains, memory_batch=4, report=report)
+        update, outcome = train_slice(work._model, own, trains, memory_batch=memory_batch, report=report)
         return encode(update), pytest.approx(outcome.metrics["train_loss"]), steps[-1] - steps[0]
 
     return run
@@ -57,6 +57,7 @@ def test_interrupted_training_goes_on_to_the_same_update(task, has_cursor, tmp_p
     (file,) = (tmp_path / "disturbed").iterdir()
     assert (file.name, file.stat().st_mode & 0o777) == ("7-0-of-1.safetensors", 0o600)
     assert run("disturbed") == (update, loss.expected, 3)
+    assert run("disturbed", memory_batch=2)[2] == 1, "a restarted site may have less memory"
 
 
 def test_a_checkpoint_that_cannot_be_read_or_written_does_not_stop_the_round(tmp_path):
