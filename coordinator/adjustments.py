@@ -42,6 +42,7 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
         raise InvalidRequest(f"{found}; expected one of {', '.join(KEYS)}")
     initial = training_of(config.training)
     current = {name: value for name, value in asdict(state.training or initial).items() if name in ADJUSTABLE}
+    current |= {"local_epochs": 1.0} if state.training and state.training.passes else {}  # not the planned length
     wanted: dict[str, Any] = {name: given[f"training.{name}"] for name in ADJUSTABLE if f"training.{name}" in given}
     if "local_epochs" in wanted and current["local_steps"]:
         wanted.setdefault("local_steps", 0)  # otherwise the epochs would have no effect
@@ -50,7 +51,7 @@ def change_request(config: CoordinatorConfig, state: State, given: Mapping[str, 
         raise InvalidRequest(
             f"training: at most batch_size {_MAX_BATCH_SIZE} and local_steps {_MAX_STEPS} are possible"
         )
-    if config.aggregation.masked and wanted.keys() & LENGTH_SETTINGS:
+    if config.aggregation.masked:
         try:
             check_secure_aggregation(config.model_copy(update={"training": training}))
         except ConfigError as error:

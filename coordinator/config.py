@@ -238,7 +238,8 @@ class RoundsConfig(Section):
 
     passes: float | None = Field(default=None, ge=0.001, le=10_000)
     """Passes over each site's records. The coordinator divides them into rounds by the sites' sizes, speeds and links,
-    unless `num_rounds`, `training.local_steps` or a `training.local_epochs` other than 1 is set."""
+    unless `num_rounds`, `training.local_steps`, `training.warmup_steps` or a `training.local_epochs` other than 1 is
+    set. With client sampling, a site makes only its `fraction` of them."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
     you edit it here."""

@@ -568,7 +568,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
 def passes_of(source: Manifest | CoordinatorConfig) -> float | None:
     """Return the passes from which the coordinator derives the rounds, or None if the settings fix the rounds."""
     training = source.training
-    is_fixed = source.rounds.num_rounds or training.local_steps or training.local_epochs != 1
+    is_fixed = source.rounds.num_rounds or training.local_steps or training.warmup_steps or training.local_epochs != 1
     return None if is_fixed or source.aggregation.protection is Protection.PRIVATE else source.rounds.passes
 
 

@@ -6,7 +6,7 @@ and the difference of their input moments never describes only a few records.
 """
 
 from dataclasses import dataclass
-from itertools import accumulate, count, pairwise, takewhile
+from itertools import accumulate, count, pairwise
 from math import ceil, floor
 
 import numpy as np
@@ -15,6 +15,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.epoch_parts import parts_of, shuffled
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
+GAP = -1  # fills the last batch of a pass, so that no later batch spans two blocks
 _TOLERANCE = 1e-4  # in batches; three thirds of a pass must reach its end
 
 
@@ -37,34 +38,23 @@ class RoundBlocks:
 
     @property
     def stops(self) -> list[int]:
-        """The numbers of steps after which a block ends. The last one is that of the whole round."""
-        ends = list(accumulate(len(self._places(block)) for block in self._ordered))
-        between = [end // self.batch_size for end in takewhile(lambda end: not end % self.batch_size, ends[:-1])]
-        return [*between, ceil(ends[-1] / self.batch_size)]
+        """The numbers of steps after which a block ends."""
+        return list(accumulate(map(len, self.blocks)))
 
     def position_after(self, stopped_after: int) -> float:
         """Return where the next round begins, if this one has stopped after so many steps. 0: it has taken all."""
-        if not stopped_after:
-            return self.end
-        return self._ordered[self.stops.index(stopped_after)].stop / self._batches_per_pass
+        return (self.blocks[0].start + stopped_after) / self._batches_per_pass if stopped_after else self.end
 
     def indices(self, seed: int) -> list[int]:
-        """Return the examples in the order of training. The seed shuffles each block."""
+        """Return the examples in training order, and GAP where a batch is short. The seed shuffles each block."""
         order = shuffled(self.num_examples)
         generator = np.random.default_rng(seed)
-        return [int(index) for block in self._ordered for index in generator.permutation(order[self._places(block)])]
-
-    @property
-    def _ordered(self) -> list[range]:
-        """The blocks with a short last batch come last, where a partial update skips them.
-
-        Anywhere else, each later batch could span two blocks. Filling the batch would single out the repeated records.
-        """
-        return sorted(self.blocks, key=lambda block: len(self._places(block)) % self.batch_size > 0)
-
-    def _places(self, block: range) -> range:
-        start = block.start % self._batches_per_pass * self.batch_size
-        return range(start, min(self.num_examples, start + len(block) * self.batch_size))
+        found: list[int] = []
+        for block in self.blocks:
+            found += [GAP] * (-len(found) % self.batch_size)
+            start = block.start % self._batches_per_pass * self.batch_size
+            found += generator.permutation(order[start : start + len(block) * self.batch_size]).tolist()
+        return found
 
     @property
     def _batches_per_pass(self) -> int:

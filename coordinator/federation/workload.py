@@ -17,21 +17,21 @@ def workload_of(state: State, now: float) -> Workload | None:
     """Return the workload after the latest published round. None if no rounds are left to derive from passes."""
     rules = state.known_rules
     training = state.training
-    if not (rules.planning and training and training.passes and state.enrolled_to_train):
+    if not (rules.planning and training and training.passes and state.training_clients):
         return None
     if state.round >= rules.num_rounds:
         return None
     recent = state.history[-_MEASURED_ROUNDS:]
     seconds = _seconds_per_unit(recent)
     sites = []
-    for client in state.enrolled_to_train:
+    for client in (each for each in state.enrolled_to_train if each.is_active or each.client_id in seconds):
         fewest = client.profile.min_round_examples or client.profile.num_examples
         blocks = blocks_per_part(client.profile.num_examples, rules.planning.epoch_parts, training.batch_size, fewest)
         sites.append(SiteWork(client.client_id, blocks, seconds.get(client.client_id, 0.0)))
     return Workload(
         work=_work_left(state, training.passes),
         sites=sites,
-        overhead_seconds=median_low([record.overhead_seconds for record in recent] or [0.0]),
+        overhead_seconds=_overhead_seconds(recent, len(sites)),
         seconds_left=max(0.0, state.finish_at - now - evaluation_seconds_left(state)) if state.finish_at else inf,
         is_masked=rules.masks_updates,
         max_rounds=MAX_ROUNDS - state.round,
@@ -62,6 +62,9 @@ def continued_round(state: State, opened: OpenRound, client_id: str) -> int | No
     training = opened.training
     if opened.kind is not Kind.TRAIN or training is None or training.passes is None or training.local_steps:
         return None
+    cohort = (state.clients[each.client_id].profile for each in opened.assignments)
+    if state.known_rules.masks_updates and not all(profile.min_round_examples for profile in cohort):
+        return None  # the members compare it, and a worker up to 0.6.0 does not know it
     own = (r for r in reversed(state.kept_history) if any(each.client_id == client_id for each in r.contributions))
     return next((record.number for record in own), 0)
 
@@ -73,6 +76,13 @@ def _work_left(state: State, passes: float) -> float:
 
 def _work_in(record: RoundRecord | OpenRound) -> float:
     return record.training.local_epochs if record.training else 1.0
+
+
+def _overhead_seconds(records: Sequence[RoundRecord], num_sites: int) -> float:
+    """Return the usual overhead. A single round that lacks a site shows none, since it may have waited for it."""
+    if len(records) == 1 and len(records[0].contributions) < num_sites:
+        return 0.0
+    return median_low([record.overhead_seconds for record in records] or [0.0])
 
 
 def _seconds_per_unit(records: Sequence[RoundRecord]) -> Mapping[str, float]:

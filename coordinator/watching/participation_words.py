@@ -52,7 +52,7 @@ def sample_sentences(state: State, scored: RoundRecord | None) -> Iterator[str]:
         if (client := state.clients.get(name)) and 0 < result.num_examples < client.profile.num_eval_examples
     ]
     if samples:
-        yield f"Scored on a sample of the test records: {_listed(samples)}."
+        yield f"Scored on a sample of the test records: {_listed(samples)}. A site counts by its sample."
 
 
 def pace_sentences(pace: Pace, sites: Sequence[Participation]) -> Iterator[str]:

@@ -3,17 +3,20 @@
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
 import pytest
 from recipe_pins import _config, _work
 
 from raflora.common.lora.codec import encode
 from raflora.common.recipe.cursor import Cursor, round_blocks
+from raflora.common.recipe.partial_training import TimeLimit
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
+from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import train
 
 pytestmark = pytest.mark.torch
@@ -67,3 +70,33 @@ def test_a_checkpoint_that_cannot_be_read_or_written_does_not_stop_the_round(tmp
     file.write_bytes(file.read_bytes()[:-9])
     (tmp_path / "no folder").touch()
     assert run("damaged")[::2] == run("no folder")[::2] == (update, 10)
+
+
+@pytest.mark.parametrize("task", ["causal-lm", "sequence-classification", "dpo", "seq2seq", "regression"])
+def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path):
+    work = _work(task, tmp_path)
+    manifest = Manifest.of(_config(task, "plain", work.spec, {}), work.spec, "")
+    given = AdapterDistributor(manifest, manifest.first_adapter()).for_rank(2)
+    examples = list(work._examples.train)[:27]
+
+    def one_pass_of(passes):
+        plan = replace(manifest.plan(1, "ada"), batch_size=8, local_epochs=passes, epoch_parts=0)
+        blocks = round_blocks(Cursor(), plan, len(examples))
+        trains = partial(train, blocks=blocks, stop=StopInTime(TimeLimit(0.0), block_ends=blocks.stops))
+        rank = manifest.extra_core_rank
+        own = SliceTask(
+            given.adapter,
+            1.0,
+            given.remainder,
+            {},
+            plan,
+            examples,
+            work._examples.collator,
+            rank,
+            False,
+            plan.uses_moments,
+        )
+        update, outcome = train_slice(work._model, own, trains, memory_batch=2, report=lambda *_: None)
+        return np.concatenate([[outcome.metrics["train_loss"]], *(each.ravel() for each in update.tensors.values())])
+
+    np.testing.assert_allclose(one_pass_of(2), one_pass_of(1), atol=1e-4)

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.cursor import Cursor, min_batches_for, round_blocks
+from raflora.common.recipe.cursor import GAP, Cursor, min_batches_for, round_blocks
 from raflora.common.recipe.epoch_parts import part_indices
 from raflora.common.recipe.partial_training import TimeLimit, stopping_points
 from raflora.common.secure_aggregation.roster import MaskedStep
@@ -28,15 +28,15 @@ def trained_in(rounds, num_examples, min_examples=1):
         blocks = round_blocks(cursor, replace(PLAN, local_epochs=local_epochs), num_examples)
         points = list(stopping_points(TimeLimit(0.0), blocks.stops[-1], blocks.stops))
         stopped_after = points[cut] if cut < len(points) else 0
-        yield blocks.indices(seed)[: stopped_after * PLAN.batch_size or None]
+        yield [index for index in blocks.indices(seed)[: stopped_after * PLAN.batch_size or None] if index != GAP]
         cursor = replace(cursor, position=blocks.position_after(stopped_after))
 
 
 @settings(derandomize=True, deadline=None)
-@given(ROUNDS, st.integers(1, 200))
-def test_every_record_is_trained_equally_often_wherever_rounds_stop(rounds, batches):
-    counts = Counter(dict.fromkeys(range(8 * batches), 0))
-    for examples in trained_in(rounds, 8 * batches):
+@given(ROUNDS, st.integers(1, 1500))
+def test_every_record_is_trained_equally_often_wherever_rounds_stop(rounds, num_examples):
+    counts = Counter(dict.fromkeys(range(num_examples), 0))
+    for examples in trained_in(rounds, num_examples):
         counts.update(examples)
         assert max(counts.values()) - min(counts.values()) <= 1
 
@@ -75,7 +75,7 @@ def test_a_site_continues_after_its_latest_round_in_the_adapter(tmp_path):
     assert start_position(tmp_path, task) == 0
 
 
-@pytest.mark.parametrize(("length", "steps"), [(0.25, [20, 20, 10]), (1.0, [5] * 10), (0.0, [5] * 10)])
+@pytest.mark.parametrize(("length", "steps"), [(0.25, [10, 20, 20]), (1.0, [5] * 10), (0.0, [5] * 10)])
 def test_local_training_joins_short_rounds(length, steps):
     federation = Federation(Load("", ModelOrder("causal-lm", (), (), (), 2, 0)), "", "", 8)
     plans = dict.fromkeys(range(1, 11), replace(PLAN, local_steps=5, local_epochs=length))

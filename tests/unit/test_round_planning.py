@@ -146,6 +146,18 @@ def test_rounds_grow_when_the_link_stays_slow_but_not_after_one_outage():
     assert run.until(8).state.known_rules.num_rounds < planned / 4
 
 
+def test_rounds_become_short_after_an_outage_in_round_one():
+    run = Run(overhead=2500.0).until(1)
+    run.overhead = 30.0
+    assert run.until(2).state.known_rules.num_rounds > 100
+
+
+def test_large_sites_complete_their_passes_in_at_most_a_thousand_rounds():
+    run = Run(dict.fromkeys(SITES, (100_003, 5.0)), overhead=1.0, passes=2).until(2)
+    assert run.state.known_rules.num_rounds == 1000
+    assert participation_in(run.state, run.manifest, 2)[0].expected_passes == pytest.approx(2)
+
+
 @pytest.mark.parametrize("by_restart", [False, True])
 def test_more_passes_reopen_a_finished_federation(by_restart):
     run = Run(overhead=1000.0).until()
@@ -161,6 +173,7 @@ def test_settings_that_fix_the_rounds_keep_their_meaning():
     run = Run(evaluate_every=1).until(2)
     run.set("rounds.num_rounds", 25)
     assert [record.evaluated_at is not None for record in run.until().state.history] == [True] * 25
+    assert run.state.history[-1].training.local_epochs == 1
     for config, rounds in ((settings_with(num_rounds=5), 5), (settings_with(local_steps=7), 3)):
         assert (rules_of(config).num_rounds, rules_of(config).planning) == (rounds, None)
         with pytest.raises(InvalidRequest, match="other settings fix"):
@@ -176,7 +189,7 @@ def test_a_new_plan_does_not_reset_the_count_of_automatic_rollbacks():
 @settings(derandomize=True, deadline=None, max_examples=40)
 @given(st.lists(st.sampled_from(["rollback", "limit", "no limit", "join", "passes", "restart", "link"]), max_size=6))
 def test_a_fast_site_completes_its_passes_in_any_history(happenings):
-    run = Run({ADA: (3000, 1.0), BOB: (640, 1e6), CEM: (1000, 30.0)}, overhead=50.0)
+    run = Run({ADA: (3001, 1.0), BOB: (643, 1e6), CEM: (999, 30.0)}, overhead=50.0)
     for happening in happenings:
         state = run.until(run.state.round + 1).state
         match happening:

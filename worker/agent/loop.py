@@ -85,7 +85,7 @@ from raflora.worker.agent.privacy.shared_ledger import set_up_ledger
 from raflora.worker.agent.privacy.spending import check_private_site
 from raflora.worker.agent.privacy.units import PrivacyUnit
 from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_probe
-from raflora.worker.agent.result_cache import compute_data_stamp
+from raflora.worker.agent.result_cache import compute_data_stamp, keep_checkpoints
 from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
 from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_script
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
@@ -368,6 +368,7 @@ class Agent:
             if polled.is_finished:
                 log.info("the federation is over", why=polled.status_sentence)
                 await asyncio.to_thread(delete_drift_files, self._context.config.state_dir)
+                await asyncio.to_thread(keep_checkpoints, self._context.config.state_dir, "")
                 await write_answer_page(self._context, terms, polled.result, self._opt_outs)
                 await self._personalization.conclude(polled.result)
                 if has_script:

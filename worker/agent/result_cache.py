@@ -107,6 +107,14 @@ def load_result(state_dir: Path, work: str | None, update_path: Path) -> Trainin
         return None  # the caller trains again
 
 
+def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
+    """Return a name that changes with the settings and the opt-outs, even if the data has no stamp."""
+    listed = file_of(config.data.opt_out.expanduser()) if config.data.opt_out else None
+    listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
+    settings = config.model_dump_json(include={"model", "data"})
+    return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
+
+
 def keep_checkpoints(state_dir: Path, work: str) -> str:
     """Delete the checkpoints (trainer/checkpoints.py) of all other work. Return the folder for this work's, if any."""
     for folder in (state_dir / _CHECKPOINTS).glob("*"):

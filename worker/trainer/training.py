@@ -26,7 +26,7 @@ from transformers import (
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.lora.adapter import shrunk_rank
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.cursor import RoundBlocks
+from raflora.common.recipe.cursor import GAP, RoundBlocks
 from raflora.common.recipe.epoch_parts import part_indices, plan_for_site
 from raflora.common.reports.calibration import tempered_losses
 from raflora.common.reports.quantities import CALIBRATION
@@ -135,7 +135,8 @@ def train(
     if plan.batch_size < 1 or (plan.local_steps < 1 and plan.local_epochs <= 0):
         raise InvalidRequest(f"plan: nothing to do in {plan}")
     all_examples = examples
-    plan, examples = _for_this_round(plan, examples, blocks)
+    plan, examples, gaps = _for_this_round(plan, examples, blocks)
+    last = None if gaps else last
     set_dropout(model, plan.lora_dropout)
     settings = _trainer_settings(plan, group, memory_batch, decays=decays)
     settings |= {"train_sampling_strategy": "sequential"} if blocks else {}
@@ -143,7 +144,7 @@ def train(
     seed = plan.seed % MAX_SEED
     if trainer is None:
         arguments = _arguments(model, **settings, seed=seed, data_seed=seed, learning_rate=plan.learning_rate)
-        kind = for_group(model.task.trainer_class, group)
+        kind = for_group(model.task.trainer_class, group, gaps)
         trainer = _trainer(model, arguments, collator, [_ProgressCallback(report)], kind, train_dataset=examples)
     else:
         trainer.begin_anew(model.live, examples, seed=seed, learning_rate=plan.learning_rate)
@@ -184,12 +185,14 @@ def train(
 
 def _for_this_round(
     plan: TrainingPlan, examples: Sequence[Example], blocks: RoundBlocks | None
-) -> tuple[TrainingPlan, Sequence[Example]]:
-    """Return the examples that the round draws from, and the plan for these."""
+) -> tuple[TrainingPlan, Sequence[Example], set[int]]:
+    """Return the plan for the examples that the round draws from, these examples, and the places to leave out."""
     own = plan_for_site(plan, len(examples))
     if blocks is not None:
-        return replace(own, local_epochs=1.0), subset_of(examples, blocks.indices(plan.seed))
-    return own, subset_of(examples, part_indices(own, len(examples))) if plan.has_parts else examples
+        indices = blocks.indices(plan.seed)
+        gaps = {place for place, index in enumerate(indices) if index == GAP}
+        return replace(own, local_epochs=1.0), subset_of(examples, [max(0, index) for index in indices]), gaps
+    return own, subset_of(examples, part_indices(own, len(examples))) if plan.has_parts else examples, set()
 
 
 def _whitening_for(model: AdaptedModel, group: Group) -> InputWhitening | None:

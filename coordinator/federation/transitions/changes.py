@@ -47,11 +47,10 @@ def change_training(state: State, request: ChangeTraining, now: float) -> Decisi
     num_rounds = rounds_for(state, request.passes) if request.passes else request.num_rounds or before
     number = next_round(state)
     continued = current.continued(number, like=number, num_rounds=before)
-    training = replace(continued, **request.settings)
+    sets_rounds = request.passes or request.num_rounds or request.settings.keys() & LENGTH_SETTINGS
+    training = replace(_with_passes(continued, request.passes) if sets_rounds else continued, **request.settings)
     if "learning_rate" in request.settings:
         training = replace(training, start_fraction=1.0)
-    if request.passes or request.num_rounds or request.settings.keys() & LENGTH_SETTINGS:
-        training = _with_passes(training, request.passes)
     ends = (_end_in(parse_duration(request.finish_in), now),) if request.finish_in else ()
     if (training, num_rounds) == (continued, before):
         if not ends:
@@ -94,10 +93,10 @@ def _passes_in(rules: Rules) -> float:
 
 
 def _with_passes(training: Training, passes: float) -> Training:
-    """Return the settings with these passes. With 0, the coordinator no longer derives the rounds."""
+    """Return the settings with these passes. With 0, the rounds are fixed, at the length that the settings give."""
     if passes:
         return replace(training, passes=passes, local_steps=0)
-    return training if training.passes is None else replace(training, passes=0.0)
+    return replace(training, passes=0.0, local_epochs=1.0) if training.passes else training
 
 
 def _end_in(seconds: float, now: float) -> EndSet:

@@ -5,7 +5,7 @@ A plan is an ordinary change of `num_rounds` and `local_epochs`.
 """
 
 from dataclasses import replace
-from math import ceil, isclose
+from math import isclose
 
 from raflora.common.recipe.round_plan import RoundPlan, Workload, duration_of, plan_rounds
 from raflora.coordinator.federation.events import TrainingChanged
@@ -22,15 +22,20 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
     if (load := workload_of(state, now)) is None:
         return None
     current = rounds_left(state)
-    if fixed := [client.client_id for client in state.enrolled_to_train if not client.profile.min_round_examples]:
+    with_budget = (client for client in state.clients.values() if client.profile.privacy and not client.is_shut_out)
+    if fixed := [c.client_id for c in (*state.training_clients, *with_budget) if not c.profile.min_round_examples]:
         # A privacy budget is divided among the rounds that were announced, so these stay as they are.
-        whole = RoundPlan(max(1, ceil(round(load.work, 6))), 1.0, f"{min(fixed)} cannot take short rounds")
+        whole = RoundPlan(max(1, round(load.work)), 1.0, f"{min(fixed)} cannot take short rounds")
         return _change_to(whole, state) if current.local_epochs != 1 else None
     wanted = plan_rounds(load)
     if wanted.rounds == current.rounds and isclose(wanted.local_epochs, current.local_epochs):
         return None
     has_drifted = not 1 / _DRIFT < wanted.local_epochs / current.local_epochs < _DRIFT
-    is_due = _has_new_facts(state) or (has_drifted and current.rounds > 2) or not _is_feasible(current, load)
+    is_due = (
+        _has_new_facts(state)
+        or (has_drifted and max(current.rounds, wanted.rounds) > 2)
+        or not _is_feasible(current, load)
+    )
     return _change_to(wanted, state) if is_due else None
 
 

@@ -75,16 +75,16 @@ class TrainingHistory:
     def whole_rounds(self) -> Mapping[int, TrainingPlan]:
         """The plans by round, with short rounds joined. Alone, a site gains nothing from restarting its optimizer."""
         joined: list[tuple[int, TrainingPlan]] = []
-        for number, plan in sorted(self.plans.items()):
-            if joined and not self.is_of_own_code and 0 < joined[-1][1].local_epochs <= 1 - plan.local_epochs / 2:
-                first, begun = joined.pop()
-                steps = begun.local_steps + plan.local_steps
-                joined.append(
-                    (first, replace(begun, local_steps=steps, local_epochs=begun.local_epochs + plan.local_epochs))
-                )
+        for number, plan in sorted(self.plans.items(), reverse=True):  # fine-tuning counts the last ones
+            is_short = 0 < plan.local_epochs < 1 and not self.is_of_own_code
+            if is_short and joined and 0 < joined[-1][1].local_epochs <= 1 - plan.local_epochs / 2:
+                _, later = joined.pop()
+                steps = plan.local_steps + later.local_steps
+                length = plan.local_epochs + later.local_epochs
+                joined.append((number, replace(plan, local_steps=steps, local_epochs=length)))
             else:
                 joined.append((number, plan))
-        return dict(joined)
+        return dict(reversed(joined))
 
 
 def begin(state_dir: Path, federation: Federation) -> None:

@@ -88,6 +88,7 @@ class Participant:
         plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
         received = {name: value for name, value in asdict(plan).items() if name not in left_out}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
+        received |= {} if task.continues_round is None else {"continues": True, "discarded": task.discarded_rounds}
         if (request := task.sum_request) is not None and task.kind is not TaskKind.EVALUATE:
             received |= {"sum": [request.query, sha256(request.whitening).hexdigest(), task.adapter.digest]}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()

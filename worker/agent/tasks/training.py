@@ -31,6 +31,7 @@ from raflora.worker.agent.privacy.disclosure import reported_examples, reported_
 from raflora.worker.agent.result_cache import (
     TrainingResult,
     blob_of,
+    checkpoint_name,
     keep_checkpoints,
     load_result,
     save_result,
@@ -142,8 +143,8 @@ class Training(UploadKind):
         cursor = await asyncio.to_thread(self._cursor)
         stamp = site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments)
         work = work_digest(task, f"{stamp}{cursor or ''}")
-        # Data without a stamp may have changed since a checkpoint. Its size shows an opt-out.
-        checkpoint = f"{work}-{site.terms.num_examples}" if has_builtin_steps(site.worker.config) else ""
+        config = site.worker.config
+        checkpoint = checkpoint_name(work, config, site.terms.num_examples) if has_builtin_steps(config) else ""
         if site.terms.data_stamp:
             cached = await asyncio.to_thread(self._load_result, work)
             if cached is not None and (cached.trained.is_private or site.policy.privacy is None):

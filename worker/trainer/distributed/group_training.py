@@ -5,7 +5,7 @@ each batch. The summed gradient equals the batch gradient for any number of proc
 module is independent of the task.
 """
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -38,14 +38,15 @@ class _IndexDataset:
 class _PartCollator:
     """A collator that receives a batch's example indices and collates only this process's part."""
 
-    def __init__(self, examples: Sequence[Any], collator: Any, group: Group) -> None:
+    def __init__(self, examples: Sequence[Any], collator: Any, group: Group, gaps: Set[int]) -> None:
         self._examples = examples
         self._collator = collator
         self._group = group
+        self._gaps = gaps
 
     def __call__(self, numbers: list[int]) -> dict[str, Any]:
         """Collate this process's part, or a one-example placeholder if a short batch leaves it no examples."""
-        mine = [numbers[place] for place in part_of(len(numbers), self._group)]
+        mine = [numbers[place] for place in part_of(len(numbers), self._group) if numbers[place] not in self._gaps]
         batch: dict[str, Any] = self._collator([self._examples[number] for number in mine or numbers[:1]])
         return batch if mine else {**batch, _PLACEHOLDER: True}
 
@@ -54,6 +55,7 @@ class GroupSteps:
     """A Trainer mixin for data-parallel training steps. It must precede the Trainer class in the bases."""
 
     group: Group
+    gaps: Set[int] = frozenset()  # the places in the dataset that no process trains on
     train_dataset: Any
     data_collator: Any
     _flat: torch.Tensor | None = None  # buffer for all gradients and the loss; allocated early, while memory is free
@@ -64,7 +66,7 @@ class GroupSteps:
         examples = self.train_dataset
         collator = self.data_collator
         self.train_dataset = _IndexDataset(len(examples))
-        self.data_collator = _PartCollator(examples, collator, self.group)
+        self.data_collator = _PartCollator(examples, collator, self.group, self.gaps)
         try:
             return super().get_train_dataloader()  # type: ignore[misc] # defined by the Trainer
         finally:
@@ -181,8 +183,8 @@ def per_process_batch(batch_size: int, processes: int) -> int:
     return batch_size // processes
 
 
-def for_group(trainer_class: Any, group: Group) -> Any:
-    """Return a data-parallel subclass of the Trainer class, or the class itself for a single process."""
-    if group.size == 1:
+def for_group(trainer_class: Any, group: Group, gaps: Set[int] = frozenset()) -> Any:
+    """Return a data-parallel subclass of the Trainer class. A single process needs it only to leave out `gaps`."""
+    if group.size == 1 and not gaps:
         return trainer_class
-    return type(f"Group{trainer_class.__name__}", (GroupSteps, trainer_class), {"group": group})
+    return type(f"Group{trainer_class.__name__}", (GroupSteps, trainer_class), {"group": group, "gaps": gaps})
