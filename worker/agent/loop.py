@@ -85,7 +85,7 @@ from raflora.worker.agent.privacy.shared_ledger import set_up_ledger
 from raflora.worker.agent.privacy.spending import check_private_site
 from raflora.worker.agent.privacy.units import PrivacyUnit
 from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_probe
-from raflora.worker.agent.result_cache import compute_data_stamp
+from raflora.worker.agent.result_cache import compute_data_stamp, keep_checkpoints
 from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
 from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_script
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
@@ -270,6 +270,8 @@ class Agent:
         sends_sketch = BASIS_SKETCH.name in offer.sent
         sends_statistics = layer is not None or sends_sketch
         profile = _profile_of(settled, told, max_rank, sends_statistics=sends_statistics, of_sums=is_private)
+        if handshake.plans_rounds:
+            profile = replace(profile, min_round_examples=policy.min_round_examples(config))
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
         if (sums := is_summing(config, handshake)) and (
@@ -366,6 +368,7 @@ class Agent:
             if polled.is_finished:
                 log.info("the federation is over", why=polled.status_sentence)
                 await asyncio.to_thread(delete_drift_files, self._context.config.state_dir)
+                await asyncio.to_thread(keep_checkpoints, self._context.config.state_dir, "")
                 await write_answer_page(self._context, terms, polled.result, self._opt_outs)
                 await self._personalization.conclude(polled.result)
                 if has_script:
@@ -502,6 +505,7 @@ def _join_entry(details: JoinDetails, offers: str, counts: NoisedCounts | None) 
     spec = details.spec
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
+    more += f"; takes short rounds, min_examples {profile.min_round_examples}" * bool(profile.min_round_examples)
     more += offers
     if details.preprocessing is not None:
         settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)

@@ -70,7 +70,22 @@ class TrainingHistory:
     @property
     def rounds(self) -> Sequence[TrainingPlan]:
         """The training plans in round order."""
-        return [self.plans[number] for number in sorted(self.plans)]
+        return list(self.whole_rounds.values())
+
+    @property
+    def whole_rounds(self) -> Mapping[int, TrainingPlan]:
+        """The plans by round, with short rounds joined. Alone, a site gains nothing from restarting its optimizer."""
+        joined: list[tuple[int, TrainingPlan]] = []
+        for number, plan in sorted(self.plans.items(), reverse=True):  # fine-tuning counts the last ones
+            is_short = 0 < plan.local_epochs < 1 and not self.is_of_own_code
+            if is_short and joined and 0 < joined[-1][1].local_epochs <= 1 - plan.local_epochs / 2:
+                _, later = joined.pop()
+                steps = plan.local_steps + later.local_steps
+                length = plan.local_epochs + later.local_epochs
+                joined.append((number, replace(plan, local_steps=steps, local_epochs=length)))
+            else:
+                joined.append((number, plan))
+        return dict(reversed(joined))
 
 
 def begin(state_dir: Path, federation: Federation) -> None:
@@ -114,7 +129,8 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
         now = held_out(past.settings.data)
         spared = now if spared in (None, now) else ""
         # A custom script gets its original plan again, because it may count in epochs.
-        counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=0.0)
+        length = 0.0 if task.continues_round is None else task.plan.local_epochs  # only `whole_rounds` reads it
+        counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=length)
         if counted.skew_factor:  # it protects the mean over sites, and would hold back a site that trains alone
             counted = replace(counted, learning_rate=counted.learning_rate / counted.skew_factor, skew_factor=0.0)
         plans[task.round] = counted
