@@ -56,7 +56,6 @@ def _survivors_frozen() -> Iterator[None]:
     freeze_imports()
 
 
-@pytest.fixture(autouse=True)
 def _environment_as_it_was() -> Iterator[None]:
     """Restore the environment. Commands set variables that silence libraries, and a mismatch prevents forking."""
     before = dict(os.environ)
@@ -65,6 +64,17 @@ def _environment_as_it_was() -> Iterator[None]:
     for name in after.keys() - before.keys():
         del os.environ[name]
     os.environ.update(before.items() - after.items())
+
+
+@pytest.fixture(autouse=True)
+def _environment_of_a_test() -> Iterator[None]:
+    yield from _environment_as_it_was()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _environment_of_a_file() -> Iterator[None]:
+    """A file's own fixtures run commands, too."""
+    yield from _environment_as_it_was()
 
 
 @pytest.fixture(autouse=True)
