@@ -108,10 +108,11 @@ class DataConfig(Section):
     """This site's training and test data. The records are not uploaded."""
 
     train: str = ""
-    """Training data: a CSV, TSV, JSON, JSONL, Parquet or Excel file (`book.xlsx#sheet` names a sheet), or a Hub
-    dataset id. Required unless the worker is an evaluator or runs a custom training script."""
+    """Training data: a CSV, TSV, JSON, JSONL, Parquet or Excel file (`book.xlsx#sheet` names a sheet), a folder or
+    pattern of such files or of .txt and .md documents, a saved dataset, or a Hub dataset id.
+    Required unless the worker is an evaluator or runs a custom training script."""
     test: str | None = None
-    """Test split used for evaluation: a file or a Hub dataset id. Required for an evaluator. Unset: the fraction
+    """Test split used for evaluation, in any form of `train`. Required for an evaluator. Unset: the fraction
     `holdout` of the training data is held out as the test split."""
     holdout: Probability = 0.1
     """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
@@ -121,7 +122,7 @@ class DataConfig(Section):
     in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual
     name. Unset: no grouping by column."""
     group_by: Literal["path", "dicom", "none"] | None = None
-    """Groups of images or recordings without a `group_column`. `path`: the patient that a folder or file name gives.
+    """Groups of images, recordings or documents without a `group_column`. `path`: the patient that the path names.
     `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
     groups_are_persons: bool | None = None
     """Whether each group is one person, so that consent texts and reports may say "per person". Unset: true for DICOM
@@ -136,9 +137,9 @@ class DataConfig(Section):
     subset: str | None = None
     """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
     train_split: str = "train"
-    """Name of the split to train on, if `train` is a Hub dataset."""
+    """Name of the split to train on, if `train` is a Hub dataset or a folder with splits."""
     test_split: str = "test"
-    """Name of the split to evaluate on, if `test` is a Hub dataset."""
+    """Name of the split to evaluate on, if `test` is a Hub dataset or a folder with splits."""
     text_column: str = "text"
     """Column with the input text, for sequence classification, NER with spans and plain-text language modeling."""
     text_pair_column: str | None = None
@@ -215,6 +216,10 @@ class DataConfig(Section):
     correct one."""
     answer_column: str = "answer"
     """Column with the correct answer, for multiple-choice evaluation: its index, letter (A, B, ...) or text."""
+    documents: bool | None = None
+    """Read plain text as documents: a text longer than `max_length` becomes several examples, and a .txt or .md file
+    is one record. Otherwise a text is truncated, and each line of a file is a record. Joining sets it for plain text.
+    Unset: true only for .txt and .md files, unless the site joined with 0.6.0 or earlier."""
     packing: bool = False
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     max_length: int = Field(default=256, ge=8, le=131_072)

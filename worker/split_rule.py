@@ -1,11 +1,12 @@
 """How a site chooses its test split, as stored in its state folder. The rule is fixed once a record has been used."""
 
+import json
 import secrets
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from pathlib import Path
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 
 from raflora.common.system.durable import write_durably
 from raflora.worker import egress
@@ -42,6 +43,7 @@ class SplitRule:
     data_digest: str = ""  # of both sides of a legacy split, which holds only for the data that it was made of
     changed_digest: str = ""  # the same for the data that was loaded last, if that is other data
     key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)  # of the used records' digests
+    reads_documents: bool = True  # the default of data.documents; releases up to 0.6.0 read a .txt file by line
 
     @property
     def is_legacy(self) -> bool:
@@ -55,12 +57,12 @@ _RULE = TypeAdapter(SplitRule)
 def read_rule(state_dir: Path) -> SplitRule:
     """Return the stored rule, or else the rule that this site starts with. Raises DataError if it is lost."""
     try:
-        return _RULE.validate_json((state_dir / FILE).read_bytes())
+        return _RULE.validate_python({"reads_documents": False, **json.loads((state_dir / FILE).read_bytes())})
     except FileNotFoundError:
         if not (state_dir / USED_FILE).exists():
             has_joined = any(entry["kind"] == "join" for entry in egress.read_entries(state_dir)[0])
-            return SplitRule(SplitMethod.LEGACY if has_joined else SplitMethod.STABLE)
-    except (OSError, ValidationError):
+            return SplitRule(SplitMethod.LEGACY if has_joined else SplitMethod.STABLE, reads_documents=not has_joined)
+    except (OSError, ValueError, TypeError):
         pass
     raise DataError(
         f"{state_dir / FILE} is missing or damaged, so the training and test records cannot be told apart; restore it "

@@ -1,19 +1,19 @@
 """A read-only check that a site's labels match the federation's classes, using the worker's data readers."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
-from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.support.formatting import plain
 from raflora.worker.config import WorkerConfig
-from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.tasks.columns.checks import Table, check_class_order, filled_records
-from raflora.worker.trainer.tasks.data import columns_of
+from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.labels import LabelColumn
+from raflora.worker.trainer.tasks.source import Source
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")
 _MOST_ROWS = 10_000  # per file; the remaining rows are checked only by the worker
@@ -34,13 +34,12 @@ def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Ite
     if task not in _TASKS or config.trainer.script:
         return
     data = config.data
-    paths = [Path(source).expanduser() for source in ("" if config.evaluator else data.train, data.test) if source]
-    files = [path for path in paths if kind_of(path) in FILE_KINDS and file_of(path).is_file()]
+    sources = list(filter(None, sources_of(data, task)[config.evaluator :]))
 
     def read(names: Sequence[str]) -> None:
         column = LabelColumn(data.label_column, names, one_hot=data.one_hot)
-        for path in files:
-            rows = islice(read_rows(path, columns_of(data)), _MOST_ROWS)
+        for source in filter(_has_tables, sources):
+            rows = islice(source.rows(columns_of(data)), _MOST_ROWS)
             table = Table(task, names, [r for r in rows if not is_rejected(r, label_column=data.label_column)], data)
             check_class_order(table)
             for row in filled_records(table) if data.skip_empty else table.rows:
@@ -53,3 +52,9 @@ def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Ite
     else:
         if numbers:
             yield warning("labels", plain(numbers))
+
+
+def _has_tables(source: Source) -> bool:
+    with suppress(DataError):  # the check of the data reports it
+        return any(file.is_file() for file in source.files)
+    return False

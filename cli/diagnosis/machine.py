@@ -26,11 +26,12 @@ from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.launch import check_launch
 from raflora.worker.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l4t_release
-from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
+from raflora.worker.readers.folders import is_pattern
+from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.images.class_folders import holds_classes
+from raflora.worker.trainer.tasks.data import columns_of, sources_of
+from raflora.worker.trainer.tasks.source import Layout, Source
 
 WORKER_PACKAGES = ("torch", "transformers", "peft")
 LOW_DISK_BYTES = 1 << 30
@@ -232,9 +233,23 @@ def _weights_in(folder: Path) -> Iterable[str]:
 
 def check_data(config: DataConfig) -> Iterator[Check]:
     """Check that the data files exist and are readable. A Hub dataset ID is not verified."""
-    for key, source in (("train", config.train), ("test", config.test)):
-        if source:
-            yield _data_source(f"data.{key}", source, config)
+    for key, source in zip(("data.train", "data.test"), sources_of(config), strict=True):
+        if source and (source.path.is_dir() or is_pattern(source.path)):
+            yield from _data_folder(key, source, config)
+        elif source:
+            yield _data_source(key, source.name, config)
+
+
+def _data_folder(name: str, source: Source, config: DataConfig) -> Iterator[Check]:
+    try:
+        yield ok(name, f"{source.path}: {source.description}")
+        yield from (warning(name, note) for note in source.notes)
+        if source.files and next(source.rows(columns_of(config)), None) is None:
+            yield failed(name, f"{source.path} contains no records", f"set {name} to files with records")
+        elif source.layout is Layout.PARTS:
+            yield _columns(name, max(source.files, key=lambda file: file.stat().st_size), config)
+    except DataError as error:
+        yield failed(name, str(error), f"correct {name} or its files")
 
 
 def _data_source(name: str, source: str, config: DataConfig) -> Check:
@@ -249,11 +264,6 @@ def _data_source(name: str, source: str, config: DataConfig) -> Check:
             )
         return ok(name, f"{source} is not a local file, so it is treated as a Hub dataset ID")
     try:
-        if path.is_dir():
-            if holds_classes(path, tables=FILE_KINDS):
-                return ok(name, f"{path}: images in one subfolder per class")
-            advice = f"use a file that ends in {', '.join(FILE_KINDS)}, or a folder with one image subfolder per class"
-            return failed(name, f"{path} is a folder", advice)
         with file_of(path).open("rb") as file:
             is_empty = not file.read(1)
     except OSError as error:
@@ -267,10 +277,10 @@ def _columns(name: str, path: Path, config: DataConfig) -> Check:
     """Check that the file has an input column for at least one task. Only the coordinator knows the actual task."""
     size = file_of(path).stat().st_size
     kind = kind_of(path)
-    if kind == ".parquet" or kind not in FILE_KINDS or (kind == ".json" and size > _MOST_JSON_BYTES):
+    if kind == ".parquet" or (kind == ".json" and size > _MOST_JSON_BYTES):
         return ok(name, f"{path}: {human_bytes(size)}")  # the worker's data reader validates the contents
     try:
-        first = next(read_rows(path, columns_of(config)), None)
+        first = next(Source(str(path)).rows(columns_of(config)), None)
     except DataError as error:
         return failed(name, str(error), "fix the file")
     if first is None:

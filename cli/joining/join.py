@@ -46,13 +46,14 @@ from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.egress import has_sent_results
 from raflora.worker.hardware import has_gpu_device
-from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.columns.checks import Table, mapped_table
 from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
-from raflora.worker.trainer.tasks.data import columns_of
+from raflora.worker.trainer.tasks.data import columns_of, sources_of
+from raflora.worker.trainer.tasks.language.conversations import TEXT
 from raflora.worker.trainer.tasks.targets import TargetReader, target_reader
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
@@ -145,7 +146,7 @@ async def _confirmed(
     """
     # These settings suffice to query the coordinator, whose reply names the base model.
     draft = _settings_of({"model.path": '"?"', **_without_budget(settings)})
-    rows = _sample_rows(Path(draft.data.train), draft.data)
+    rows = _sample_rows(draft)
     absent = {f"data.{key}" for key, name in _explicit_columns(draft).items() if name not in column_names(rows)}
     settings = {
         key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
@@ -165,6 +166,7 @@ async def _confirmed(
     effective = with_policy_file(draft)
     task = handshake.model.task
     labels = handshake.model.labels
+    rows = _sample_rows(draft, task)
     found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
     base = draft.model.path if draft.model.path != "?" else _hub_model_id(handshake)
     if not draft.trainer.script:
@@ -175,9 +177,11 @@ async def _confirmed(
     added |= {"model.path": _toml_string(base), **({"data.one_hot": "true"} if found.one_hot else {})}
     added |= {} if handshake.trained_parts is TrainedParts.CORE or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
     added |= {"data.max_length": str(IMAGE_TEXT_TOKENS)} if task == IMAGE_TEXT else {}
+    is_plain_text = Table(task, labels, rows, found.applied_to(draft.data)).format == TEXT
+    added |= {"data.documents": "true"} if is_plain_text and not has_sent_results(draft.state_dir) else {}
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
-    grouping, lines = record_lines(found.applied_to(draft.data), task, labels, may_group=may_group)
+    grouping, lines = record_lines(_settings_of(added | settings), task, labels, may_group=may_group)
     added |= {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
     settings = settings | added | settings | _parsed(consent_settings(effective, handshake))
     settings = _of_other_worker(effective, handshake) | settings
@@ -274,12 +278,14 @@ def _token_in(given: str) -> tuple[JoinToken, Path | None]:
     return parse_join_token(given), None
 
 
-def _sample_rows(data: Path, config: DataConfig) -> list[Row]:
-    """Return the first records, for column detection. Image folders and Hub datasets return no records."""
-    if kind_of(data) not in FILE_KINDS:
-        return []
+def _sample_rows(config: WorkerConfig, task: str = "") -> list[Row]:
+    """Return the first records of tables or documents, for column detection. Raises ConfigError."""
+    data = config.data.train
+    source, _ = sources_of(config.data, task)
     try:
-        rows = list(islice(read_rows(data.expanduser(), columns_of(config)), _SAMPLE_ROWS))
+        if source is None or (config.trainer.script and kind_of(data) not in FILE_KINDS) or not source.files:
+            return []
+        rows = list(islice(source.rows(columns_of(config.data)), _SAMPLE_ROWS))
     except DataError as error:
         raise ConfigError(str(error)) from None
     if not rows:

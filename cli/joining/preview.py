@@ -28,12 +28,13 @@ from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.units import too_few_to_audit, unit_in
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.config import DataConfig, PrivacyPolicy, WorkerConfig
+from raflora.worker.config import PrivacyPolicy, WorkerConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
-from raflora.worker.trainer.tasks.data import columns_of, read_source
+from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
+from raflora.worker.trainer.tasks.source import Layout, Source
 from raflora.worker.trainer_protocol import Preview
 
 _MAX_LISTED = 30  # classes
@@ -47,7 +48,7 @@ _DESPITE_THE_SUM = {
 async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
     """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead.
 
-    Raises ConfigError if the data is unusable and the site has a budget, opt-outs or a language model.
+    Raises ConfigError if the data is unusable and the site has a budget, opt-outs, a language model or a folder.
     """
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
@@ -61,8 +62,9 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     except TaskFailed as error:
         # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
         needs_counts = config.policy.privacy or config.data.opt_out or task_spec(handshake.model.task).is_language_model
+        is_file = file_of(Source(config.data.train).path).is_file()
         lacks_processor = error.word == "model_error" and task_spec(handshake.model.task).is_vision_language
-        if (error.word == DataError.reason and needs_counts) or lacks_processor:
+        if (error.word == DataError.reason and (needs_counts or not is_file)) or lacks_processor:
             raise ConfigError(str(error)) from None
         return [f"not counted: {plain(str(error))}"]
     task = handshake.model.task
@@ -80,22 +82,35 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
 
 
 def record_lines(
-    config: DataConfig, task: str, labels: Sequence[str], *, may_group: bool
+    site: WorkerConfig, task: str, labels: Sequence[str], *, may_group: bool
 ) -> tuple[Grouping | None, list[str]]:
-    """Return the groups that the test split should follow, and the lines that announce them and any unknown labels."""
+    """Return the groups that the test split should follow, and lines about them, the files and any unknown labels.
+
+    Raises ConfigError if a file cannot be read.
+    """
+    config = site.data
+    source, _ = sources_of(config, task)
+    try:
+        if source is None or source.layout is Layout.HUB:
+            return None, []
+        rows = list(source.rows(columns_of(config)))
+    except DataError as error:
+        if site.trainer.script:
+            return None, []
+        raise ConfigError(str(error)) from None
+    lines = [] if source.layout is Layout.FILE else [f"read: {source.description}"]
+    lines += [plain(f"! {note}") for note in source.notes]
     with suppress(DataError):  # `data_lines` reports it
-        if file_of(Path(config.train).expanduser()).exists():
-            rows = read_source(config.train, config.subset, config.train_split, offline=True, asked=columns_of(config))
-            table = mapped_table(Table(task, labels, rows, config))
-            known, unknown = known_records(table)
-            lines = [plain(f"! {unknown}")] if unknown else []
-            if found := likely_grouping(known, config, has_classes=table.has_classes) if may_group else None:
-                lines.append(
-                    f"{len(set(filter(None, found.groups))):,} groups by {plain(found.name)}; a held-out test split "
-                    f"keeps each group whole (data.{found.key}; to decline: {setting('group_by', 'none')})"
-                )
-            return found, lines
-    return None, []
+        table = mapped_table(Table(task, labels, rows, config))
+        known, unknown = known_records(table)
+        lines += [plain(f"! {unknown}")] if unknown else []
+        if found := likely_grouping(known, config, has_classes=table.has_classes) if may_group else None:
+            lines.append(
+                f"{len(set(filter(None, found.groups))):,} groups by {plain(found.name)}; a held-out test split "
+                f"keeps each group whole (data.{found.key}; to decline: {setting('group_by', 'none')})"
+            )
+        return found, lines
+    return None, lines
 
 
 def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

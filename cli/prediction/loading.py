@@ -22,12 +22,13 @@ from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
-from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
+from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import Row, unsaved_formulas
 from raflora.worker.trainer.tasks.columns.checks import Table, unread_input
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
 from raflora.worker.trainer.tasks.columns.detection import usual_settings
 from raflora.worker.trainer.tasks.data import columns_of
+from raflora.worker.trainer.tasks.source import source_to_predict
 
 if TYPE_CHECKING:
     from raflora.worker.trainer.prediction.predictor import Inference, Predictor
@@ -163,9 +164,10 @@ def with_columns_of(file: Path, export: Export) -> Export:
     origin = export.origin
     spec = task_spec(export.origin.task)
     has_text = spec.input is Input.TEXT and spec.target is not Target.TAGS
-    if kind_of(file) not in FILE_KINDS or not file_of(file).is_file():
+    source = source_to_predict(file, config)
+    if (spec.reads_files and kind_of(file) not in FILE_KINDS) or not source.files:
         return export
-    rows = list(islice(read_rows(file, columns_of(config)), _SAMPLE_ROWS))
+    rows = list(islice(source.rows(columns_of(config)), _SAMPLE_ROWS))
     found = usual_settings(Table(origin.task, origin.labels, rows, config))
     # The map extends the given one, and the export records only a placeholder for the name of a second text.
     placeholders = {key for key, name in config if (key, name) in _PLACEHOLDERS.items()}

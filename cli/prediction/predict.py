@@ -32,6 +32,7 @@ from raflora.common.reports.report import report_of, wilson
 from raflora.common.tasks import Input, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.servicers.reports_view import report_message
+from raflora.worker.readers.folders import is_pattern
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.prediction.tally import AnswerTally, TermTally
@@ -85,7 +86,7 @@ def predict(
         check_output(out, file_of(file), may_be_page=compare)
     elif not compare:
         raise ConfigError("raflora predict: --out with a value is required; `raflora predict --help`")
-    if not file_of(file).exists():
+    if not file_of(file).exists() and not is_pattern(file):
         raise ConfigError(f"{file}: there is no such file or folder")
     given = data_settings(options.set_)
     site_data = dict[str, Any]()

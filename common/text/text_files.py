@@ -1,4 +1,4 @@
-"""Reading of text files in UTF-8 or UTF-16, with or without a byte order mark (BOM), optionally gzipped.
+"""Reading of text files in UTF-8 or UTF-16, with or without a byte order mark (BOM), optionally with gzip or zstd.
 
 All user-supplied text files are opened here, so data, settings and lists of names accept the same formats.
 """
@@ -6,12 +6,15 @@ All user-supplied text files are opened here, so data, settings and lists of nam
 import codecs
 import gzip
 import zlib
-from io import TextIOWrapper
+from functools import partial
+from importlib.util import find_spec
+from io import BufferedReader, RawIOBase, TextIOWrapper, UnsupportedOperation
 from pathlib import Path
 from shlex import quote
 from typing import Any, BinaryIO, TextIO
 
 _PACKED = b"\x1f\x8b"  # gzip's first two bytes
+_ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")  # a frame, and the skippable one with which pzstd begins
 # The magic bytes of files that are not text, with a description and a remedy for each.
 _NO_TEXT = {
     b"PK\x03\x04": "an Excel workbook or another zip file; give a workbook the extension .xlsx, or unpack it",
@@ -66,7 +69,7 @@ def encoding_of(start: bytes) -> str:
 
 
 def open_text(path: Path, newline: str | None = None) -> TextIO:
-    """Open a text file in its detected encoding, decompressing it if it is gzipped.
+    """Open a text file in its detected encoding, decompressing it if necessary.
 
     Raises OSError or NoText. Later reads raise EOFError or zlib.error if a gzip file is truncated or corrupt.
     """
@@ -112,7 +115,45 @@ def _open(path: Path) -> tuple[BinaryIO, bytes]:
     if file.peek(len(_PACKED)).startswith(_PACKED):
         file.close()
         file = gzip.open(path)  # noqa: SIM115
+    elif file.peek().startswith(_ZSTD) and find_spec("pyarrow"):
+        file.close()
+        file = BufferedReader(_ZstdFile(path))
     return file, file.peek(_SNIFF_BYTES)[:_SNIFF_BYTES]
+
+
+class _ZstdFile(RawIOBase):
+    """Arrow's decompressing stream, with the rewinding that the readers need."""
+
+    def __init__(self, path: Path) -> None:
+        import pyarrow  # noqa: PLC0415 # only a worker's installation has it
+
+        self._open = partial(pyarrow.input_stream, path, compression="zstd")
+        self._stream = self._open()
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        return self._position
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        if offset or whence:
+            raise UnsupportedOperation("a zstd file can only be rewound")
+        self._stream = self._open()
+        self._position = 0
+        return 0
+
+    def readinto(self, buffer: Any) -> int:
+        try:
+            count = int(self._stream.readinto(buffer))
+        except OSError as error:
+            raise NoText(f"cannot be decompressed ({error}); copy it again, or unpack it with `zstd -d`") from None
+        self._position += count
+        return count
 
 
 def _readings(line: bytes, place: int) -> str:
@@ -124,12 +165,12 @@ def _readings(line: bytes, place: int) -> str:
 
 
 def _conversion(path: Path) -> str:
-    is_packed = path.suffix == ".gz"
-    name = path.with_suffix("") if is_packed else path
+    unpack = {".gz": "zcat", ".zst": "zstdcat", ".zstd": "zstdcat"}.get(path.suffix)
+    name = path.with_suffix("") if unpack else path
     converted = quote(str(name.with_stem(f"{name.stem}-utf8")))
     command = f"iconv -f {_LEGACY[0].upper()} -t UTF-8"
     return "save it as UTF-8, or convert it from the encoding that looks correct: " + (
-        f"zcat {quote(str(path))} | {command} > {converted}"
-        if is_packed
+        f"{unpack} {quote(str(path))} | {command} > {converted}"
+        if unpack
         else f"{command} {quote(str(path))} > {converted}"
     )

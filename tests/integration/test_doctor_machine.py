@@ -178,7 +178,7 @@ def test_missing_or_empty_data_is_reported(tmp_path: Path) -> None:
     good, bad = check_data(DataConfig(train=str(train), test=str(empty)))
     assert (good.verdict, bad.verdict, bad.name) == (Verdict.OK, Verdict.FAILED, "data.test")
     assert "No such file" in only(check_data(DataConfig(train=str(tmp_path / "none.jsonl")))).found
-    assert "is a folder" in only(check_data(DataConfig(train=str(tmp_path)))).found
+    assert "no file matches" in only(check_data(DataConfig(train=str(tmp_path / "*.parquet")))).found
     assert "a Hub dataset ID" in only(check_data(DataConfig(train="stanfordnlp/imdb"))).found
     mistyped = only(check_data(DataConfig(train=str(tmp_path / "trian"))))
     assert (mistyped.verdict, mistyped.found) == (Verdict.FAILED, f"{tmp_path}/trian: there is no such file or folder")

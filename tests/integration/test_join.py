@@ -241,3 +241,19 @@ async def test_patients_are_found_before_consent_but_not_for_data_that_has_joine
     file = await ensure_settings(joining(token, data=Path("visits.csv")), ())
     assert settings_of(WorkerConfig, file).data.group_column == "MRN"
     assert "10 groups by MRN" in capsys.readouterr().out
+
+
+async def test_a_folder_is_counted_and_a_damaged_part_is_refused_before_consent(
+    token: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_notes(NOTES * 600, "blood-test.csv")
+    write_notes("%PDF-", "scan.csv")
+    with pytest.raises(ConfigError, match=r"scan\.csv: not text, but a PDF"):
+        await ensure_settings(joining(token, data=Path()), ())
+    assert not is_written()
+    write_notes("", "scan.csv")
+    settings = settings_of(WorkerConfig, await ensure_settings(joining(token, data=Path()), ()))
+    assert settings.data.text_column == "note"
+    said = capsys.readouterr().out
+    assert "read: 2 part(s)" in said
+    assert "1 file(s) not read, empty: scan.csv" in said

@@ -3,6 +3,7 @@
 import zlib
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from os.path import splitext
 from pathlib import Path
 
 from raflora.common.text.text_files import NoText, undecodable
@@ -10,7 +11,7 @@ from raflora.worker.readers.conll_rows import conll_rows
 from raflora.worker.readers.csv_rows import csv_lines, csv_rows
 from raflora.worker.readers.json_rows import json_lines, json_rows
 from raflora.worker.readers.names import Columns, split_sheet
-from raflora.worker.readers.parquet_rows import parquet_rows
+from raflora.worker.readers.parquet_rows import arrow_rows, parquet_rows
 from raflora.worker.readers.rows import DataError, Line, Row
 from raflora.worker.readers.xlsx_rows import xlsx_lines, xlsx_rows
 
@@ -28,14 +29,16 @@ _READERS = {
     ".iob2": conll_rows,
     ".conllu": conll_rows,
     ".xlsm": xlsx_rows,
+    ".arrow": arrow_rows,
 }
 FILE_KINDS = tuple(_READERS)  # the supported results of kind_of
-_GZIP_SUFFIX = ".gz"
+COMPRESSIONS = (".gz", ".zst", ".zstd")
 
 
 def kind_of(source: str | Path) -> str:
-    """Return the lower-case extension of a path, ignoring ".gz". It is in FILE_KINDS if the file type is supported."""
-    return Path(file_of(Path(source)).name.lower().removesuffix(_GZIP_SUFFIX)).suffix
+    """Return the lower-case extension of a path, ignoring COMPRESSIONS. A supported table's is in FILE_KINDS."""
+    stem, suffix = splitext(file_of(Path(source)).name.lower())
+    return splitext(stem)[1] if suffix in COMPRESSIONS else suffix
 
 
 def file_of(source: Path) -> Path:
@@ -48,14 +51,14 @@ def read_rows(path: Path, asked: Collection[str] = ()) -> Iterator[Row]:
 
     A column gets the requested spelling if both names are equal once normalized ("Text " matches "text").
     """
-    with _named_errors(path):
+    with named_errors(path):
         yield from _READERS[kind_of(path)](path, Columns(asked))
 
 
 def read_lines(path: Path, asked: Collection[str] = ()) -> list[Line]:
     """Return all lines of a table that may have no header. A file of an unknown kind is read as CSV."""
     reader = _READERS.get(kind_of(path))
-    with _named_errors(path):
+    with named_errors(path):
         if reader is parquet_rows:
             rows = list(parquet_rows(path, Columns(asked)))
             header = [Line(str(path), list(row.values)) for row in rows[:1]]
@@ -65,7 +68,8 @@ def read_lines(path: Path, asked: Collection[str] = ()) -> list[Line]:
 
 
 @contextmanager
-def _named_errors(path: Path) -> Iterator[None]:
+def named_errors(path: Path) -> Iterator[None]:
+    """Turn the errors of reading a file into a DataError that names it."""
     try:
         yield
     except OSError as error:

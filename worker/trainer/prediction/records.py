@@ -1,20 +1,24 @@
 """The records to predict: reading them one at a time, and checking all of them before the model is loaded."""
 
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
 from raflora.worker.config import DataConfig, not_found_hint
-from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of, read_rows
+from raflora.worker.readers.folders import files_under, is_pattern
+from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of
 from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
 from raflora.worker.trainer.tasks.columns.checks import setting
 from raflora.worker.trainer.tasks.columns.contents import holds_media, holds_strings, holds_text
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.images.class_folders import files_in, images_of, is_image
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_skipped_files
+from raflora.worker.trainer.tasks.source import source_to_predict
 
 MAX_COLUMNS = 16_000  # about a spreadsheet's limit
+_PLACE_IN_FILE = re.compile(r"(#[^/]*)?, (line|row|record) [0-9]+$")
 _AUDIO_SUFFIXES = frozenset(
     {".wav", ".wave", ".flac", ".mp3", ".ogg", ".oga", ".opus", ".aif", ".aiff", ".aifc", ".au", ".snd", ".caf"}
     | {".sph", ".nist", ".w64", ".rf64", ".voc"}
@@ -50,17 +54,13 @@ class Survey:
 
 
 def rows_in(path: Path, config: DataConfig, *, has_images: bool) -> Iterator[Row]:
-    """Yield the records of a data file or, for an image model, of an image or a folder of images. Raises DataError."""
-    if not file_of(path).exists():
+    """Yield the records of a `Source` or, for an image model, of an image or a folder of images. Raises DataError."""
+    if not file_of(path).exists() and not is_pattern(path):
         raise DataError(f"{path}: {not_found_hint(str(path))}")
-    if has_images and (path.is_dir() or is_image(path)):
+    if has_images and any(map(is_image, files_in(path) if path.is_dir() else [path])):
         yield from _image_rows(path, config)
-    elif kind_of(path) in FILE_KINDS:
-        yield from read_rows(path, columns_of(config))
     else:
-        raise DataError(
-            f"{path}: a file that ends in {', '.join(FILE_KINDS)} is expected; a spreadsheet can be saved as CSV UTF-8"
-        )
+        yield from source_to_predict(path, config).rows(columns_of(config))
 
 
 def recordings_in(path: Path, config: DataConfig) -> list[Row]:
@@ -74,9 +74,10 @@ def recordings_in(path: Path, config: DataConfig) -> list[Row]:
 
 def warn_unread_files(path: Path, rows: Iterable[Row]) -> None:
     """Warn about the files of a folder that none of its records stands for."""
-    if path.is_dir():
-        read = {row.where for row in rows}
-        warn_skipped_files([each for each in files_in(path) if str(each) not in read], "input to predict")
+    if path.is_dir() or is_pattern(path):
+        read = {_PLACE_IN_FILE.sub("", row.where) for row in rows}
+        files = files_in(path) if path.is_dir() else files_under(path)[1]
+        warn_skipped_files([each for each in files if str(each) not in read], "input to predict")
 
 
 def is_skipped(row: Row, records: TaskRecords) -> bool:

@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import islice
 from math import ceil, lcm
-from pathlib import Path
 from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
 import numpy as np
@@ -17,12 +17,10 @@ import numpy as np
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
-from raflora.worker.config import DataConfig, not_found_hint
-from raflora.worker.readers.names import Columns
-from raflora.worker.readers.parquet_rows import with_class_names
-from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
+from raflora.worker.config import DataConfig
 from raflora.worker.readers.review_status import drop_rejected
-from raflora.worker.readers.rows import ClassName, DataError, Row, unsaved_formulas
+from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
+from raflora.worker.split_rule import SplitRule
 from raflora.worker.trainer.tasks.columns.checks import (
     CAUSAL_LM,
     Table,
@@ -34,12 +32,11 @@ from raflora.worker.trainer.tasks.columns.checks import (
 )
 from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import suggested_settings
-from raflora.worker.trainer.tasks.images.class_folders import holds_classes, images_of, skipped_files
 from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_empty_records,
-    warn_skipped_files,
     warn_unknown_values,
     warn_unread_input,
+    warn_unread_parts,
 )
 from raflora.worker.trainer.tasks.site_data.groups import check_groups, check_one_group_each
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
@@ -48,12 +45,12 @@ from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently, units_of
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.trainer.tasks.site_data.summary import Split, TextLengths, summary_of
+from raflora.worker.trainer.tasks.source import Source
 
 Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
 MAX_PREFETCHED = 64  # examples that are prepared ahead of their use
 _PREFETCH_THREADS = 4
-_HUB_BATCH_ROWS = 1024
 _READ_BESIDE = {
     "answer_column": ("choices_column",),
     "label_column": ("text_column", "image_column", "feature_column"),
@@ -236,10 +233,12 @@ def load_data(
     history = history or SiteHistory()
     nothing = Table(task, labels, (), config)
 
-    def read(source: str | None, part: str) -> Table:
-        if not source:
+    def read(found: Source | None) -> Table:
+        if found is None:
             return nothing
-        rows = read_source(source, config.subset, part, offline=offline, asked=columns_of(config))
+        source = found.name
+        rows = _some(found, list(found.rows(columns_of(config), offline=offline)))
+        warn_unread_parts(source, found.notes)
         content_columns = _columns_with_content(config, column_names(rows))
         table = replace(nothing, rows=drop_rejected(rows, content_columns))
         if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
@@ -255,8 +254,8 @@ def load_data(
             return split_rows(rows, config, _fingerprinter(preparation), _permutation(len(rows), seed).tolist())
         return rows, test
 
-    tables = read(config.train, config.train_split), read(config.test, config.test_split)
-    split = split_records(*tables, history, split_as_before, has_budget=is_independent)
+    train, test = map(read, sources_of(config, task, history.rule))
+    split = split_records(train, test, history, split_as_before, has_budget=is_independent)
     data = _prepared(split, nothing, preparation, has_budget=is_independent)
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
         raise DataError(
@@ -330,13 +329,15 @@ def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter
 
 def read_first(config: DataConfig, *, offline: bool) -> Row:
     """Return the first training record, or an evaluator's first test record. Raises DataError."""
-    source, split = (config.train, config.train_split) if config.train else (config.test or "", config.test_split)
-    path = Path(source).expanduser()
-    if kind_of(path) in FILE_KINDS:
-        for row in read_rows(path, columns_of(config)):
-            return row
-    first = split if "[" in split else f"{split}[:1]"  # a sliced split cannot be sliced again
-    return read_source(source, config.subset, first, offline=offline, asked=columns_of(config))[0]
+    source = next(filter(None, sources_of(config)))
+    return _some(source, list(islice(source.rows(columns_of(config), offline=offline), 1)))[0]
+
+
+def sources_of(config: DataConfig, task: str = "", rule: SplitRule | None = None) -> list[Source | None]:
+    """Return the training and the test data, or None for one that is not set."""
+    by_line = not (rule is None or rule.reads_documents if config.documents is None else config.documents)
+    named = (config.train, config.train_split), (config.test, config.test_split)
+    return [Source(name, config.subset, split, task, by_line) if name else None for name, split in named]
 
 
 def columns_of(config: DataConfig) -> frozenset[str]:
@@ -347,24 +348,15 @@ def columns_of(config: DataConfig) -> frozenset[str]:
 def read_source(
     source: str, subset: str | None, split: str, *, offline: bool, asked: Collection[str] = ()
 ) -> list[Row]:
-    """Return the records of a file or of a Hub dataset split. Raises DataError if there are none.
+    """Return all records of a `Source`. Raises DataError if there are none."""
+    found = Source(source, subset, split)
+    return _some(found, list(found.rows(asked, offline=offline)))
 
-    `asked` lists the requested columns, as in `read_rows`.
-    """
-    path = Path(source).expanduser()
-    if kind_of(path) in FILE_KINDS:
-        rows = list(read_rows(path, asked))
-    elif path.is_file():
-        raise DataError(
-            f"{path}: a file that ends in {', '.join(FILE_KINDS)} is expected; a spreadsheet can be saved as CSV UTF-8"
-        )
-    elif path.is_dir() and holds_classes(path, tables=FILE_KINDS):
-        rows = _image_rows(path, split)
-    else:
-        rows = _hub_rows(source, subset, split, offline, asked)
+
+def _some(source: Source, rows: list[Row]) -> list[Row]:
     if not rows:
         raise DataError(
-            f"{source}: holds no records, so there is nothing to train or evaluate on; add records, or set "
+            f"{source.name}: holds no records, so there is nothing to train or evaluate on; add records, or set "
             "data.train and data.test to another file or dataset"
         )
     return rows
@@ -384,30 +376,6 @@ def _columns_with_content(config: DataConfig, present: Collection[str]) -> froze
     )
 
 
-def _image_rows(folder: Path, split: str) -> list[Row]:
-    """Return rows with the columns `image` and `label` for a folder that has one subfolder per class."""
-    part, is_slice, _ = split.partition("[")
-    try:
-        found = images_of(folder, part)
-        if is_slice:
-            found = _sliced(found, part, split)
-    except (LookupError, ValueError, AssertionError) as error:
-        raise DataError(str(error) or f"{folder}: there is no {split!r}") from None
-    warn_skipped_files(skipped_files(folder))
-    return [Row(str(path), path.parent, {"image": path.name, "label": ClassName(name)}) for path, name in found]
-
-
-def _sliced(found: list[tuple[Path, str]], part: str, split: str) -> list[tuple[Path, str]]:
-    """Apply a slice such as `train[:80%]`, with the same syntax as for Hub datasets."""
-    from datasets import ReadInstruction  # noqa: PLC0415 # slow to import; unsliced folders do not need it
-
-    return [
-        image
-        for piece in ReadInstruction.from_spec(split).to_absolute({part: len(found)})
-        for image in found[piece.from_ : piece.to]
-    ]
-
-
 def _sample(rows: list[Row], most: int | None, seed: int) -> list[Row]:
     if most is None or len(rows) <= most:
         return rows
@@ -417,39 +385,3 @@ def _sample(rows: list[Row], most: int | None, seed: int) -> list[Row]:
 
 def _permutation(count: int, seed: int) -> np.ndarray[Any, np.dtype[np.int64]]:
     return np.random.Generator(np.random.PCG64(seed)).permutation(count)
-
-
-def _hub_rows(source: str, subset: str | None, split: str, offline: bool, asked: Collection[str]) -> list[Row]:
-    import datasets  # noqa: PLC0415 # slow to import; local files do not need it
-
-    if offline:
-        datasets.config.HF_HUB_OFFLINE = True
-    try:
-        found = datasets.load_dataset(source, name=subset, split=split)
-    except Exception as error:
-        # The library raises its own errors, network errors and built-in errors, which the site need not distinguish.
-        nowhere = "" if Path(source).expanduser().exists() else f"{not_found_hint(source)}; "
-        raise DataError(
-            f"{source}: neither a file that ends in {', '.join(FILE_KINDS)} nor a dataset that can be loaded: "
-            f"{nowhere}{error}"
-        ) from error
-    for name, feature in found.features.items():
-        if isinstance(feature, datasets.Image):  # keep the bytes, so that all images go through the same decoder
-            found = found.cast_column(name, datasets.Image(decode=False))
-        if isinstance(getattr(feature, "feature", None), datasets.Image):
-            found = found.cast_column(name, datasets.Sequence(datasets.Image(decode=False)))
-        if isinstance(feature, datasets.Audio):
-            found = found.cast_column(name, datasets.Audio(decode=False))
-    # For a list column, use the feature of its elements.
-    inner = {name: getattr(feature, "feature", feature) for name, feature in found.features.items()}
-    class_names = {n: f.names for n, f in inner.items() if isinstance(f, datasets.ClassLabel) and f.names}
-    names = Columns(asked).named(tuple(found.column_names))
-    has_images = any(isinstance(feature, datasets.Image) for feature in inner.values())
-    folder = Path(source) if has_images and Path(source).is_dir() else Path()
-    rows = list[Row]()
-    for batch in found.iter(batch_size=_HUB_BATCH_ROWS):
-        cells = (with_class_names(batch[name], class_names.get(name, ())) for name in found.column_names)
-        for values in zip(*cells, strict=True):
-            where = f"{source} ({split}), row {len(rows) + 1}"
-            rows.append(Row(where, folder, dict(zip(names, values, strict=True))))
-    return rows

@@ -19,6 +19,7 @@ from trl.data_utils import pack_dataset
 
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
@@ -26,6 +27,7 @@ from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.conversations import (
     PROMPT_RESPONSE,
+    TEXT,
     Conversation,
     Instruction,
     PlainText,
@@ -73,6 +75,8 @@ from raflora.worker.trainer.tasks.task import (
 log = structlog.get_logger()
 
 _ROUNDING = 2e-4  # of the largest logit; the experts of a mixture round differently in batches of another size
+_SEPARATE = "answers become separate examples, because a later prompt renders them differently"
+_DIVIDED = "the text is longer than one example, so it becomes several"
 _TRIED_TOKENS = 8  # the length of the probe sequences used to check the model
 
 
@@ -161,7 +165,7 @@ class LanguagePreparation:
         found = self.fit_records(rows, is_training=is_training)
         kept = [example for own in found.examples for example in own]
         sources = [number for number, own in enumerate(found.examples) for _ in own]
-        split = "answers become separate examples, because a later prompt renders them differently"
+        split = _DIVIDED if format_of(rows[0], self._config) == TEXT else _SEPARATE
         notes = [[*told, split] if own[1:] else told for told, own in zip(found.notes, found.examples, strict=True)]
         is_packed = is_training and self._config.packing
         return PreparedExamples(
@@ -195,14 +199,17 @@ class LanguagePreparation:
         kept = []
         notes = []
         tokens = []
+        num_cut = 0
         for row in rows:
             full = self._tokenize(row, kind)
-            kept.append(self._truncate(full))
+            length = max(len(ids) for ids, _ in full.examples)
+            is_divided = kind == TEXT and self._is_document(row)
+            kept.append(self._divide(full) if is_divided else self._truncate(full))
             notes.append(full.notes)
-            tokens.append(max(len(ids) for ids, _ in full.examples))
+            tokens.append(length)
+            num_cut += length > self._limits.max_length and bool(kept[-1]) and not is_divided
         longest = self._limits.max_length
         left_out = kept.count([])
-        num_cut = sum(length > longest for length, own in zip(tokens, kept, strict=True) if own)
         warn_truncated(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
         if not any(kept):
             raise DataError(
@@ -265,6 +272,22 @@ class LanguagePreparation:
         most = self._limits.max_length
         cut = ((ids[:most], labels[:most]) for ids, labels in record.examples)
         return [{"input_ids": ids, "labels": labels} for ids, labels in cut if _has_target(labels)]
+
+    def _is_document(self, row: Row) -> bool:
+        return is_document(row) if self._config.documents is None else self._config.documents
+
+    def _divide(self, text: TokenizedRecord) -> list[Example]:
+        """Divide a text into examples that overlap by one token, so that each token is a target exactly once."""
+        ((ids, _),) = text.examples
+        most = self._limits.max_length
+        opening = ids[:1] if ids[0] == self.tokenizer.bos_token_id else []  # some models fail without it
+        room = most - len(opening) - 1
+        examples = self._truncate(text)
+        for start in range(most, len(ids), room):
+            context = [*opening, ids[start - 1]]
+            targets = ids[start : start + room]
+            examples.append({"input_ids": context + targets, "labels": [IGNORE_INDEX] * len(context) + targets})
+        return examples
 
     def _prompted_record(self, row: Row) -> Instruction | Conversation:
         record = read_record(row, self._config, format_of(row, self._config))

@@ -83,6 +83,12 @@ def warn_skipped_files(files: Sequence[Path], wanted: str = "picture of a class"
         )
 
 
+def warn_unread_parts(source: str, notes: Iterable[str]) -> None:
+    """Warn about the files that are not read in a folder of tables or documents."""
+    for note in notes:
+        log.warning("files are not read", data=source, why=note)
+
+
 def warn_unread_input(source: str, problem: str) -> None:
     """Warn about columns that look like model input but are not read. `problem` is empty if there are none."""
     if problem:

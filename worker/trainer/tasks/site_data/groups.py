@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import PureWindowsPath
 
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.documents import FILE_COLUMN, is_document
 from raflora.worker.readers.person_ids import Subject, canonical_id, distinct_ids, subject_of, written_id
 from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
 from raflora.worker.trainer.tasks.images.dicom_signature import patient_in
@@ -127,6 +128,8 @@ def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, 
 
 
 def _file_name(row: Row, config: DataConfig) -> str:
+    if is_document(row):
+        return str(row.values[FILE_COLUMN])
     cell = row.values.get(config.image_column, row.values.get(config.audio_column))
     is_name = isinstance(cell, str) and not cell.lstrip().startswith(("[", "file://"))
     if not is_name or is_null(cell, may_lack=True) or config.image_column in config.ignore_columns:

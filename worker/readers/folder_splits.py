@@ -1,0 +1,133 @@
+"""The splits of a dataset folder: as a saved dataset or a dataset card declares them, or else by the files' names.
+
+The names are those of the Hub. Unlike there, a word such as "test" within one part's name does not make it a split.
+"""
+
+import glob
+import json
+import re
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any
+
+from raflora.worker.readers.documents import DOCUMENT_KINDS
+from raflora.worker.readers.reading import kind_of
+from raflora.worker.readers.rows import DataError
+
+_SPLITS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+}
+ALL_SPLITS = "all"
+_SHARD = re.compile(r"data/(\w+)-[0-9]{5}-of-[0-9]{5}[^/]*")
+_BETWEEN_WORDS = re.compile(r"[-._ 0-9/]+")
+_FRONT_MATTER = re.compile(r"\s*---\n(.*?)\n---", re.DOTALL)
+
+
+def declared_files(root: Path, subset: str | None, split: str) -> list[Path] | None:
+    """Return the split's files if the folder declares them. Raises DataError, or OSError if one is missing."""
+    try:
+        if (root / "dataset_dict.json").is_file():
+            names = json.loads((root / "dataset_dict.json").read_bytes())["splits"]
+            _check_split(root, split, [ALL_SPLITS, *names])
+            return [file for name in names if split in (name, ALL_SPLITS) for file in _saved_files(root / name)]
+        if (root / "state.json").is_file() and (root / "dataset_info.json").is_file():
+            return _saved_files(root)
+        return _files_in_card(root, subset, split)
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        raise DataError(
+            f"{root}: the dataset's list of files is damaged ({error!r:.100}); save it again, or give its parts as a "
+            f"pattern, such as '{root}/**/*.parquet'"
+        ) from None
+
+
+def files_of_split(root: Path, files: Sequence[Path], split: str) -> list[Path]:
+    """Return the files that are named after the split, or else those named after none. Raises DataError."""
+    if split == ALL_SPLITS:
+        return list(files)
+    names = _split_names([file.relative_to(root) for file in files])
+    if split not in (*names, *_SPLITS) and (root / split).is_dir():
+        return [file for file in files if file.is_relative_to(root / split)]
+    wanted = split if split in names else _SPLITS.get(split, split)
+    if wanted not in names and wanted in _SPLITS and "" in names and "train" not in names:
+        wanted = ""
+    _check_split(root, wanted, names)
+    return [file for file, name in zip(files, names, strict=True) if name == wanted]
+
+
+def _saved_files(folder: Path) -> list[Path]:
+    files = [folder / each["filename"] for each in json.loads((folder / "state.json").read_bytes())["_data_files"]]
+    for file in files:
+        file.stat()
+    return files
+
+
+def _files_in_card(root: Path, subset: str | None, split: str) -> list[Path] | None:
+    configs = {each["config_name"]: each for each in _card_of(root).get("configs", ()) if isinstance(each, dict)}
+    if not configs and subset in (None, "default"):
+        return None
+    usual = (name for name, each in configs.items() if each.get("default") or name == "default" or len(configs) == 1)
+    if (config := configs.get(subset or next(usual, ""))) is None:
+        raise DataError(
+            f"{root}: data.subset must be one of the subsets in its README.md: {', '.join(configs) or 'none'}"
+        )
+    folder = root / config.get("data_dir", "")
+    if "data_files" not in config:
+        return files_of_split(folder, _matches(folder, "**"), split)
+    entries = _listed(config["data_files"])
+    pairs = [(each["split"], each["path"]) if isinstance(each, dict) else ("train", each) for each in entries]
+    _check_split(root, split, [ALL_SPLITS, *(name for name, _ in pairs)])
+    patterns = (pattern for name, paths in pairs if split in (name, ALL_SPLITS) for pattern in _listed(paths))
+    return [file for pattern in patterns for file in _matches(folder, pattern)]
+
+
+def _card_of(root: Path) -> dict[str, Any]:
+    card = root / "README.md"
+    found = _FRONT_MATTER.match(card.read_text("utf-8-sig", "replace")) if card.is_file() else None
+    if found is None or "configs:" not in found[1]:
+        return {}
+    import yaml  # type: ignore[import-untyped] # noqa: PLC0415 # only a worker's installation has it
+
+    try:
+        return dict(yaml.safe_load(found[1]))
+    except yaml.YAMLError:
+        raise ValueError("README.md begins with invalid YAML") from None
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _matches(folder: Path, pattern: str) -> list[Path]:
+    if not (names := sorted(glob.glob(pattern, root_dir=folder, recursive=True))):
+        raise DataError(f"{folder}: README.md lists {pattern}, but no file matches; copy the whole dataset")
+    return [folder / name for name in names]
+
+
+def _split_names(files: Sequence[Path]) -> list[str]:
+    """Return each file's split, or "" for one that has none."""
+    if kind_of(files[0]) in DOCUMENT_KINDS:  # "training.md" and "dev/" are usually topics
+        tops = [_SPLITS.get(file.parts[0].removesuffix(".txt"), "") for file in files]
+        return tops if all(tops) else [""] * len(files)
+    for names in (
+        [found[1] if (found := _SHARD.fullmatch(file.as_posix())) else "" for file in files],
+        [_split_in(file.parent.as_posix()) for file in files],
+        [_split_in(file.name) for file in files],
+    ):
+        if "train" in names or (all(names) and len(set(names)) > 1):
+            return names
+    stems = ([re.sub(r"([-_0-9]|-of-)*(\..*)?$", "", part) for part in file.parts] for file in files)
+    return [next(filter(None, map(_SPLITS.get, own)), "") for own in stems]
+
+
+def _split_in(name: str) -> str:
+    return next(filter(None, map(_SPLITS.get, _BETWEEN_WORDS.split(name))), "")
+
+
+def _check_split(root: Path, split: str, known: Collection[str]) -> None:
+    if split not in known:
+        raise DataError(
+            f"{root}: has no split {split!r}, only {', '.join(sorted({name or 'train' for name in known}))}; select "
+            f"one with data.train_split or data.test_split, or read all files with the pattern '{root}/*'"
+        )
