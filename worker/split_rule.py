@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import shutil
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from pathlib import Path
@@ -14,6 +15,7 @@ from raflora.worker.readers.rows import DataError
 
 FILE = "split.json"
 USED_FILE = "used-records.bin"  # trainer/tasks/site_data/used_records.py
+PREPARED_FOLDER = "prepared-examples"  # trainer/tasks/prepared_copy.py
 
 
 class SplitMethod(StrEnum):
@@ -73,3 +75,8 @@ def read_rule(state_dir: Path) -> SplitRule:
 def write_rule(state_dir: Path, rule: SplitRule) -> None:
     """Store the rule durably."""
     write_durably(state_dir / FILE, _RULE.dump_json(rule, indent=1), mode=0o600)
+
+
+def discard_prepared(state_dir: Path) -> None:
+    """Delete the prepared copy of both splits, if there is one."""
+    shutil.rmtree(state_dir / PREPARED_FOLDER, ignore_errors=True)

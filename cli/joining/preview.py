@@ -31,9 +31,11 @@ from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
 from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
+from raflora.worker.trainer.tasks.site_data.progress import progress_log, with_progress
 from raflora.worker.trainer.tasks.source import Layout, Source
 from raflora.worker.trainer_protocol import Preview
 
@@ -93,7 +95,8 @@ def record_lines(
     try:
         if source is None or source.layout is Layout.HUB:
             return None, []
-        rows = list(source.rows(columns_of(config)))
+        progress_log.setLevel("INFO")
+        rows = spooled(with_progress(source.rows(columns_of(config)), "looking for groups"), site.state_dir)
     except DataError as error:
         if site.trainer.script:
             return None, []

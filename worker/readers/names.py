@@ -14,6 +14,8 @@ _WITH_SHEET = re.compile(r"(.+?\.xls[xm])#(.+)", re.IGNORECASE)
 
 def normalize_name(name: str) -> str:
     """Normalize a name for comparison: ignore case and invisible characters, and collapse all whitespace."""
+    if name.isascii():
+        return " ".join(name.split()).lower()
     visible = "".join(char for char in normalize("NFKC", name) if category(char) != "Cf")  # such as a byte-order mark
     return " ".join(visible.split()).casefold()
 

@@ -1,20 +1,39 @@
 """Loading of a site's data in the trainer: its split, its examples, and the record of their use."""
 
 from collections.abc import Sequence
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from os.path import isfile
+from pathlib import Path
 
 import structlog
 
-from raflora.worker.config import WorkerConfig
+from raflora.common.errors import TooBusy
+from raflora.common.tasks import Input, task_spec
+from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.readers.reading import file_of
+from raflora.worker.split_rule import discard_prepared
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.tasks.data import LocalData, load_data
+from raflora.worker.trainer.tasks.data import LocalData, load_data, sources_of
+from raflora.worker.trainer.tasks.prepared_copy import PreparedCopy, key_of
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.tasks.site_records import SiteRecords, history_of, open_records
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer_protocol import Load
 
 log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Reading:
+    """What the federation decides about how a site's records are read."""
+
+    task: str
+    labels: tuple[str, ...]
+    seed: int
+    is_independent: bool  # as in `load_data`
 
 
 def load_site_data(
@@ -37,22 +56,51 @@ def prepare_data(
     history: SiteHistory | None = None,
 ) -> tuple[Preparation, LocalData]:
     """Load and prepare this site's data for the model's task. Raises DataError."""
-    wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
 
     def read(labels: Sequence[str]) -> tuple[Preparation, LocalData]:
         preparation = model.task.prepare(model.folder, model.base, labels, config.data)
-        return preparation, load_data(
-            wanted,
-            preparation,
-            seed=seed,
-            offline=config.model.offline,
-            task=model.task.name,
-            labels=labels,
-            is_independent=is_independent,
-            history=history,
-        )
+        reading = Reading(model.task.name, tuple(labels), seed, is_independent)
+        return preparation, site_examples(config, preparation, model.folder, reading, history or SiteHistory())
 
     found, numbers = read_with_legacy_labels(read, model.labels, config.state_dir)
     if numbers:
         log.warning("labels", why=numbers)
     return found
+
+
+def site_examples(
+    config: WorkerConfig, preparation: Preparation, model_folder: Path, reading: Reading, history: SiteHistory
+) -> LocalData:
+    """Return the examples, from the prepared copy if they are texts from local files. Raises DataError."""
+    wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
+    load = partial(load_data, wanted, preparation, offline=config.model.offline, history=history, **vars(reading))
+    if history.state_dir is None:
+        return load()
+    if key := _key_of_copy(wanted, model_folder, reading, history):
+        copy = PreparedCopy(history.state_dir, key)
+        try:
+            needs_test_rows = task_spec(reading.task).is_language_model
+            return copy.load(partial(load, store=copy), history.rule, needs_test_rows=needs_test_rows)
+        except (OSError, TooBusy) as error:
+            log.warning("the prepared examples cannot be stored in state_dir, so they stay in memory", why=str(error))
+    discard_prepared(history.state_dir)
+    return load()
+
+
+def _key_of_copy(data: DataConfig, model_folder: Path, reading: Reading, history: SiteHistory) -> str:
+    """Return a digest of all that decides the examples, or "" if a change of it could go unnoticed."""
+    spec = task_spec(reading.task)
+    if spec.reads_files or spec.input is Input.FEATURES or data.group_by == "dicom":
+        return ""
+    sources = list(filter(None, sources_of(data, reading.task, history.rule)))
+    files = [file for source in sources for file in source.files]
+    files += [file_of(data.opt_out.expanduser())] if data.opt_out else []
+    if not all(source.files for source in sources) or not all(map(isfile, files)):
+        return ""
+    reading = replace(reading, labels=()) if spec.is_language_model else reading  # a loaded model has placeholders
+    of_model = [*model_folder.glob("*"), *model_folder.glob("additional_chat_templates/*")]
+    of_split = history.rule.method, history.rule.reads_documents, history.has_test_budget, history.keeps_holdout
+    settings = data.model_dump(), reading, of_split, files, [source.notes for source in sources]
+    with suppress(OSError):  # reading the file reports it
+        return key_of(settings, [*files, *sorted(filter(isfile, of_model))])
+    return ""

@@ -25,7 +25,7 @@ from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
+from raflora.worker.trainer.tasks.data import Example, ExampleStore, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
 from raflora.worker.trainer.tasks.images.reading import (
     image_fingerprint,
@@ -41,6 +41,7 @@ from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated, warn_unknown_tokens
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.targets import ClassReader, TargetReader, target_reader
 from raflora.worker.trainer.tasks.task import (
@@ -208,6 +209,7 @@ class _HeadPreparation(ABC):
     """A preparation for a model with a head. By default it converts all rows up front, as suits small examples."""
 
     _target: TargetReader
+    store: ExampleStore | None = None
 
     @abstractmethod
     def inputs(self, row: Row) -> Example:
@@ -218,7 +220,9 @@ class _HeadPreparation(ABC):
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         self._target.look_at(rows)
-        found = PreparedExamples(self._convert(rows), len(rows))
+        each = map(self.example, with_progress(rows, "tokenizing"))
+        examples = self.store.keep(each, is_training=is_training) if self.store else self._convert(rows)
+        found = PreparedExamples(examples, len(rows))
         counts = self._target.count(rows, is_training=is_training)
         has_classes = isinstance(self._target, ClassReader)
         return replace(found, class_counts=counts) if has_classes else replace(found, entity_counts=counts)
@@ -247,15 +251,14 @@ class _Texts(_HeadPreparation):
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         found = super().examples(rows, is_training=is_training)
-        texts = [example["input_ids"] for example in found.examples]
-        tokens = [self._full_length(ids, row) for ids, row in zip(texts, rows, strict=True)]
+        tokens = [self._full_length(one["input_ids"], row) for one, row in zip(found.examples, rows, strict=True)]
         num_cut = sum(length > self._max_length for length in tokens)
         num_special = self._tokenizer.num_special_tokens_to_add(pair=len(self._columns) > 1)
         lengths = TextLengths(tokens, self._max_length, num_cut, sum(length <= num_special for length in tokens))
         warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length)
         # A tokenizer that covers all characters uses the same token for both.
         if self._tokenizer.unk_token_id != self._tokenizer.eos_token_id:
-            warn_unknown_tokens(texts, self._tokenizer.unk_token_id)
+            warn_unknown_tokens((example["input_ids"] for example in found.examples), self._tokenizer.unk_token_id)
         return replace(found, lengths=lengths)
 
     def preprocessing(self) -> Preprocessing:

@@ -7,9 +7,10 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from functools import cached_property
-from itertools import islice
+from functools import cached_property, partial
+from itertools import chain, islice
 from math import ceil, lcm
+from pathlib import Path
 from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
 
 import numpy as np
@@ -20,7 +21,8 @@ from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
-from raflora.worker.split_rule import SplitRule
+from raflora.worker.readers.spool import spooled
+from raflora.worker.split_rule import SplitRule, Use
 from raflora.worker.trainer.tasks.columns.checks import (
     CAUSAL_LM,
     Table,
@@ -39,10 +41,17 @@ from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_unread_parts,
 )
 from raflora.worker.trainer.tasks.site_data.groups import check_groups, check_one_group_each
-from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, Fingerprinter, split_rows, warn_overlap
+from raflora.worker.trainer.tasks.site_data.hold_out import (
+    Fingerprint,
+    Fingerprinter,
+    answer_fingerprints,
+    split_rows,
+    warn_overlap,
+)
 from raflora.worker.trainer.tasks.site_data.independence import check_independent
 from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently, units_of
+from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.trainer.tasks.site_data.summary import Split, TextLengths, summary_of
 from raflora.worker.trainer.tasks.source import Source
@@ -82,6 +91,27 @@ class ExamplePreparer(Protocol):
         ...
 
 
+class ExampleStore(Protocol):
+    """A place on disk for a site's examples."""
+
+    folder: Path
+
+    def keep(self, examples: Iterable[Example], *, is_training: bool) -> Sequence[Example]:
+        """Write a split's examples as they arrive, and return a view of them."""
+        ...
+
+    def note_once(self, use: Use, note: Callable[[], None]) -> None:
+        """Call `note`, which notes this use of the stored records, unless that has been done."""
+        ...
+
+
+@runtime_checkable
+class StreamsExamples(Protocol):
+    """The optional interface of a preparation that need not hold its examples in memory."""
+
+    store: ExampleStore | None  # where `examples` puts them
+
+
 @runtime_checkable
 class SupportsFingerprints(Protocol):
     """The optional interface of a preparation that detects duplicate records, regardless of their labels."""
@@ -117,6 +147,7 @@ class LocalData:
     split: SiteSplit = field(default_factory=SiteSplit, compare=False)  # the records behind `train` and `test`
     notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
     shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
+    store: ExampleStore | None = field(default=None, compare=False)  # None: the examples are in memory
 
     @property
     def num_examples(self) -> int:
@@ -140,8 +171,8 @@ class LocalData:
     def count_units(self, *, per_person: bool) -> tuple[int, int]:
         """Return the numbers of records or of persons in the training and the test split."""
         return (
-            len(self.train_units.of(len(self.train), per_person=per_person)),
-            len(self.test_units.of(len(self.test), per_person=per_person)),
+            self.train_units.count(len(self.train), per_person=per_person),
+            self.test_units.count(len(self.test), per_person=per_person),
         )
 
 
@@ -221,23 +252,28 @@ def load_data(
     labels: Sequence[str] = (),
     is_independent: bool = False,
     history: SiteHistory | None = None,
+    store: ExampleStore | None = None,
 ) -> LocalData:
     """Read and prepare all data. Without `config.test`, a test split is held out by the rule in the site's `history`.
 
     Without `config.train`, the training split is empty. With the federation's `task` and `labels`, the columns are
     checked as when a site joins. With `is_independent`, as a privacy budget needs it, no person's records affect how
-    another's are read or split. Raises DataError for the first unusable row.
+    another's are read or split. With a `store`, records and examples wait on disk. Raises DataError for the first
+    unusable row.
     """
     if not config.train and config.test is None:
         raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
     history = history or SiteHistory()
     nothing = Table(task, labels, (), config)
+    if isinstance(preparation, StreamsExamples):
+        preparation.store = store
 
     def read(found: Source | None) -> Table:
         if found is None:
             return nothing
         source = found.name
-        rows = _some(found, list(found.rows(columns_of(config), offline=offline)))
+        reading = with_progress(found.rows(columns_of(config), offline=offline), "reading")
+        rows = _some(found, spooled(reading, store.folder if store else None))
         warn_unread_parts(source, found.notes)
         content_columns = _columns_with_content(config, column_names(rows))
         table = replace(nothing, rows=drop_rejected(rows, content_columns))
@@ -247,13 +283,9 @@ def load_data(
             check_independent(table, content_columns)
         return replace(table, rows=_checked_sample(table, source, seed))
 
-    def split_as_before(rows: list[Row], test: list[Row], config: DataConfig) -> tuple[list[Row], list[Row]]:
-        if is_independent:
-            return split_independently(rows, test, config, columns_of(config))
-        if config.test is None:
-            return split_rows(rows, config, _fingerprinter(preparation), _permutation(len(rows), seed).tolist())
-        return rows, test
-
+    split_as_before = partial(
+        _legacy_split, given=_fingerprinter(preparation), seed=seed, is_independent=is_independent
+    )
     train, test = map(read, sources_of(config, task, history.rule))
     split = split_records(train, test, history, split_as_before, has_budget=is_independent)
     data = _prepared(split, nothing, preparation, has_budget=is_independent)
@@ -265,10 +297,20 @@ def load_data(
     return data
 
 
+def _legacy_split(
+    rows: list[Row], test: list[Row], config: DataConfig, *, given: Fingerprinter, seed: int, is_independent: bool
+) -> tuple[list[Row], list[Row]]:
+    if is_independent:
+        return split_independently(rows, test, config, columns_of(config))
+    if config.test is None:
+        return split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
+    return rows, test
+
+
 def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, has_budget: bool) -> LocalData:
     """Leave out the persons who opted out, and turn the other records into examples. Raises DataError."""
     config = table.config
-    given = _fingerprinter(preparation)
+    given = _known_fingerprints(split) if _has_keys_as_fingerprints(table) else _fingerprinter(preparation)
     rows, test = ([one.row for one in side] for side in (split.train, split.test))
     if rows:
         warn_overlap(rows, test, config, given, has_classes=table.has_classes or not table.task)
@@ -294,6 +336,22 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
 
 def _fingerprinter(preparation: ExamplePreparer) -> Fingerprinter:
     return preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
+
+
+def _has_keys_as_fingerprints(table: Table) -> bool:
+    """A language model's fingerprints are the digests of `keyed_rows`, except that they include a prompt template."""
+    return table.task == CAUSAL_LM and table.config.prompt_template == DataConfig().prompt_template
+
+
+def _known_fingerprints(split: SiteSplit) -> Fingerprinter:
+    """Return a fingerprinter for some of the split's records, in order, that does not parse them again."""
+
+    def given(rows: Sequence[Row]) -> Sequence[Fingerprint]:
+        records = chain(split.train, split.test)
+        found = (next(one for one in records if one.row is row) for row in rows)
+        return answer_fingerprints([(one.given, one.answer) if one.given else None for one in found])
+
+    return given
 
 
 def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:

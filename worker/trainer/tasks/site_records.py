@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import FILE, SplitRule, Use, read_rule, write_rule
-from raflora.worker.trainer.tasks.data import LocalData
+from raflora.worker.trainer.tasks.data import ExampleStore, LocalData
 from raflora.worker.trainer.tasks.site_data.opt_outs import NOBODY_LISTED
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSplit
 from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
@@ -31,12 +32,17 @@ class SiteRecords:
 
     split: SiteSplit
     used: UsedRecords
+    store: ExampleStore | None = None
     _noted: set[Use] = field(default_factory=set)
 
     def note(self, use: Use, round_number: int) -> None:
         """Durably note that the records of a split are about to be used."""
         if use not in self._noted:
-            self.used.add(self.split.test if use is Use.TESTED else self.split.train, use, round_number)
+            add = partial(self.used.add, self.split.test if use is Use.TESTED else self.split.train, use, round_number)
+            if self.store is None:
+                add()
+            else:
+                self.store.note_once(use, add)
             self._noted.add(use)
 
     def members(self, round_number: int) -> list[bool]:
@@ -85,7 +91,8 @@ def open_records(config: WorkerConfig, order: ModelOrder, data: LocalData, *, ma
         )
     if may_write and not ((state_dir / FILE).exists() and read_rule(state_dir) == rule):
         write_rule(state_dir, rule)
-    records = SiteRecords(replace(data.split, rule=rule), UsedRecords(rule, state_dir, is_read_only=not may_write))
+    used = UsedRecords(rule, state_dir, is_read_only=not may_write)
+    records = SiteRecords(replace(data.split, rule=rule), used, data.store if may_write else None)
     if rule.is_legacy and not records.used and not rule.changed_digest:
         _note_earlier_uses(records, state_dir)
     return records

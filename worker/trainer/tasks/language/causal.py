@@ -4,8 +4,9 @@ Records are tokenized once, when the data is loaded. `conversations` parses the 
 `language_trainer` trains on them.
 """
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -23,7 +24,7 @@ from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.conversations import (
     PROMPT_RESPONSE,
@@ -54,6 +55,7 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.site_data.arrow_files import batched
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records, warn_truncated
 from raflora.worker.trainer.tasks.site_data.hold_out import (
     Fingerprint,
@@ -61,6 +63,7 @@ from raflora.worker.trainer.tasks.site_data.hold_out import (
     row_fingerprints,
     text_fingerprint,
 )
+from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     ModelError,
@@ -77,6 +80,7 @@ log = structlog.get_logger()
 _ROUNDING = 2e-4  # of the largest logit; the experts of a mixture round differently in batches of another size
 _SEPARATE = "answers become separate examples, because a later prompt renders them differently"
 _DIVIDED = "the text is longer than one example, so it becomes several"
+_PACKED_TOGETHER = 1000  # examples, as in trl
 _TRIED_TOKENS = 8  # the length of the probe sequences used to check the model
 
 
@@ -122,6 +126,19 @@ class FittedRecords:
     lengths: TextLengths
 
 
+@dataclass
+class _Tally:
+    """What is known of the records that have been tokenized so far."""
+
+    notes: list[tuple[str, ...]] = field(default_factory=list)
+    tokens: list[int] = field(default_factory=list)
+    num_cut: int = 0
+    num_left_out: int = 0
+
+    def lengths(self, max_length: int) -> TextLengths:
+        return TextLengths(self.tokens, max_length, self.num_cut + self.num_left_out)
+
+
 class LanguagePreparation:
     """The preparation for language models. An example has `input_ids`, and `labels` for the target tokens only."""
 
@@ -129,6 +146,7 @@ class LanguagePreparation:
         self.tokenizer = tokens.tokenizer
         self.ends = tokens.ends
         self.collator = LanguageCollator(tokens.tokenizer)
+        self.store: ExampleStore | None = None
         self._tokens = tokens
         self._config = config
         self._limits = limits
@@ -162,20 +180,30 @@ class LanguagePreparation:
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert the records that fit, packing them for training if configured. Raises DataError if none fits."""
-        found = self.fit_records(rows, is_training=is_training)
-        kept = [example for own in found.examples for example in own]
-        sources = [number for number, own in enumerate(found.examples) for _ in own]
+        tally = _Tally()
+        sources: list[int] = []
+        first: list[Example] = []
         split = _DIVIDED if format_of(rows[0], self._config) == TEXT else _SEPARATE
-        notes = [[*told, split] if own[1:] else told for told, own in zip(found.notes, found.examples, strict=True)]
+
+        def kept() -> Iterator[Example]:
+            for number, own in enumerate(self._fit_each(rows, tally, is_training=is_training)):
+                sources.extend([number] * len(own))
+                first[:] = first or own[:1]
+                tally.notes[number] += (split,) if own[1:] else ()
+                yield from own
+
         is_packed = is_training and self._config.packing
+        found = _packed(kept(), self._limits.max_length) if is_packed else kept()
+        examples = self.store.keep(found, is_training=is_training) if self.store else as_dataset(list(found))
+        num_records = len(rows) - tally.num_left_out
         return PreparedExamples(
-            _packed(kept, self._limits.max_length) if is_packed else as_dataset(kept),
-            len(set(sources)),
-            lengths=found.lengths,
+            examples,
+            num_records,
+            lengths=tally.lengths(self._limits.max_length),
             sources=() if is_packed else sources,
-            notes=warn_changed_records(rows, notes, is_training=is_training),
-            shown=self.shown(kept[0]),
-            mixes_records=is_packed and len(kept) > len(set(sources)),
+            notes=warn_changed_records(rows, tally.notes, is_training=is_training),
+            shown=self.shown(first[0]),
+            mixes_records=is_packed and len(sources) > num_records,
         )
 
     def fitting(self, rows: Sequence[Row], *, is_training: bool) -> tuple[list[Example], TextLengths]:
@@ -185,6 +213,12 @@ class LanguagePreparation:
 
     def fit_records(self, rows: Sequence[Row], *, is_training: bool) -> FittedRecords:
         """Tokenize and truncate the records. Raises like `examples`."""
+        tally = _Tally()
+        kept = list(self._fit_each(rows, tally, is_training=is_training))
+        return FittedRecords(kept, tally.notes, tally.lengths(self._limits.max_length))
+
+    def _fit_each(self, rows: Sequence[Row], tally: _Tally, *, is_training: bool) -> Iterator[list[Example]]:
+        """Yield each record's examples, once it is counted."""
         kind = format_of(rows[0], self._config)
         self._kind = self._kind or kind
         if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
@@ -196,27 +230,23 @@ class LanguagePreparation:
             is_chat=is_chat(kind, self._config),
             not_read=columns_not_read(rows[0], self._config, kind),
         )
-        kept = []
-        notes = []
-        tokens = []
-        num_cut = 0
-        for row in rows:
-            full = self._tokenize(row, kind)
-            length = max(len(ids) for ids, _ in full.examples)
-            is_divided = kind == TEXT and self._is_document(row)
-            kept.append(self._divide(full) if is_divided else self._truncate(full))
-            notes.append(full.notes)
-            tokens.append(length)
-            num_cut += length > self._limits.max_length and bool(kept[-1]) and not is_divided
         longest = self._limits.max_length
-        left_out = kept.count([])
-        warn_truncated(num_cut=num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
-        if not any(kept):
+        for row in with_progress(rows, f"tokenizing the {'training' if is_training else 'test'} split"):
+            full = self._tokenize(row, kind)
+            is_divided = kind == TEXT and self._is_document(row)
+            kept = self._divide(full) if is_divided else self._truncate(full)
+            tally.notes.append(tuple(map(sys.intern, full.notes)))
+            tally.tokens.append(max(len(ids) for ids, _ in full.examples))
+            tally.num_cut += tally.tokens[-1] > longest and bool(kept) and not is_divided
+            tally.num_left_out += not kept
+            yield kept
+        left_out = tally.num_left_out
+        warn_truncated(num_cut=tally.num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
+        if left_out == len(rows):
             raise DataError(
                 f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than data.max_length "
                 f"({self._limits.max_length} tokens) before its answer begins, so there is nothing to learn; raise it"
             )
-        return FittedRecords(kept, notes, TextLengths(tokens, longest, num_cut + left_out))
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""
@@ -297,14 +327,15 @@ class LanguagePreparation:
 
 
 def _has_target(labels: Sequence[int]) -> bool:
-    return any(label != IGNORE_INDEX for label in labels)
+    return any(label != IGNORE_INDEX for label in reversed(labels))
 
 
-def _packed(examples: Sequence[Example], max_length: int) -> Any:
+def _packed(examples: Iterable[Example], max_length: int) -> Iterator[Example]:
     datasets.disable_progress_bars()
-    # Pack in memory, so that no site data is written to disk.
+    # Pack in memory, so that no site data reaches the cache of `datasets`.
     map_kwargs = {"keep_in_memory": True, "load_from_cache_file": False}
-    return pack_dataset(as_dataset(examples), max_length, strategy="bfd", map_kwargs=map_kwargs)
+    for batch in batched(examples, _PACKED_TOGETHER):
+        yield from pack_dataset(as_dataset(batch), max_length, strategy="bfd", map_kwargs=map_kwargs)
 
 
 # ---------------------------------------------------------------- model compatibility checks

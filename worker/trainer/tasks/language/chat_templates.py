@@ -30,6 +30,7 @@ _TODAYS = "".join(
     f"|replace('{code}', '{_TODAY.strftime(code)}')"
     for code in ("%d", "%-d", "%b", "%B", "%Y", "%y", "%m", "%a", "%A", "%H", "%I", "%M", "%S", "%p")
 )
+_DATE_STRING = _TODAY.strftime("%d %b %Y")
 _CLOCK = "strftime_now"  # transformers provides this function to templates and does not accept a replacement
 _FIXED_DATE_MACRO = f"{{% macro {_CLOCK}(format) %}}{{{{ format{_TODAYS} }}}}{{% endmacro %}}"
 _ANSWER = "Yes."
@@ -104,7 +105,7 @@ def shared_start(one: str, other: str) -> str:
 def with_fixed_date(template: str) -> dict[str, str]:
     """Return arguments for apply_chat_template that render `template` with a fixed date."""
     pinned = _FIXED_DATE_MACRO + template if _CLOCK in template else template
-    return {"chat_template": pinned, "date_string": _TODAY.strftime("%d %b %Y")}
+    return {"chat_template": pinned, "date_string": _DATE_STRING}
 
 
 def printed_date(template: str) -> str:

@@ -6,15 +6,17 @@ result depends only on the record and the template, never on another record, as 
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache
 from itertools import combinations
 from typing import Any
 
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, Template
 from raflora.worker.trainer.tasks.language.conversations import Conversation
-from raflora.worker.trainer.tasks.language.rendering import render_answers
+from raflora.worker.trainer.tasks.language.rendering import RenderedAnswer, render_answers
 from raflora.worker.trainer.tasks.language.rewrites import REWRITES
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, TOOL, TOOL_CALLS, USER, Message
 
+_MAX_REMEMBERED = 1024  # sequences of roles
 _TEXTS = {SYSTEM: "a system message", USER: "a user message", ASSISTANT: "an answer", TOOL: "a tool result"}
 
 
@@ -65,6 +67,37 @@ def best_coverage(conversation: Conversation, template: Template) -> Coverage:
     if not found:
         raise refusals[0]
     return min(found, key=lambda one: len(one.dropped))
+
+
+class PlainConversations:
+    """A shortcut for conversations of nothing but texts, which saves rendering a marked copy of each."""
+
+    def __init__(self, template: Template) -> None:
+        self._template = template
+        self._renders_roles = lru_cache(_MAX_REMEMBERED)(self._try_roles)
+
+    def answers(self, conversation: Conversation) -> list[RenderedAnswer]:
+        """Return the answers if the template renders these roles, and each text is in its place. Otherwise none."""
+        messages = conversation.messages
+        if conversation.tools or conversation.options or any(turn.more or turn.closing_tag() for turn in messages):
+            return []
+        if not self._renders_roles(tuple((turn.role, turn.is_target) for turn in messages)):
+            return []
+        try:
+            answers = render_answers(conversation, self._template)
+        except REFUSALS:
+            return []
+        targets = {number: one.given + one.text for number, one in zip(conversation.answers, answers, strict=True)}
+        is_whole = all(turn.content.strip() in targets.get(n, answers[-1].prompt) for n, turn in enumerate(messages))
+        return answers if is_whole else []
+
+    def _try_roles(self, roles: tuple[tuple[str, bool], ...]) -> bool:
+        example = Conversation(tuple(Message(role, "Text", is_target) for role, is_target in roles))
+        try:
+            found = best_coverage(example, self._template)
+        except REFUSALS:
+            return False
+        return not (found.rewrites or found.dropped)
 
 
 def _rewrites_to_try(messages: Sequence[Message]) -> Iterator[tuple[str, ...]]:

@@ -81,15 +81,16 @@ class LanguageTrainer(SFTTrainer):
         self._base: Any = model.get_base_model()
         self._undo = _forward_restorer(self._base)
         trained = [(parameter, parameter.data) for parameter in model.parameters() if parameter.requires_grad]
-        train, test = (None if data is None else as_dataset(data) for data in (train_dataset, eval_dataset))
         super().__init__(
             model=model,
             data_collator=data_collator,
             processing_class=data_collator.tokenizer,
-            train_dataset=test if train is None else train,  # trl requires one even for evaluation
-            eval_dataset=test,
+            train_dataset=as_dataset([{"input_ids": [0], "labels": [0]}]),
             **settings,
         )
+        # trl accepts only a Dataset, into which every round would have to copy its examples.
+        self.train_dataset = train_dataset
+        self.eval_dataset = eval_dataset
         # On a quantized base model, trl casts LoRA to bfloat16, which is too coarse for small steps and for the update.
         for parameter, values in trained:
             parameter.data = values

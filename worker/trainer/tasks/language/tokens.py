@@ -5,11 +5,12 @@ A record gives the same tokens on any date and on any machine. This module does 
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import structlog
+from transformers import TokenizersBackend
 
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.language.chat_templates import (
@@ -22,7 +23,7 @@ from raflora.worker.trainer.tasks.language.chat_templates import (
     turn_marks,
 )
 from raflora.worker.trainer.tasks.language.conversations import Conversation, Instruction, PlainText, Record
-from raflora.worker.trainer.tasks.language.coverage import Part, best_coverage
+from raflora.worker.trainer.tasks.language.coverage import Part, PlainConversations, best_coverage
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.rendering import RenderedAnswer, render_answers
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, Message
@@ -30,6 +31,8 @@ from raflora.worker.trainer.tasks.language.untrained_tokens import untrained_tok
 from raflora.worker.trainer.tasks.task import ModelError
 
 Labeled: TypeAlias = tuple[list[int], list[int]]  # token IDs, and labels of equal length
+
+_MAX_REMEMBERED = 64
 
 log = structlog.get_logger()
 
@@ -67,6 +70,9 @@ class Tokens:
         self._marks = turn_marks(tokenizer)
         self._conversation_end = conversation_end(tokenizer, self._written_ends)
         self._templates: dict[bool, Template] = {}  # by whether a record has tools
+        self._plain: PlainConversations | None = None
+        self._backend = _plain_backend(tokenizer)
+        self._of_markup = lru_cache(_MAX_REMEMBERED)(self.of_answer)  # for the texts that every record repeats
 
     @property
     def appends_eos(self) -> bool:
@@ -101,6 +107,9 @@ class Tokens:
 
     def of_answer(self, text: str) -> list[int]:
         """Tokenize a text without adding special tokens."""
+        backend = self._backend
+        if backend is not None and backend.truncation is None and backend.padding is None:
+            return list(backend.encode_batch_fast([text], add_special_tokens=False)[0].ids)
         return list(self.tokenizer(text, add_special_tokens=False)["input_ids"])
 
     def _start_tokens(self, text: str) -> list[int]:
@@ -118,7 +127,10 @@ class Tokens:
 
     def _without_markers(self, conversation: Conversation) -> Conversation:
         """Strip the turn markers that some datasets include in their texts, since the template adds its own."""
-        messages = tuple(replace(turn, content=self._strip_markers(turn)) for turn in conversation.messages)
+        texts = list(map(self._strip_markers, conversation.messages))
+        if texts == [turn.content for turn in conversation.messages]:
+            return conversation
+        messages = tuple(replace(turn, content=text) for turn, text in zip(conversation.messages, texts, strict=True))
         return replace(conversation, messages=messages)
 
     def _strip_markers(self, turn: Message) -> str:
@@ -174,6 +186,10 @@ class Tokens:
     def _render(self, conversation: Conversation, where: str) -> RenderedAnswers:
         messages = conversation.messages[: conversation.last_answer + 1]
         conversation = self._without_markers(replace(conversation, messages=messages))
+        if not conversation.tools and not conversation.options:
+            self._plain = self._plain or PlainConversations(self._template(conversation, where))
+            if answers := self._plain.answers(conversation):
+                return RenderedAnswers(answers, (), ())
         usual = self._template(conversation, where)
         has_reasoning = any(messages[n].reasoning or messages[n].split_content()[0] for n in conversation.answers)
         template = replace(usual, variables={THINKING: True, **usual.variables}) if has_reasoning else usual
@@ -218,8 +234,7 @@ class Tokens:
             ids, labels = examples[-1]
             # No token spans a stop token, so the text before it need not be tokenized again.
             end = next((each for each in self._written_ends if written.endswith(each)), "")
-            context = self._tokens_after(end, prompt[len(written) :])
-            both = self._tokens_after(end, prompt[len(written) :] + answer.text)
+            context, both = self._without_and_with(end, prompt[len(written) :], answer.text)
             is_divided = both[: len(context)] == context  # else a token spans both, which generation cannot produce
             target = both[len(context) :] if is_divided else self._tokens_after("\n", answer.text)
             ids += context + target
@@ -227,9 +242,23 @@ class Tokens:
             written = prompt + answer.text if is_divided else ""
         return examples
 
+    def _without_and_with(self, before: str, prompt: str, answer: str) -> tuple[list[int], list[int]]:
+        """Tokenize a prompt without and with its answer. They share all up to the prompt's last stop token."""
+        both = self._tokens_after(before, prompt + answer)
+        for token, end in zip(self.ends, self._written_ends, strict=True):
+            count = prompt.count(end)
+            if count and both.count(token) == count + answer.count(end):
+                header = self._of_markup(prompt[prompt.rindex(end) :])
+                place = -1
+                for _ in range(count):
+                    place = both.index(token, place + 1)
+                if both[place : place + len(header)] == header:
+                    return both[: place + len(header)], both
+        return self._tokens_after(before, prompt), both
+
     def _tokens_after(self, before: str, text: str) -> list[int]:
         """Tokenize a text that continues another, without the space that SentencePiece puts before a first word."""
-        start = self.of_answer(before) if before else []
+        start = self._of_markup(before) if before else []
         ids = self.of_answer(before + text)
         return ids[len(start) :] if ids[: len(start)] == start else self.of_answer(text)
 
@@ -251,3 +280,10 @@ class Tokens:
             return template_of(self.tokenizer, conversation.tools)
         except ValueError as error:
             raise ModelError(f"{self._folder}: none of its chat templates can be chosen: {error}") from None
+
+
+def _plain_backend(tokenizer: Any) -> Any:
+    """Return the Rust tokenizer, which is faster without offsets, unless the class adds steps of its own."""
+    steps = ("__call__", "_encode_plus", "_switch_to_input_mode")
+    is_plain = all(getattr(type(tokenizer), name, None) is getattr(TokenizersBackend, name, None) for name in steps)
+    return tokenizer.backend_tokenizer if is_plain else None

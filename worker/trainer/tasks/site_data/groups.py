@@ -143,7 +143,8 @@ def _in_path(row: Row, config: DataConfig) -> str | None:
     inner = tuple[str, ...]()
     if isinstance(label, ClassName) and label in row.folder.parts:
         inner = row.folder.parts[len(row.folder.parts) - row.folder.parts[::-1].index(label) :]
-    path = PureWindowsPath(*inner, _file_name(row, config))
-    text = path.as_posix().lower()
+    if not (name := _file_name(row, config)) and not inner:
+        return None
+    text = PureWindowsPath(*inner, name).as_posix().lower()
     found = _IN_PATH.search(text) or (None if inner else _ID_FOLDER.search(text))
     return found[0] if found else inner[0] if inner else None

@@ -29,6 +29,11 @@ class Units:
             found[(per_person and self.groups and self.groups[record]) or record].append(number)
         return list(found.values())
 
+    def count(self, num_examples: int, *, per_person: bool) -> int:
+        """Return the number of units that `of` finds."""
+        records = self.records or range(num_examples)
+        return len({self.groups[each] or each for each in records} if per_person and self.groups else set(records))
+
 
 def units_of(rows: Sequence[Row], sources: Sequence[int], config: DataConfig) -> Units:
     """Return the owners of the examples that were prepared from these records."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from raflora.common.tasks import Input, Target
+from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, ENTITIES, Table
@@ -23,6 +23,7 @@ from raflora.worker.trainer.tasks.language.conversations import (
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.site_data.groups import persons_of
 from raflora.worker.trainer.tasks.site_data.hold_out import text_fingerprint
+from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer.tasks.vision.records import mark_images, record_format
 
 _FEATURE_DIGITS = 4  # of a record's largest value
@@ -47,7 +48,7 @@ def keyed_rows(table: Table) -> list[KeyedRow]:
     """Return the records with their keys. What an unusable record lacks is reported when it is prepared."""
     plain = table.config.model_copy(update={"chat": False, "prompt_template": "{prompt}"})
     found = []
-    for row, person in zip(table.rows, persons_of(table.rows, table.config), strict=True):
+    for row, person in zip(with_progress(table.rows, "splitting"), persons_of(table.rows, table.config), strict=True):
         digests: tuple[bytes, ...] = (b"", b"")
         with suppress(DataError):
             digests = _digests(row, table.task or _likely_task(row, plain), plain)
@@ -81,7 +82,7 @@ def _likely_task(row: Row, config: DataConfig) -> str:
 
 def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, ...]:
     """Return the digests of a record's input and of its answer."""
-    spec = Table(task, (), (), config).spec
+    spec = task_spec(task)
     if spec.is_vision_language:
         return image_text_digests(row, config)
     if task == CAUSAL_LM:

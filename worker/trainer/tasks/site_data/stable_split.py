@@ -135,6 +135,8 @@ def _used_as(
 
     An input that is `across` the split today may have been used as another person's record.
     """
+    if not used.has_any(*uses):
+        return [False] * len(records)
     explained = {digest for one in across for digest in used.content_digests(one)}
     found = [any(used.has(digest, *uses) for digest in {*used.content_digests(one)} - explained) for one in records]
     if not by_person:

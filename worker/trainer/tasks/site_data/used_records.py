@@ -4,9 +4,13 @@ The file is a line that names its format, and then one entry per digest and use.
 """
 
 import struct
+from collections import defaultdict
 from collections.abc import Iterable
+from functools import cached_property
 from hashlib import blake2b
 from pathlib import Path
+
+import numpy as np
 
 from raflora.common.system.durable import write_durably
 from raflora.worker.readers.rows import DataError
@@ -25,35 +29,48 @@ class UsedRecords:
         self._key = bytes.fromhex(rule.key)
         self._with_answers = rule.with_answers
         path = None if state_dir is None else state_dir / USED_FILE
-        self._rounds = _read(path) if path is not None and path.exists() else {}
+        self._entries = _read(path) if path is not None and path.exists() else b""
         self._path = None if is_read_only else path
 
     def __bool__(self) -> bool:
         """Return whether any record has been used."""
-        return bool(self._rounds)
+        return bool(self._entries)
+
+    @cached_property
+    def _rounds(self) -> dict[int, dict[bytes, int]]:
+        """The first round by use and digest. A start from the prepared copy does not need it."""
+        found = defaultdict[int, dict[bytes, int]](dict)
+        for digest, use, first in _ENTRY.iter_unpack(self._entries):
+            found[use][digest] = first
+        return found
 
     def has(self, digest: bytes, *uses: Use) -> bool:
         """Return whether the content or the person with this digest has had one of the uses."""
-        return any((digest, use) in self._rounds for use in uses)
+        return any(digest in self._rounds[use] for use in uses)
+
+    def has_any(self, *uses: Use) -> bool:
+        """Return whether any record has had one of the uses."""
+        return any(self._rounds[use] for use in uses)
 
     def share_found(self, records: Iterable[KeyedRow]) -> float:
         """Return which share of the global adapter's digests these records have. It is 1 if there are none."""
-        trained = {digest for digest, use in self._rounds if use == Use.TRAINED}
+        trained = self._rounds[Use.TRAINED].keys()
         return len(trained & self._digests_of(records)) / len(trained) if trained else 1.0
 
     def is_in_adapter(self, record: KeyedRow, round_number: int) -> bool:
         """Return whether the global adapter of this round, or with 0 the latest one, was trained on the record."""
-        first = self._rounds.get((self.content_digests(record)[-1], Use.TRAINED))
+        first = self._rounds[Use.TRAINED].get(self.content_digests(record)[-1])
         return first is not None and (first <= round_number or not round_number)
 
     def add(self, records: Iterable[KeyedRow], use: Use, round_number: int) -> None:
         """Durably note that these records are about to be used."""
-        if new := {(digest, use): round_number for digest in self._digests_of(records) if not self.has(digest, use)}:
-            rounds = self._rounds | new
+        if new := self._digests_of(records).difference(self._rounds[use]):
+            added = b"".join(_ENTRY.pack(digest, use, round_number) for digest in new)
+            entries = np.sort(np.frombuffer(self._entries + added, f"S{_ENTRY.size}")).tobytes()
             if self._path is not None:
-                entries = sorted(_ENTRY.pack(digest, each, first) for (digest, each), first in rounds.items())
-                write_durably(self._path, _HEADER + b"".join(entries), mode=0o600)
-            self._rounds = rounds
+                write_durably(self._path, _HEADER + entries, mode=0o600)
+            self._entries = entries
+        del self._rounds
 
     def content_digests(self, record: KeyedRow) -> list[bytes]:
         """Return the digest of the record's input, and then, if the rule has it, that of its input and answer."""
@@ -71,8 +88,8 @@ class UsedRecords:
         return {digest for one in records for digest in (*self.content_digests(one), self.person_digest(one))} - {b""}
 
 
-def _read(path: Path) -> dict[tuple[bytes, int], int]:
+def _read(path: Path) -> bytes:
     content = path.read_bytes()
     if not content.startswith(_HEADER) or (len(content) - len(_HEADER)) % _ENTRY.size:
         raise DataError(f"{path} is damaged, so trained records could count as test records; restore it from a backup")
-    return {(digest, use): first for digest, use, first in _ENTRY.iter_unpack(content[len(_HEADER) :])}
+    return content[len(_HEADER) :]

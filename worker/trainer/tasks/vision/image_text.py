@@ -59,12 +59,7 @@ class ImageTextCollator(LanguageCollator):
 
 
 class ImageTextTrainer(Prefetches, LanguageTrainer):
-    """A LanguageTrainer that prepares examples on access. trl's Dataset would hold all pixels in memory."""
-
-    def __init__(self, *, train_dataset: Any = None, eval_dataset: Any = None, **settings: Any) -> None:
-        super().__init__(train_dataset=[{"input_ids": [0], "labels": [0]}], **settings)
-        self.train_dataset = train_dataset
-        self.eval_dataset = eval_dataset
+    """A LanguageTrainer that decodes images ahead of their use."""
 
 
 class ImageTextToText(CausalLanguageModel):

@@ -112,6 +112,9 @@ def image_names(row: Row, config: DataConfig) -> list[str]:
     """Return the record's images that are given as text. What an unusable record lacks is reported elsewhere."""
     if row.values.keys().isdisjoint((*image_columns(config), config.messages_column, config.prompt_column)):
         return []
+    written = "image" if config.image_column in row.values else str(list(row.values.items()))
+    if "image" not in written and "img" not in written:  # much faster than parsing the turns
+        return []
     with suppress(DataError):
         return [image for image, _, _ in mark_images(row, config).images if isinstance(image, str)]
     return []
