@@ -26,6 +26,7 @@ from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.split_rule import Use
 from raflora.worker.trainer.data_loading import load_site_data
 from raflora.worker.trainer.measuring.data_preview import preview_site
+from raflora.worker.trainer.measuring.length_survey import survey_lengths
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.quiet import silence_libraries
@@ -74,6 +75,7 @@ def _measured(phase: Callable[[WorkerConfig], None], config: WorkerConfig) -> tu
 
 def _join(config: WorkerConfig) -> None:
     record_lines(config, ORDER.task, (), may_group=True)
+    survey_lengths(config, ORDER)
     preview_site(config, ORDER)
 
 

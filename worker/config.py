@@ -21,6 +21,7 @@ from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
 
 _HIGHEST_PORT = 65_535
+MAX_LENGTH = 131_072  # tokens
 LAYER_PATTERN = r"^[A-Za-z0-9_*?-]+(\.[A-Za-z0-9_*?-]+)*$"  # * and ? are wildcards, matched in linear time
 LAYER_NAME = r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$"  # no regular expressions: matching one can take unbounded time
 Probability = Annotated[float, Field(gt=0, lt=1)]
@@ -222,9 +223,13 @@ class DataConfig(Section):
     Unset: true only for .txt and .md files, unless the site joined with 0.6.0 or earlier."""
     packing: bool = False
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
-    max_length: int = Field(default=256, ge=8, le=131_072)
+    batch_by_length: bool = False
+    """Form a causal language model's micro-batches from examples of similar lengths, which saves padding. Each
+    optimizer step keeps its examples, so only rounding and dropout differ. Joining sets it."""
+    max_length: int = Field(default=256, ge=8, le=MAX_LENGTH)
     """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
-    response is dropped. For image-text-to-text, it includes the image tokens, and joining sets it to 2048."""
+    response is dropped. Joining chooses it from the records, the model and the device's memory. For
+    image-text-to-text, it includes the image tokens, and joining sets it to 2048."""
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 

@@ -4,7 +4,7 @@ Adapter weights are passed in files, never through the pipes. This module import
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, TypeAlias
 
@@ -179,6 +179,7 @@ class Preview:
 
     config_json: str  # as in Load
     order: ModelOrder
+    is_survey: bool = False  # only make a LengthSurvey
 
 
 @dataclass(frozen=True)
@@ -218,6 +219,20 @@ class Loaded:
 
 
 @dataclass(frozen=True)
+class LengthSurvey:
+    """What `data.max_length` is chosen from. It stays at the site."""
+
+    lengths: Sequence[int]  # of a sample of the records, in tokens and in order; empty with a privacy budget
+    limit: int  # of the model or its tokenizer
+    limit_name: str
+    modules: Sequence[Sequence[int]]  # each adapted layer's out_features and in_features
+    base: Mapping[str, int | str]  # as in a spec file
+    dtype: str
+    device: str
+    memory_bytes: int
+
+
+@dataclass(frozen=True)
 class Previewed:
     """Answer to Preview."""
 
@@ -226,6 +241,7 @@ class Previewed:
     opt_outs: str = ""  # as in Loaded
     notes: tuple[str, ...] = ()  # counts of the records that were changed or lost a part, in words
     example: str = ""  # one rendered example of a language model, with its trained tokens marked; it stays at the site
+    survey: LengthSurvey | None = None
 
 
 @dataclass(frozen=True)
@@ -400,7 +416,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
                 content["preprocessing"] = preprocessing_from(used)
             return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)
         case "Previewed":
-            return Previewed(summary_from(content.pop("summary")), **content)
+            survey = LengthSurvey(**fields) if (fields := content.pop("survey", None)) else None
+            return Previewed(summary_from(content.pop("summary")), survey=survey, **content)
         case "ProgressMade":
             return ProgressMade(**content)
         case "Trained":

@@ -15,8 +15,8 @@ def write_chats(path: Path, count: int, *, words: tuple[int, int], answers: int 
     known = re.findall(r"[A-Za-z]+[.,]?", " ".join(topics.values()))
     chance = random.Random(0)  # noqa: S311
     with path.open("w") as file:
-        for _ in range(count):
-            third = round(words[0] * (words[1] / words[0]) ** chance.random() / 3 / answers)
+        for place in chance.sample(range(count), count):
+            third = round(words[0] * (words[1] / words[0]) ** (place / (count - 1)) / 3 / answers)
             turns = (("user", third), ("assistant", 2 * third)) * answers
             messages = [{"role": role, "content": " ".join(chance.choices(known, k=size))} for role, size in turns]
             print(json.dumps({"messages": messages}), file=file)

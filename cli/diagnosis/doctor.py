@@ -4,7 +4,7 @@ import asyncio
 import json
 import time
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -37,6 +37,7 @@ from raflora.cli.diagnosis.network import (
     is_human_identity,
 )
 from raflora.cli.diagnosis.self_test import run_self_test
+from raflora.cli.joining.join import show_data
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.errors import ExitCode
 from raflora.cli.support.multi_worker import files_of
@@ -44,14 +45,33 @@ from raflora.cli.support.output import Format, open_table, print_screen
 from raflora.cli.support.roles import YOUR_SCRIPT, Role, role_of, site_settings_of
 from raflora.common.errors import BadJoinToken, ConfigError
 from raflora.common.settings import load_settings
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.tasks import labels_error
 from raflora.worker.agent.auth.certificates import identity_in, join_token_of, pem_of
 from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.messages import ModelRequest
 from raflora.worker.agent.transport.address import tls_of
-from raflora.worker.config import WorkerConfig
+from raflora.worker.config import CUSTOM, KNOWN_TASKS, WorkerConfig
+from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, TEXTS
 
 _COLORS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.FAILED: "bold red"}
+
+
+@Parameter(name="*")
+@dataclass(frozen=True)
+class DataOptions:
+    """Options for checking data before a site has a token."""
+
+    data: Path | None = None
+    """Instead, show what joining would show of this file, folder or pattern. It needs no token or coordinator."""
+    model: str = ""
+    """With --data: the federation's base model, as a folder or Hub ID."""
+    task: str = ""
+    """With --data: the federation's task. Default: sequence-classification with --labels, otherwise causal-lm."""
+    labels: tuple[str, ...] = ()
+    """With --data: the federation's model.labels, such as no,yes."""
 
 
 async def doctor(
@@ -68,6 +88,7 @@ async def doctor(
     device: Annotated[
         str | None, Parameter(help="The device for --self-test. Default: model.device of --config, or auto.")
     ] = None,
+    checked: DataOptions = DataOptions(),
     format: Format = "table",
     connection: Connection = Connection(),
 ) -> int:
@@ -79,6 +100,13 @@ async def doctor(
 
     --self-test needs no coordinator and downloads nothing. Paste its report into a bug report about a GPU.
     """
+    if checked != DataOptions():
+        if config is not None or self_test or format != "table":
+            raise ConfigError(
+                "--data cannot be combined with --config, --self-test or --format; use --set for settings"
+            )
+        await _check_data(checked, set_)
+        return ExitCode.OK
     if self_test:
         if device is None and (config is not None or set_):
             device = site_settings_of(config, set_).model.device
@@ -88,6 +116,26 @@ async def doctor(
     files = files_of([config]) if config is not None and config.is_dir() else (config,)
     checks = [check for file in files async for check in _checks(file, role, set_, connection)]
     return _report(checks, format)
+
+
+async def _check_data(checked: DataOptions, set_: tuple[str, ...]) -> None:
+    if checked.data is None or not checked.model:
+        raise ConfigError("--data FILE and --model MODEL must be used together")
+    labels = (
+        checked.labels
+        if checked.labels[1:]
+        else tuple(filter(None, map(str.strip, "".join(checked.labels).split(","))))
+    )
+    task = checked.task or (TEXTS if labels else CAUSAL_LM)
+    if task not in (known := [name for name in KNOWN_TASKS if name != CUSTOM]):
+        raise ConfigError(f"--task {task}: expected one of {', '.join(known)}")
+    if problem := labels_error(task, labels):
+        raise ConfigError(f"--{problem}")
+    is_chat = task_spec(task).is_language_model  # as `raflora init` writes it
+    model = ModelRequest(
+        checked.model, "", task, labels, ("all-linear",), (), global_rank=1, seed=0, prefers_chat=is_chat
+    )
+    await show_data(checked.data, model, set_)
 
 
 def _report(checks: list[Check], format: Format) -> int:

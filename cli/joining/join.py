@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from textwrap import fill
 from typing import Annotated, Any, TypeAlias
 
@@ -19,7 +20,15 @@ from cyclopts.types import UInt16
 from cyclopts.validators import Number
 
 from raflora.cli.diagnosis.hub import require_hub
-from raflora.cli.joining.preview import consent_settings, data_lines, privacy_lines, record_lines, upload_lines
+from raflora.cli.joining.preview import (
+    NOT_COUNTED,
+    consent_settings,
+    data_lines,
+    length_and_data_lines,
+    privacy_lines,
+    record_lines,
+    upload_lines,
+)
 from raflora.cli.joining.shared_noise import check_pinned_keys, is_new_consent, shared_noise_settings
 from raflora.cli.planning.probe import probe
 from raflora.cli.planning.probe_federation import handshake_from_coordinator
@@ -29,6 +38,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.auth.join_token import JoinToken, parse_join_token
 from raflora.common.errors import BadJoinToken, ConfigError, ProxyFailed
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.settings import read_toml
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, task_spec
@@ -40,16 +50,17 @@ from raflora.worker.agent.auth.certificates import pem_of
 from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.guard import policy, validation
 from raflora.worker.agent.guard.policy_file import with_policy_file
-from raflora.worker.agent.messages import HandshakeResult
+from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.agent.privacy.shared_ledger import worker_with_same_data
 from raflora.worker.agent.supervision.custom_script import check_script
-from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.config import DataConfig, SitePolicy, WorkerConfig
 from raflora.worker.egress import has_sent_results
 from raflora.worker.hardware import has_gpu_device
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.columns.checks import Table, mapped_table
+from raflora.worker.split_rule import discard_prepared
+from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, mapped_table
 from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
 from raflora.worker.trainer.tasks.data import columns_of, sources_of
@@ -88,6 +99,14 @@ class JoinOptions:
     """With --join: skip the confirmation prompt."""
     epsilon: Annotated[float | None, Parameter(validator=Number(gte=0, lte=100))] = None
     """With --join: this site's privacy budget. Default: the one that a private federation proposes. 0: none."""
+
+
+@dataclass(frozen=True)
+class _Findings:
+    """Settings that follow from the data, and what the site is shown of it."""
+
+    settings: Settings
+    lines: Sequence[str]
 
 
 async def ensure_settings(joining: JoinOptions, set_: Sequence[str]) -> Path:
@@ -164,33 +183,76 @@ async def _confirmed(
         settings |= _parsed(shared_noise_settings())
     draft = _settings_of({"model.path": '"?"', **settings})
     effective = with_policy_file(draft)
+    found = _detected(draft, handshake)
+    base = draft.model.path if draft.model.path != "?" else _hub_model_id(handshake)
+    if not draft.trainer.script:
+        await asyncio.to_thread(require_hub, draft.model.model_copy(update={"path": base}))
+    print(*_summary_lines(token, handshake, base, Path(draft.data.train)), *found.lines, sep="\n")
+    added = found.settings | {"model.path": _toml_string(base)}
+    added |= {} if handshake.trained_parts is TrainedParts.CORE or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
+    settings = settings | added | settings | _parsed(consent_settings(effective, handshake))
+    settings = _of_other_worker(effective, handshake) | settings
+    # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
+    may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
+    try:
+        counted = await _counted(settings, effective.policy, handshake, may_group=may_group)
+        settings |= counted.settings
+        chosen = _settings_of(settings).model_copy(update={"policy": effective.policy})
+        _print_section("counts", counted.lines)
+        _print_section("uploads", upload_lines(effective, handshake))
+        _print_section("privacy", privacy_lines(chosen, handshake))
+        _confirm(joining)
+    except BaseException:
+        discard_prepared(draft.state_dir)
+        raise
+    return settings, not chosen.rank and has_gpu_device()
+
+
+async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> None:
+    """Print what joining a federation with this model would show of the data, and keep nothing. Raises ConfigError."""
+    set_up_logs("text", "warning")
+    usual = BY_TASK[model.task]
+    handshake = HandshakeResult(protocol=0, federation="", model=model, batch_size=usual.batch_size)
+    with TemporaryDirectory() as scratch:
+        given = {"data.train": str(data), "model.path": model.base_model, "state_dir": scratch}
+        settings = _parsed(set_) | {key: _toml_string(value) for key, value in given.items()}
+        draft = with_policy_file(_settings_of(settings))
+        found = _detected(draft, handshake)
+        await asyncio.to_thread(require_hub, draft.model)
+        print(f"task        {model.task}", f"your data   {data}", *found.lines, sep="\n")
+        counted = await _counted(found.settings | settings, draft.policy, handshake, may_group=True)
+    if counted.lines[0].startswith(NOT_COUNTED):
+        raise ConfigError(counted.lines[0])
+    _print_section("counts", counted.lines)
+    chosen = found.settings | counted.settings
+    _print_section("settings", (f"{key} = {value}" for key, value in chosen.items() if key not in settings))
+
+
+def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
+    """Return the settings that the first records suggest, and a few of these records. Raises ConfigError."""
     task = handshake.model.task
     labels = handshake.model.labels
     rows = _sample_rows(draft, task)
     found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
-    base = draft.model.path if draft.model.path != "?" else _hub_model_id(handshake)
-    if not draft.trainer.script:
-        await asyncio.to_thread(require_hub, draft.model.model_copy(update={"path": base}))
-    examples = _examples(rows, found, labels, task, draft.data)
-    print(*_summary_lines(token, handshake, base, Path(draft.data.train)), *examples, sep="\n")
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
-    added |= {"model.path": _toml_string(base), **({"data.one_hot": "true"} if found.one_hot else {})}
-    added |= {} if handshake.trained_parts is TrainedParts.CORE or has_gpu_device() else {"rank": str(RANK_WITHOUT_GPU)}
+    added |= {"data.one_hot": "true"} if found.one_hot else {}
     added |= {"data.max_length": str(IMAGE_TEXT_TOKENS)} if task == IMAGE_TEXT else {}
-    is_plain_text = Table(task, labels, rows, found.applied_to(draft.data)).format == TEXT
-    added |= {"data.documents": "true"} if is_plain_text and not has_sent_results(draft.state_dir) else {}
-    # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
-    may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
-    grouping, lines = record_lines(_settings_of(added | settings), task, labels, may_group=may_group)
-    added |= {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
-    settings = settings | added | settings | _parsed(consent_settings(effective, handshake))
-    settings = _of_other_worker(effective, handshake) | settings
-    chosen = _settings_of(settings).model_copy(update={"policy": effective.policy})
-    _print_section("counts", [*await data_lines(chosen, handshake), *lines])
-    _print_section("uploads", upload_lines(effective, handshake))
-    _print_section("privacy", privacy_lines(chosen, handshake))
-    _confirm(joining)
-    return settings, not chosen.rank and has_gpu_device()
+    if task == CAUSAL_LM and not has_sent_results(draft.state_dir):
+        is_plain_text = Table(task, labels, rows, found.applied_to(draft.data)).format == TEXT
+        added |= {"data.batch_by_length": "true"} | ({"data.documents": "true"} if is_plain_text else {})
+    return _Findings(added, list(_examples(rows, found, labels, task, draft.data)))
+
+
+async def _counted(settings: Settings, rules: SitePolicy, handshake: HandshakeResult, *, may_group: bool) -> _Findings:
+    """Prepare all records, and return the groups and the length that they suggest, with their counts."""
+    model = handshake.model
+    grouping, lines = record_lines(_settings_of(settings), model.task, model.labels, may_group=may_group)
+    added = {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
+    config = _settings_of(settings | added).model_copy(update={"policy": rules})
+    if "max_length" in config.data.model_fields_set or has_sent_results(config.state_dir):
+        return _Findings(added, [*await data_lines(config, handshake), *lines])
+    length, counts = await length_and_data_lines(config, handshake)
+    return _Findings(added | ({"data.max_length": str(length)} if length else {}), [*counts, *lines])
 
 
 def _of_other_worker(config: WorkerConfig, handshake: HandshakeResult) -> Settings:

@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
+from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.cli.joining.shared_noise import shared_noise_lines
 from raflora.cli.reports.data_text import count_and_share, length_names
 from raflora.cli.support.formatting import plain
@@ -39,6 +41,7 @@ from raflora.worker.trainer.tasks.site_data.progress import progress_log, with_p
 from raflora.worker.trainer.tasks.source import Layout, Source
 from raflora.worker.trainer_protocol import Preview
 
+NOT_COUNTED = "not counted"
 _MAX_LISTED = 30  # classes
 _USED_UP = 0.97  # of a budget
 _DESPITE_THE_SUM = {
@@ -47,7 +50,32 @@ _DESPITE_THE_SUM = {
 }
 
 
-async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
+async def length_and_data_lines(config: WorkerConfig, handshake: HandshakeResult) -> tuple[int, list[str]]:
+    """Choose `data.max_length`, and return it with the `data_lines` under it. It is 0 if none is chosen."""
+    trainer = TrainerProcess(config.policy.max_task_seconds)
+    survey = None
+    try:
+        if truncates_texts(handshake.model.task) and check_model(config.model).verdict is not Verdict.FAILED:
+            with suppress(TaskFailed):  # `data_lines` or the worker reports it
+                survey = (await trainer.preview(replace(_request(config, handshake), is_survey=True))).survey
+        if survey is None or not (survey.lengths or config.policy.privacy):
+            return 0, await data_lines(config, handshake, trainer)
+        length, why = choose_max_length(survey, config, handshake)
+        config = config.model_copy(update={"data": config.data.model_copy(update={"max_length": length})})
+        chosen = f"data.max_length = {length}: {why} (for another: --set data.max_length=N)"
+        return length, [*await data_lines(config, handshake, trainer), chosen]
+    finally:
+        await trainer.stop()
+
+
+def _request(config: WorkerConfig, handshake: HandshakeResult) -> Preview:
+    quiet = config.model_copy(update={"log_level": "error"})  # the worker logs the same warnings when it starts
+    return Preview(quiet.model_dump_json(), handshake.order_for(1))
+
+
+async def data_lines(
+    config: WorkerConfig, handshake: HandshakeResult, trainer: TrainerProcess | None = None
+) -> list[str]:
     """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead.
 
     Raises ConfigError if the data is unusable and the site has a budget, opt-outs, a language model or a folder.
@@ -55,12 +83,9 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
     if (check := check_model(config.model)).verdict is Verdict.FAILED:
-        return [f"not counted: {plain(check.found)}"]
-    quiet = config.model_copy(update={"log_level": "error"})  # the worker logs the same warnings when it starts
+        return [f"{NOT_COUNTED}: {plain(check.found)}"]
     try:
-        found = await TrainerProcess(config.policy.max_task_seconds).preview(
-            Preview(quiet.model_dump_json(), handshake.order_for(1))
-        )
+        found = await (trainer or TrainerProcess(config.policy.max_task_seconds)).preview(_request(config, handshake))
     except TaskFailed as error:
         # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
         needs_counts = config.policy.privacy or config.data.opt_out or task_spec(handshake.model.task).is_language_model
@@ -68,7 +93,7 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
         lacks_processor = error.word == "model_error" and task_spec(handshake.model.task).is_vision_language
         if (error.word == DataError.reason and (needs_counts or not is_file)) or lacks_processor:
             raise ConfigError(str(error)) from None
-        return [f"not counted: {plain(str(error))}"]
+        return [f"{NOT_COUNTED}: {plain(str(error))}"]
     task = handshake.model.task
     lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]
     if found.opt_outs:

@@ -51,7 +51,8 @@ class Preprocessing:
 
 # The settings in which sites should agree. None means that a site has no value, which differs from no other.
 _COMPARED: Mapping[str, Callable[[Preprocessing], object]] = {
-    "data.max_length": lambda each: each.max_length or None,
+    # Each site chooses its own at joining, and a language model's export does not truncate.
+    "data.max_length": lambda each: None if each.prompt_format in (CHAT, PLAIN_TEXT) else each.max_length or None,
     "data.text_pair_column": lambda each: each.text_pair,
     "data.context_column": lambda each: each.has_context,
     PROMPT_FORMAT: lambda each: (each.prompt_format, each.prompt_template),

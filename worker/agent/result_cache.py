@@ -26,7 +26,7 @@ _NEWER_SETTINGS = frozenset(
     | {"groups_are_persons", "opt_out_may_match_nobody"}
 )
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
-_NEWER_COLUMNS |= {"documents"}
+_NEWER_COLUMNS |= {"documents", "batch_by_length"}
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),

@@ -271,14 +271,14 @@ class _Trainer:
 
     def _preview(self, request: Preview) -> Previewed:
         config = self._reset(request.config_json)
-        from raflora.worker.trainer.measuring.data_preview import preview_site  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.data_preview import answer_preview  # noqa: PLC0415
         from raflora.worker.trainer.model.base_model import resolve_folder  # noqa: PLC0415
 
         with TemporaryDirectory() as scratch:
             if template := request.order.chat_template:
                 folder = with_chat_template(resolve_folder(config.model), template, Path(scratch))
                 config = config.model_copy(update={"model": config.model.model_copy(update={"path": str(folder)})})
-            return preview_site(config, request.order)
+            return answer_preview(config, request)
 
     def _reset(self, config_json: str, federation: str = "") -> WorkerConfig:
         """Release the loaded model and data, and apply these settings."""

@@ -138,13 +138,13 @@ class TrainerProcess:
             raise
 
     async def preview(self, request: Preview) -> Previewed:
-        """Summarize the site's data in a trainer that is stopped afterwards."""
-        await self.stop()
-        self._running = await start_single(self._command, self.turns.descriptors)
+        """Summarize the site's data in a trainer that is stopped afterwards, except after a survey."""
+        self._running = self._running or await start_single(self._command, self.turns.descriptors)
         try:
             return await self._send_request(request, Previewed, _ignore)
         finally:
-            await self.stop()
+            if not request.is_survey:
+                await self.stop()
 
     async def while_there(self, waiting: Coroutine[Any, Any, Result]) -> Result:
         """Await `waiting` while there is nothing to train. Subclasses also watch for the trainer's exit."""

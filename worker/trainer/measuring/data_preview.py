@@ -5,13 +5,15 @@ from collections.abc import Sequence
 from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.data_loading import Reading, site_examples
+from raflora.worker.trainer.measuring.length_survey import survey_lengths
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.preprocessing import with_chat_default
 from raflora.worker.trainer.model.shapes import _on_meta
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.site_data.progress import progress_log
 from raflora.worker.trainer.tasks.site_records import history_of
-from raflora.worker.trainer_protocol import ModelOrder, Previewed
+from raflora.worker.trainer.tasks.task import length_limit, tokenizer_in
+from raflora.worker.trainer_protocol import ModelOrder, Preview, Previewed
 
 _MAX_PIECES = 6  # of the example that is shown: three prompts and their answers
 _END_CHARACTERS = 160  # shown at each end of a piece
@@ -22,6 +24,14 @@ def preview_data(config: WorkerConfig, order: ModelOrder) -> DataSummary:
     return preview_site(config, order).summary
 
 
+def answer_preview(config: WorkerConfig, request: Preview) -> Previewed:
+    """Return the survey or the summary that joining asks for, and show the progress."""
+    progress_log.setLevel("INFO")
+    if request.is_survey:
+        return Previewed(DataSummary(), survey=survey_lengths(config, request.order))
+    return preview_site(config, request.order)
+
+
 def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
     """Read and prepare the data as for training, and count it. Raises ModelError or DataError."""
     folder = resolve_folder(config.model)
@@ -29,10 +39,13 @@ def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
     config = with_chat_default(config, order, folder)
     preparation = task_named(order.task).prepare(folder, model, order.labels, config.data)
     history, is_independent = history_of(config, order)
-    progress_log.setLevel("INFO")
     reading = Reading(order.task, tuple(order.labels), order.seed, is_independent)
     data = site_examples(config, preparation, folder, reading, history)
-    return Previewed(data.summary, data.count_units(per_person=True)[1], data.opt_outs, data.notes, _marked(data.shown))
+    notes = data.notes
+    if data.summary.num_truncated and data.summary.max_length < config.data.max_length:
+        most, name = length_limit(config.data.max_length, tokenizer_in(folder), model)
+        notes += (f"data.max_length has no effect beyond {name} ({most} tokens)",)
+    return Previewed(data.summary, data.count_units(per_person=True)[1], data.opt_outs, notes, _marked(data.shown))
 
 
 def _marked(pieces: Sequence[tuple[str, bool]]) -> str:

@@ -49,7 +49,7 @@ from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,
     check_known,
-    longest_input,
+    length_limit,
     num_embeddings,
     pad_on_right,
     pad_with_eos,
@@ -237,7 +237,7 @@ class _Texts(_HeadPreparation):
         self._num_known = num_embeddings(model)
         self._target = target
         self._columns = [c for c in (config.text_column, config.text_pair_column) if c is not None]
-        self._max_length = min(config.max_length, tokenizer.model_max_length, longest_input(model))
+        self._max_length, self._limit = length_limit(config.max_length, tokenizer, model)
         self.collator: Collator = DataCollatorWithPadding(tokenizer)
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
@@ -255,7 +255,7 @@ class _Texts(_HeadPreparation):
         num_cut = sum(length > self._max_length for length in tokens)
         num_special = self._tokenizer.num_special_tokens_to_add(pair=len(self._columns) > 1)
         lengths = TextLengths(tokens, self._max_length, num_cut, sum(length <= num_special for length in tokens))
-        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length)
+        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length, limit=self._limit)
         # A tokenizer that covers all characters uses the same token for both.
         if self._tokenizer.unk_token_id != self._tokenizer.eos_token_id:
             warn_unknown_tokens((example["input_ids"] for example in found.examples), self._tokenizer.unk_token_id)

@@ -15,6 +15,7 @@ from raflora.common.errors import RafloraError
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.site_data.data_warnings import OWN_LIMIT
 
 _UNBOUNDED = 1 << 30
 _POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # transformers' names for learned position embeddings
@@ -87,6 +88,17 @@ def longest_input(model: Any) -> int:
         if is_table and module.padding_idx is not None:
             most = min(most, module.num_embeddings - module.padding_idx - 1)
     return most
+
+
+def length_limit(max_length: int, tokenizer: Any, model: Any) -> tuple[int, str]:
+    """Return the most tokens of an example, and the name of the limit that applies."""
+    limits = (
+        (longest_input(model), "the model's positions"),
+        (tokenizer.model_max_length, "the tokenizer's model_max_length in tokenizer_config.json"),
+        (max_length, OWN_LIMIT),
+    )
+    most, name = min(limits, key=lambda limit: limit[0])
+    return int(most), name
 
 
 def num_embeddings(model: Any) -> int:

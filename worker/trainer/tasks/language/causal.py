@@ -56,7 +56,7 @@ from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT
 from raflora.worker.trainer.tasks.site_data.arrow_files import batched
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records, warn_truncated
+from raflora.worker.trainer.tasks.site_data.data_warnings import OWN_LIMIT, warn_changed_records, warn_truncated
 from raflora.worker.trainer.tasks.site_data.hold_out import (
     Fingerprint,
     answer_fingerprints,
@@ -69,7 +69,7 @@ from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,
     check_known,
-    longest_input,
+    length_limit,
     num_embeddings,
     pad_with_eos,
     tokenizer_in,
@@ -115,6 +115,7 @@ class Limits:
 
     max_length: int  # tokens per example
     num_embeddings: int  # the model's vocabulary size
+    name: str = OWN_LIMIT  # of what sets `max_length`
 
 
 @dataclass(frozen=True)
@@ -145,7 +146,7 @@ class LanguagePreparation:
     def __init__(self, tokens: Tokens, config: DataConfig, limits: Limits) -> None:
         self.tokenizer = tokens.tokenizer
         self.ends = tokens.ends
-        self.collator = LanguageCollator(tokens.tokenizer)
+        self.collator = LanguageCollator(tokens.tokenizer, by_length=config.batch_by_length)
         self.store: ExampleStore | None = None
         self._tokens = tokens
         self._config = config
@@ -165,7 +166,9 @@ class LanguagePreparation:
         """Tokenize a record and truncate it to the maximum length. Raises DataError if every answer is cut off."""
         if not (found := self._truncate(self._tokenize(row, format_of(row, self._config)))):
             last = self._limits.max_length
-            raise DataError(f"{row.where}: the answer begins after token {last}, which is the last (data.max_length)")
+            raise DataError(
+                f"{row.where}: the answer begins after token {last}, which is the last ({self._limits.name})"
+            )
         return found
 
     def shown(self, example: Example) -> tuple[tuple[str, bool], ...]:
@@ -241,11 +244,15 @@ class LanguagePreparation:
             tally.num_left_out += not kept
             yield kept
         left_out = tally.num_left_out
-        warn_truncated(num_cut=tally.num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest)
+        limit = self._limits.name
+        warn_truncated(
+            num_cut=tally.num_cut, num_left_out=left_out, num_records=len(rows), max_length=longest, limit=limit
+        )
         if left_out == len(rows):
+            advice = "raise it" if limit == OWN_LIMIT else "shorten the prompts, or use a model with a higher limit"
             raise DataError(
-                f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than data.max_length "
-                f"({self._limits.max_length} tokens) before its answer begins, so there is nothing to learn; raise it"
+                f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than {limit} "
+                f"({longest} tokens) before its answer begins, so there is nothing to learn; {advice}"
             )
 
     def preprocessing(self) -> Preprocessing:
@@ -347,7 +354,8 @@ def checked_limits(model: Any, tokenizer: Any, config: DataConfig) -> Limits:
     choose_kernels()
     if model.device.type != "meta":  # a meta model cannot compute; the check runs when the weights are loaded
         _check_model(model, config)
-    return Limits(min(config.max_length, tokenizer.model_max_length, longest_input(model)), num_embeddings(model))
+    most, name = length_limit(config.max_length, tokenizer, model)
+    return Limits(most, num_embeddings(model), name)
 
 
 def _check_model(model: Any, config: DataConfig) -> None:

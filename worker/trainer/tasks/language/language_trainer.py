@@ -21,6 +21,7 @@ from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 
+from raflora.worker.trainer.tasks.language.length_batches import cheapest_passes, is_padded_text, sorted_batches
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
 MAX_LOGITS_BYTES = 256 << 20  # per micro-batch; computing the loss takes a few times as much
@@ -46,7 +47,8 @@ class LanguageArguments(OneDevice, SFTConfig):
 class LanguageCollator:
     """A collator for tokenized examples, either right-padded or packed so that they do not attend to each other."""
 
-    def __init__(self, tokenizer: Any) -> None:
+    def __init__(self, tokenizer: Any, *, by_length: bool = False) -> None:
+        self.by_length = by_length  # whether the trainer regroups each step's examples by their lengths
         self.tokenizer = tokenizer
         self._pad = DataCollatorForLanguageModeling(tokenizer.pad_token_id)
         self._pad_packed = DataCollatorForLanguageModeling(tokenizer.pad_token_id, return_position_ids=True)
@@ -79,6 +81,8 @@ class LanguageTrainer(SFTTrainer):
         **settings: Any,
     ) -> None:
         self._base: Any = model.get_base_model()
+        self._by_length = getattr(data_collator, "by_length", False)
+        self._padding = {"input_ids": data_collator.tokenizer.pad_token_id, "labels": IGNORE_INDEX, "attention_mask": 0}
         self._undo = _forward_restorer(self._base)
         trained = [(parameter, parameter.data) for parameter in model.parameters() if parameter.requires_grad]
         super().__init__(
@@ -98,6 +102,21 @@ class LanguageTrainer(SFTTrainer):
         self._is_sharded = any(hasattr(parameter, "ds_numel") for parameter in self._base.parameters())
         self._vocabulary: int = self._base.config.get_text_config().vocab_size
         self.model_accepts_loss_kwargs = True  # makes the Trainer count the tokens of the full batch for any model
+
+    def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
+        """Return the micro-batches of one optimizer step, and their number of target tokens."""
+        batches, num_targets = super().get_batch_samples(epoch_iterator, num_batches, device)
+        if self._by_length and batches and all(map(is_padded_text, batches)):
+            batches = sorted_batches(batches, self._padding)
+        return batches, num_targets
+
+    def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
+        """Add a micro-batch's gradient, and return its share of the loss."""
+        step: Any = super().training_step
+        # The processes of a group may share a sharded model, and must then make equally many passes.
+        if not self._by_length or not is_padded_text(inputs) or hasattr(self, "group"):
+            return step(model, inputs, num_items_in_batch)
+        return sum(step(model, part, num_items_in_batch) for part in cheapest_passes(inputs))
 
     def compute_loss(
         self, model: Any, inputs: Any, return_outputs: bool = False, num_items_in_batch: Any = None

@@ -11,18 +11,22 @@ import structlog
 
 from raflora.worker.readers.rows import Row
 
+OWN_LIMIT = "data.max_length"
 _SHOWN = 5  # names per log line
 _MANY_UNKNOWN = 0.2  # fraction of all tokens
 
 log = structlog.get_logger()
 
 
-def warn_truncated(*, num_cut: int, num_left_out: int = 0, num_records: int, max_length: int) -> None:
-    """Warn about records that exceed the maximum input length."""
+def warn_truncated(
+    *, num_cut: int, num_left_out: int = 0, num_records: int, max_length: int, limit: str = OWN_LIMIT
+) -> None:
+    """Warn about records that exceed the maximum input length, which `limit` has set."""
     if num_cut or num_left_out:
         log.warning(
             "examples longer than data.max_length",
             max_length=max_length,
+            **({} if limit == OWN_LIMIT else {"limited_by": limit}),
             end_cut_off=num_cut,
             left_out=num_left_out,
             of=num_records,
