@@ -1,7 +1,7 @@
 """Measure the preparation of chats of 1 KB beside trl's SFTTrainer, a restart until the first step, and peak memory.
 
-    python -m benchmarks.preparation                                  100,000 chats, about five minutes
-    python -m benchmarks.preparation --records 1000000 --without-trl  about a quarter of an hour and 5 GB of disk
+    python -m benchmarks.preparation                                  100,000 chats, about eight minutes
+    python -m benchmarks.preparation --records 1000000 --without-trl  about half an hour and 5 GB of disk
 
 Each row is a new process. The model has SmolLM2's tokenizer and chat template, and one narrow layer. All times are CPU
 times. A preparation excludes the imports, and a start includes them.
@@ -9,6 +9,7 @@ times. A preparation excludes the imports, and a start includes them.
 
 import argparse
 import re
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -43,6 +44,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, default=100_000)
     parser.add_argument("--answers", type=int, default=1, help="per chat")
+    parser.add_argument("--words", type=int, nargs=2, default=(120, 200), help="the fewest and the most per chat")
     parser.add_argument("--without-trl", action="store_true")
     given = parser.parse_args()
     rows = []
@@ -50,7 +52,7 @@ def main() -> None:
         model = save_model(Path(scratch, "model"), num_hidden_layers=1, hidden_size=36, intermediate_size=36)
         for count in (FEW, given.records):
             state = Path(tempfile.mkdtemp(dir=scratch))
-            chats = write_chats(state.with_suffix(".jsonl"), count, words=(120, 200), answers=given.answers)
+            chats = write_chats(state.with_suffix(".jsonl"), count, words=tuple(given.words), answers=given.answers)
             data = DataConfig(train=str(chats), max_length=512)
             config = WorkerConfig(state_dir=state, model=ModelConfig(path=str(model), device="cpu"), data=data)
             phases = {"preparation at joining": _join, "first start": _start, "restart": _start}
@@ -70,7 +72,9 @@ def _measured(phase: Callable[[WorkerConfig], None], config: WorkerConfig) -> tu
     began = 0.0 if phase is _start else time.process_time()
     phase(config)
     (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
-    return f"{time.process_time() - began:.1f}", f"{int(peak_kib) * 1024 / 1e9:.2f}"
+    cells = f"{time.process_time() - began:.1f}", f"{int(peak_kib) * 1024 / 1e9:.2f}"
+    print(phase.__name__, *cells, file=sys.stderr)
+    return cells
 
 
 def _join(config: WorkerConfig) -> None:

@@ -1,6 +1,6 @@
 """Measure trained tokens per CPU second on chats whose lengths differ 20-fold, beside trl with and without packing.
 
-    python -m benchmarks.throughput    about five minutes
+    python -m benchmarks.throughput    about seven minutes and 12 GB of memory
 
 All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, in float32. The model has the
 tokenizer and the layer sizes of SmolLM2-135M. The worker also trains the default recipe's core matrices, with Muon and

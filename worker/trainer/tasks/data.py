@@ -20,6 +20,7 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.review_status import drop_rejected
+from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.readers.spool import spooled
 from raflora.worker.split_rule import SplitRule, Use
