@@ -22,6 +22,7 @@ from raflora.common.telemetry.metrics import MetricsConfig
 from raflora.common.telemetry.trackers import TrackingConfig
 
 _HIGHEST_PORT = 65_535
+MAX_LENGTH = 131_072  # tokens
 LAYER_PATTERN = r"^[A-Za-z0-9_*?-]+(\.[A-Za-z0-9_*?-]+)*$"  # * and ? are wildcards, matched in linear time
 LAYER_NAME = r"^[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*$"  # no regular expressions: matching one can take unbounded time
 Probability = Annotated[float, Field(gt=0, lt=1)]
@@ -109,10 +110,11 @@ class DataConfig(Section):
     """This site's training and test data. The records are not uploaded."""
 
     train: str = ""
-    """Training data: a CSV, TSV, JSON, JSONL, Parquet or Excel file (`book.xlsx#sheet` names a sheet), or a Hub
-    dataset id. Required unless the worker is an evaluator or runs a custom training script."""
+    """Training data: a CSV, TSV, JSON, JSONL, Parquet or Excel file (`book.xlsx#sheet` names a sheet), a folder or
+    pattern of such files or of .txt and .md documents, a saved dataset, or a Hub dataset id.
+    Required unless the worker is an evaluator or runs a custom training script."""
     test: str | None = None
-    """Test split used for evaluation: a file or a Hub dataset id. Required for an evaluator. Unset: the fraction
+    """Test split used for evaluation, in any form of `train`. Required for an evaluator. Unset: the fraction
     `holdout` of the training data is held out as the test split."""
     holdout: Probability = 0.1
     """Fraction of the training data that is held out as the test split when `test` is unset. A hash of each
@@ -122,7 +124,7 @@ class DataConfig(Section):
     in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual
     name. Unset: no grouping by column."""
     group_by: Literal["path", "dicom", "none"] | None = None
-    """Groups of images or recordings without a `group_column`. `path`: the patient that a folder or file name gives.
+    """Groups of images, recordings or documents without a `group_column`. `path`: the patient that the path names.
     `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
     groups_are_persons: bool | None = None
     """Whether each group is one person, so that consent texts and reports may say "per person". Unset: true for DICOM
@@ -137,9 +139,9 @@ class DataConfig(Section):
     subset: str | None = None
     """Configuration name (subset) of a Hub dataset. Unset: the dataset's default configuration."""
     train_split: str = "train"
-    """Name of the split to train on, if `train` is a Hub dataset."""
+    """Name of the split to train on, if `train` is a Hub dataset or a folder with splits."""
     test_split: str = "test"
-    """Name of the split to evaluate on, if `test` is a Hub dataset."""
+    """Name of the split to evaluate on, if `test` is a Hub dataset or a folder with splits."""
     text_column: str = "text"
     """Column with the input text, for sequence classification, NER with spans and plain-text language modeling."""
     text_pair_column: str | None = None
@@ -216,11 +218,19 @@ class DataConfig(Section):
     correct one."""
     answer_column: str = "answer"
     """Column with the correct answer, for multiple-choice evaluation: its index, letter (A, B, ...) or text."""
+    documents: bool | None = None
+    """Read plain text as documents: a text longer than `max_length` becomes several examples, and a .txt or .md file
+    is one record. Otherwise a text is truncated, and each line of a file is a record. Joining sets it for plain text.
+    Unset: true only for .txt and .md files, unless the site joined with 0.6.0 or earlier."""
     packing: bool = False
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
-    max_length: int = Field(default=256, ge=8, le=131_072)
+    batch_by_length: bool = False
+    """Form a causal language model's micro-batches from examples of similar lengths, which saves padding. Each
+    optimizer step keeps its examples, so only rounding and dropout differ. Joining sets it."""
+    max_length: int = Field(default=256, ge=8, le=MAX_LENGTH)
     """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
-    response is dropped. For image-text-to-text, it includes the image tokens, and joining sets it to 2048."""
+    response is dropped. Joining chooses it from the records, the model and the device's memory. For
+    image-text-to-text, it includes the image tokens, and joining sets it to 2048."""
     max_examples: int | None = Field(default=None, ge=1)
     """Maximum number of records to use from each of `train` and `test`; larger data is subsampled. Unset: all."""
 

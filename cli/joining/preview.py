@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_model
+from raflora.cli.joining.max_length import choose_max_length, truncates_texts
 from raflora.cli.joining.shared_noise import shared_noise_lines
 from raflora.cli.planning.sketch_costs import sketch_refusal
 from raflora.cli.reports.data_text import count_and_share, length_names
@@ -31,14 +33,18 @@ from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.units import too_few_to_audit, unit_in
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.config import DataConfig, PrivacyPolicy, WorkerConfig
+from raflora.worker.config import PrivacyPolicy, WorkerConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
-from raflora.worker.trainer.tasks.data import columns_of, read_source
+from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
+from raflora.worker.trainer.tasks.site_data.progress import progress_log, with_progress
+from raflora.worker.trainer.tasks.source import Layout, Source
 from raflora.worker.trainer_protocol import Preview
 
+NOT_COUNTED = "not counted"
 _MAX_LISTED = 30  # classes
 _USED_UP = 0.97  # of a budget
 _DESPITE_THE_SUM = {
@@ -47,27 +53,50 @@ _DESPITE_THE_SUM = {
 }
 
 
-async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[str]:
+async def length_and_data_lines(config: WorkerConfig, handshake: HandshakeResult) -> tuple[int, list[str]]:
+    """Choose `data.max_length`, and return it with the `data_lines` under it. It is 0 if none is chosen."""
+    trainer = TrainerProcess(config.policy.max_task_seconds)
+    survey = None
+    try:
+        if truncates_texts(handshake.model.task) and check_model(config.model).verdict is not Verdict.FAILED:
+            with suppress(TaskFailed):  # `data_lines` or the worker reports it
+                survey = (await trainer.preview(replace(_request(config, handshake), is_survey=True))).survey
+        if survey is None or not (survey.lengths or config.policy.privacy):
+            return 0, await data_lines(config, handshake, trainer)
+        length, why = choose_max_length(survey, config, handshake)
+        config = config.model_copy(update={"data": config.data.model_copy(update={"max_length": length})})
+        chosen = f"data.max_length = {length}: {why} (for another: --set data.max_length=N)"
+        return length, [*await data_lines(config, handshake, trainer), chosen]
+    finally:
+        await trainer.stop()
+
+
+def _request(config: WorkerConfig, handshake: HandshakeResult) -> Preview:
+    quiet = config.model_copy(update={"log_level": "error"})  # the worker logs the same warnings when it starts
+    return Preview(quiet.model_dump_json(), handshake.order_for(1))
+
+
+async def data_lines(
+    config: WorkerConfig, handshake: HandshakeResult, trainer: TrainerProcess | None = None
+) -> list[str]:
     """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead.
 
-    Raises ConfigError if the data is unusable and the site has a budget, opt-outs or a language model.
+    Raises ConfigError if the data is unusable and the site has a budget, opt-outs, a language model or a folder.
     """
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
     if (check := check_model(config.model)).verdict is Verdict.FAILED:
-        return [f"not counted: {plain(check.found)}"]
-    quiet = config.model_copy(update={"log_level": "error"})  # the worker logs the same warnings when it starts
+        return [f"{NOT_COUNTED}: {plain(check.found)}"]
     try:
-        found = await TrainerProcess(config.policy.max_task_seconds).preview(
-            Preview(quiet.model_dump_json(), handshake.order_for(1))
-        )
+        found = await (trainer or TrainerProcess(config.policy.max_task_seconds)).preview(_request(config, handshake))
     except TaskFailed as error:
         # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
         needs_counts = config.policy.privacy or config.data.opt_out or task_spec(handshake.model.task).is_language_model
+        is_file = file_of(Source(config.data.train).path).is_file()
         lacks_processor = error.word == "model_error" and task_spec(handshake.model.task).is_vision_language
-        if (error.word == DataError.reason and needs_counts) or lacks_processor:
+        if (error.word == DataError.reason and (needs_counts or not is_file)) or lacks_processor:
             raise ConfigError(str(error)) from None
-        return [f"not counted: {plain(str(error))}"]
+        return [f"{NOT_COUNTED}: {plain(str(error))}"]
     task = handshake.model.task
     lines = [*_counts(found.summary, class_names(task, handshake.model.labels), task)]
     if found.opt_outs:
@@ -84,22 +113,36 @@ async def data_lines(config: WorkerConfig, handshake: HandshakeResult) -> list[s
 
 
 def record_lines(
-    config: DataConfig, task: str, labels: Sequence[str], *, may_group: bool
+    site: WorkerConfig, task: str, labels: Sequence[str], *, may_group: bool
 ) -> tuple[Grouping | None, list[str]]:
-    """Return the groups that the test split should follow, and the lines that announce them and any unknown labels."""
+    """Return the groups that the test split should follow, and lines about them, the files and any unknown labels.
+
+    Raises ConfigError if a file cannot be read.
+    """
+    config = site.data
+    source, _ = sources_of(config, task)
+    try:
+        if source is None or source.layout is Layout.HUB:
+            return None, []
+        progress_log.setLevel("INFO")
+        rows = spooled(with_progress(source.rows(columns_of(config)), "looking for groups"), site.state_dir)
+    except DataError as error:
+        if site.trainer.script:
+            return None, []
+        raise ConfigError(str(error)) from None
+    lines = [] if source.layout is Layout.FILE else [f"read: {source.description}"]
+    lines += [plain(f"! {note}") for note in source.notes]
     with suppress(DataError):  # `data_lines` reports it
-        if file_of(Path(config.train).expanduser()).exists():
-            rows = read_source(config.train, config.subset, config.train_split, offline=True, asked=columns_of(config))
-            table = mapped_table(Table(task, labels, rows, config))
-            known, unknown = known_records(table)
-            lines = [plain(f"! {unknown}")] if unknown else []
-            if found := likely_grouping(known, config, has_classes=table.has_classes) if may_group else None:
-                lines.append(
-                    f"{len(set(filter(None, found.groups))):,} groups by {plain(found.name)}; a held-out test split "
-                    f"keeps each group whole (data.{found.key}; to decline: {setting('group_by', 'none')})"
-                )
-            return found, lines
-    return None, []
+        table = mapped_table(Table(task, labels, rows, config))
+        known, unknown = known_records(table)
+        lines += [plain(f"! {unknown}")] if unknown else []
+        if found := likely_grouping(known, config, has_classes=table.has_classes) if may_group else None:
+            lines.append(
+                f"{len(set(filter(None, found.groups))):,} groups by {plain(found.name)}; a held-out test split "
+                f"keeps each group whole (data.{found.key}; to decline: {setting('group_by', 'none')})"
+            )
+        return found, lines
+    return None, lines
 
 
 def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

@@ -4,13 +4,16 @@ from collections.abc import Sequence
 
 from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.config import WorkerConfig
+from raflora.worker.trainer.data_loading import Reading, site_examples
+from raflora.worker.trainer.measuring.length_survey import survey_lengths
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.preprocessing import with_chat_default
 from raflora.worker.trainer.model.shapes import _on_meta, parameters_per_rank
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.registry import task_named
+from raflora.worker.trainer.tasks.site_data.progress import progress_log
 from raflora.worker.trainer.tasks.site_records import history_of
-from raflora.worker.trainer_protocol import ModelOrder, Previewed
+from raflora.worker.trainer.tasks.task import length_limit, tokenizer_in
+from raflora.worker.trainer_protocol import ModelOrder, Preview, Previewed
 
 _MAX_PIECES = 6  # of the example that is shown: three prompts and their answers
 _END_CHARACTERS = 160  # shown at each end of a piece
@@ -21,29 +24,32 @@ def preview_data(config: WorkerConfig, order: ModelOrder) -> DataSummary:
     return preview_site(config, order).summary
 
 
+def answer_preview(config: WorkerConfig, request: Preview) -> Previewed:
+    """Return the survey or the summary that joining asks for, and show the progress."""
+    progress_log.setLevel("INFO")
+    if request.is_survey:
+        return Previewed(DataSummary(), survey=survey_lengths(config, request.order))
+    return preview_site(config, request.order)
+
+
 def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
     """Read and prepare the data as for training, and count it. Raises ModelError or DataError."""
     folder = resolve_folder(config.model)
     model = _on_meta(config.model, order)
     config = with_chat_default(config, order, folder)
     preparation = task_named(order.task).prepare(folder, model, order.labels, config.data)
-    wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
     history, is_independent = history_of(config, order)
-    data = load_data(
-        wanted,
-        preparation,
-        seed=order.seed,
-        offline=config.model.offline,
-        task=order.task,
-        labels=order.labels,
-        is_independent=is_independent,
-        history=history,
-    )
+    reading = Reading(order.task, tuple(order.labels), order.seed, is_independent)
+    data = site_examples(config, preparation, folder, reading, history)
+    notes = data.notes
+    if data.summary.num_truncated and data.summary.max_length < config.data.max_length:
+        most, name = length_limit(config.data.max_length, tokenizer_in(folder), model)
+        notes += (f"data.max_length has no effect beyond {name} ({most} tokens)",)
     return Previewed(
         data.summary,
         data.count_units(per_person=True)[1],
         data.opt_outs,
-        data.notes,
+        notes,
         _marked(data.shown),
         per_rank=parameters_per_rank(model, order),
     )

@@ -11,18 +11,22 @@ import structlog
 
 from raflora.worker.readers.rows import Row
 
+OWN_LIMIT = "data.max_length"
 _SHOWN = 5  # names per log line
 _MANY_UNKNOWN = 0.2  # fraction of all tokens
 
 log = structlog.get_logger()
 
 
-def warn_truncated(*, num_cut: int, num_left_out: int = 0, num_records: int, max_length: int) -> None:
-    """Warn about records that exceed the maximum input length."""
+def warn_truncated(
+    *, num_cut: int, num_left_out: int = 0, num_records: int, max_length: int, limit: str = OWN_LIMIT
+) -> None:
+    """Warn about records that exceed the maximum input length, which `limit` has set."""
     if num_cut or num_left_out:
         log.warning(
             "examples longer than data.max_length",
             max_length=max_length,
+            **({} if limit == OWN_LIMIT else {"limited_by": limit}),
             end_cut_off=num_cut,
             left_out=num_left_out,
             of=num_records,
@@ -81,6 +85,12 @@ def warn_skipped_files(files: Sequence[Path], wanted: str = "picture of a class"
             files=len(files),
             endings=", ".join(f"{kind} ({count})" for kind, count in kinds.most_common(_SHOWN)),
         )
+
+
+def warn_unread_parts(source: str, notes: Iterable[str]) -> None:
+    """Warn about the files that are not read in a folder of tables or documents."""
+    for note in notes:
+        log.warning("files are not read", data=source, why=note)
 
 
 def warn_unread_input(source: str, problem: str) -> None:

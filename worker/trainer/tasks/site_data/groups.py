@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import PureWindowsPath
 
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.documents import FILE_COLUMN, is_document
 from raflora.worker.readers.person_ids import Subject, canonical_id, distinct_ids, subject_of, written_id
 from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
 from raflora.worker.trainer.tasks.images.dicom_signature import patient_in
@@ -127,6 +128,8 @@ def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, 
 
 
 def _file_name(row: Row, config: DataConfig) -> str:
+    if is_document(row):
+        return str(row.values[FILE_COLUMN])
     cell = row.values.get(config.image_column, row.values.get(config.audio_column))
     is_name = isinstance(cell, str) and not cell.lstrip().startswith(("[", "file://"))
     if not is_name or is_null(cell, may_lack=True) or config.image_column in config.ignore_columns:
@@ -140,7 +143,8 @@ def _in_path(row: Row, config: DataConfig) -> str | None:
     inner = tuple[str, ...]()
     if isinstance(label, ClassName) and label in row.folder.parts:
         inner = row.folder.parts[len(row.folder.parts) - row.folder.parts[::-1].index(label) :]
-    path = PureWindowsPath(*inner, _file_name(row, config))
-    text = path.as_posix().lower()
+    if not (name := _file_name(row, config)) and not inner:
+        return None
+    text = PureWindowsPath(*inner, name).as_posix().lower()
     found = _IN_PATH.search(text) or (None if inner else _ID_FOLDER.search(text))
     return found[0] if found else inner[0] if inner else None
