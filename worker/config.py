@@ -226,7 +226,7 @@ class DataConfig(Section):
     """Use sequence packing for language models: put several examples into one sequence of up to `max_length` tokens."""
     batch_by_length: bool = False
     """Form a causal language model's micro-batches from examples of similar lengths, which saves padding. Each
-    optimizer step keeps its examples, so only rounding and dropout differ. Joining sets it."""
+    optimizer step keeps its examples, and thus its gradient. Joining sets it."""
     max_length: int = Field(default=256, ge=8, le=MAX_LENGTH)
     """Maximum sequence length in tokens. Longer texts are truncated, and an example that would lose its entire
     response is dropped. Joining chooses it from the records, the model and the device's memory. For

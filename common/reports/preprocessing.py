@@ -117,15 +117,18 @@ def has_changed(before: Preprocessing | None, now: Preprocessing | None) -> bool
 def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing | None:
     """Return the preprocessing of the most examples, given each site's with its number of examples."""
     weights = Counter[Preprocessing]()
+    lengths = Counter[int]()
     ranges = Counter[tuple[float, ...]]()
     for each, num_examples in weighted:
-        weights[replace(each, image_range=(), has_context=False)] += num_examples
+        weights[replace(each, image_range=(), has_context=False, max_length=0)] += num_examples
+        lengths[each.max_length] += num_examples
         if each.image_range:
             ranges[each.image_range] += num_examples
     if not weights:
         return None
     return replace(
         weights.most_common(1)[0][0],
+        max_length=lengths.most_common(1)[0][0],
         image_range=ranges.most_common(1)[0][0] if ranges else (),
         has_context=any(each.has_context for each, _ in weighted),
     )

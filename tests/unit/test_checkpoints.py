@@ -78,6 +78,8 @@ def test_a_short_batch_within_a_round_trains_like_one_at_its_end(task, tmp_path)
     manifest = Manifest.of(_config(task, "plain", work.spec, {}), work.spec, "")
     given = AdapterDistributor(manifest, manifest.first_adapter()).for_rank(2)
     examples = list(work._examples.train)[:27]
+    if task == "causal-lm":
+        work._examples.collator.by_length = True
 
     def one_pass_of(passes):
         plan = replace(manifest.plan(1, "ada"), batch_size=8, local_epochs=passes, epoch_parts=0)

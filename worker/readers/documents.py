@@ -12,13 +12,13 @@ FILE_COLUMN = "file_path"
 _ENDINGS = tuple(kind + compression for kind in DOCUMENT_KINDS for compression in ("", *COMPRESSIONS))
 
 
-def document_rows(path: Path, root: Path) -> Iterator[Row]:
-    """Yield the document with its path below `root`, unless it is blank. Raises DataError."""
+def document_rows(path: Path, root: Path, grouped: Path) -> Iterator[Row]:
+    """Yield the document with its path below `root`, unless it is blank. `grouped` starts with its group's folder."""
     with named_errors(path):
         text = read_text(path)
     if text.strip():
         name = path.relative_to(root)
-        folder = name.parts[0] if name.parts[1:] else None
+        folder = grouped.parts[0] if grouped.parts[1:] else None
         yield Row(str(path), root, {"text": text, FILE_COLUMN: name.as_posix(), "folder_path": folder})
 
 

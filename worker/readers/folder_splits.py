@@ -107,22 +107,34 @@ def _matches(folder: Path, pattern: str) -> list[Path]:
 
 def _split_names(files: Sequence[Path]) -> list[str]:
     """Return each file's split, or "" for one that has none."""
-    if kind_of(files[0]) in DOCUMENT_KINDS:  # "training.md" and "dev/" are usually topics
-        tops = [_SPLITS.get(file.parts[0].removesuffix(".txt"), "") for file in files]
-        return tops if all(tops) else [""] * len(files)
-    for names in (
+    if kind_of(files[0]) in DOCUMENT_KINDS:
+        return _document_splits(files)
+    levels = (
         [found[1] if (found := _SHARD.fullmatch(file.as_posix())) else "" for file in files],
         [_split_in(file.parent.as_posix()) for file in files],
+        [_split_in(file.parent.name) for file in files],
         [_split_in(file.name) for file in files],
-    ):
-        if "train" in names or (all(names) and len(set(names)) > 1):
-            return names
-    stems = ([re.sub(r"([-_0-9]|-of-)*(\..*)?$", "", part) for part in file.parts] for file in files)
+    )
+    if named := [names for names in levels if "train" in names or (all(names) and len(set(names)) > 1)]:
+        return next((names for names in named if len(set(names) - {""}) > 1), named[0])
+    stems = ([re.sub(r"([-_0-9]|-of-)*(\..*)?$", "", part.lower()) for part in file.parts] for file in files)
     return [next(filter(None, map(_SPLITS.get, own)), "") for own in stems]
 
 
+def _document_splits(files: Sequence[Path]) -> list[str]:
+    """Names such as "training.md" and "dev/" are usually topics, so they count only if most documents have one."""
+    tops = [_split_in(file.parts[0]) for file in files]
+    has_both = {"train", "test"} <= set(tops) and 2 * tops.count("") < len(tops)
+    return tops if has_both or (all(tops) and "train" in tops) else [""] * len(files)
+
+
+def below_split(file: Path) -> Path:
+    """Return a relative path without the split's folder, if that holds further folders."""
+    return Path(*file.parts[1:]) if file.parts[0].lower() in _SPLITS and file.parts[2:] else file
+
+
 def _split_in(name: str) -> str:
-    return next(filter(None, map(_SPLITS.get, _BETWEEN_WORDS.split(name))), "")
+    return next(filter(None, map(_SPLITS.get, _BETWEEN_WORDS.split(name.lower()))), "")
 
 
 def _check_split(root: Path, split: str, known: Collection[str]) -> None:

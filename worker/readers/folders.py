@@ -6,7 +6,6 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import takewhile
 from os.path import exists
 from pathlib import Path
 
@@ -57,17 +56,22 @@ def is_pattern(path: Path) -> bool:
     return bool(_WILDCARD.search(str(file_of(path)))) and not exists(file_of(path))
 
 
+def root_of(path: Path) -> Path:
+    """Return the innermost folder of a pattern that has no wildcard. Any other path is its own root."""
+    return next(each for each in (path, *path.parents) if not is_pattern(each))
+
+
 def files_under(path: Path) -> tuple[Path, list[Path]]:
     """Return the top folder of a folder or a pattern, and all of its files in order. Raises OSError."""
     if not is_pattern(path):
         return path, sorted(_walk(path), key=str)
-    *_, root = takewhile(lambda folder: not is_pattern(folder), reversed(path.parents))
+    root = root_of(path)
     matches = glob.glob(str(path.relative_to(root)), root_dir=root, recursive=True)
     return root, sorted({file for match in matches for file in _walk(root / match)}, key=str)
 
 
-def list_files(path: Path, subset: str | None, split: str) -> Listing:
-    """List a split of a folder. A pattern has no splits. Raises DataError."""
+def list_files(path: Path, subset: str | None, split: str, others: Sequence[Path] = ()) -> Listing:
+    """List a split of a folder, without the `others` in it. A pattern has no splits. Raises DataError."""
     try:
         root, found = files_under(path)
         if not found:
@@ -77,6 +81,10 @@ def list_files(path: Path, subset: str | None, split: str) -> Listing:
             raise DataError(f"{root}: the parts of a Delta table still hold its deleted rows; export it as Parquet")
         skipped = _by_obstacle(root, found)
         usable = skipped.pop("", [])
+        inner = [root / each.relative_to(root.resolve()) for each in others if root.resolve() in each.parents]
+        excluded = {file for each in inner for file in usable if file.is_relative_to(each)}
+        skipped["set as data.test or data.opt_out"] = sorted(excluded)
+        usable = [file for file in usable if file not in excluded]
         declared = declared_files(root, subset, split) if path == root else None
         usable = _of_one_kind(usable, skipped) if declared is None else usable
     except OSError as error:

@@ -13,6 +13,7 @@ from raflora.common.errors import TooBusy
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.readers.reading import file_of
+from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import discard_prepared
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -76,7 +77,10 @@ def site_examples(
     load = partial(load_data, wanted, preparation, offline=config.model.offline, history=history, **vars(reading))
     if history.state_dir is None:
         return load()
-    if key := _key_of_copy(wanted, model_folder, reading, history):
+    key = ""
+    with suppress(DataError):  # `load` reports it, once the copy of the missing data is deleted
+        key = _key_of_copy(wanted, model_folder, reading, history)
+    if key:
         copy = PreparedCopy(history.state_dir, key)
         try:
             needs_test_rows = task_spec(reading.task).is_language_model
@@ -99,7 +103,8 @@ def _key_of_copy(data: DataConfig, model_folder: Path, reading: Reading, history
         return ""
     reading = replace(reading, labels=()) if spec.is_language_model else reading  # a loaded model has placeholders
     of_model = [*model_folder.glob("*"), *model_folder.glob("additional_chat_templates/*")]
-    of_split = history.rule.method, history.rule.reads_documents, history.has_test_budget, history.keeps_holdout
+    keeps_holdout = history.keeps_holdout and data.test is not None
+    of_split = history.rule.method, history.rule.reads_documents, history.has_test_budget, keeps_holdout
     settings = data.model_dump(), reading, of_split, files, [source.notes for source in sources]
     with suppress(OSError):  # reading the file reports it
         return key_of(settings, [*files, *sorted(filter(isfile, of_model))])

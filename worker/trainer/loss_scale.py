@@ -24,6 +24,9 @@ class _SkippedSteps(TrainerCallback):
         self.scale = scaler.get_scale()
         self.count = 0
 
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        self.scale = self._scaler.get_scale()  # a checkpoint may have restored another
+
     def on_optimizer_step(self, *_: Any, **__: Any) -> None:
         scale = self._scaler.get_scale()
         self.count += scale < self.scale

@@ -335,7 +335,8 @@ class _Trainer:
                 train, decays=request.decays, class_counts=session.data.class_counts, stop=stop, blocks=blocks
             )
         if request.checkpoint_dir:
-            checkpoints = Checkpoints(Path(request.checkpoint_dir), session.config.checkpoint_seconds, group)
+            folder = Path(request.checkpoint_dir, session.data.summary.train_digest)  # the records may have changed
+            checkpoints = Checkpoints(folder, session.config.checkpoint_seconds, group)
             train = partial(train, checkpoints=checkpoints)
         session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
         progress = Progress(self._say, "training", self._stopping, session.model.device)

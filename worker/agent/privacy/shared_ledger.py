@@ -16,6 +16,7 @@ from raflora.worker.agent.auth.certificates import identity_in
 from raflora.worker.agent.gpu_sharing.devices import cache_folder
 from raflora.worker.agent.privacy.ledger import FILE, LedgerDamaged, ledger_file, share_ledger
 from raflora.worker.config import WorkerConfig
+from raflora.worker.readers.folders import root_of
 
 
 @dataclass(frozen=True)
@@ -30,7 +31,7 @@ def data_path(config: WorkerConfig) -> str:
     """Return what names the training data on this machine, or "" if the worker reads none or has no budget."""
     if config.policy.privacy is None or config.evaluator or not config.data.train:
         return ""
-    path = Path(config.data.train).expanduser()
+    path = root_of(Path(config.data.train).expanduser())
     return str(path.resolve()) if path.parent.exists() else config.data.train
 
 

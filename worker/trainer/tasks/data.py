@@ -19,6 +19,7 @@ from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
@@ -287,7 +288,9 @@ def load_data(
     split_as_before = partial(
         _legacy_split, given=_fingerprinter(preparation), seed=seed, is_independent=is_independent
     )
-    train, test = map(read, sources_of(config, task, history.rule))
+    sources = sources_of(config, task, history.rule)
+    _check_splits(*sources)
+    train, test = map(read, sources)
     split = split_records(train, test, history, split_as_before, has_budget=is_independent)
     data = _prepared(split, nothing, preparation, has_budget=is_independent)
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
@@ -396,7 +399,19 @@ def sources_of(config: DataConfig, task: str = "", rule: SplitRule | None = None
     """Return the training and the test data, or None for one that is not set."""
     by_line = not (rule is None or rule.reads_documents if config.documents is None else config.documents)
     named = (config.train, config.train_split), (config.test, config.test_split)
-    return [Source(name, config.subset, split, task, by_line) if name else None for name, split in named]
+    others = tuple(file_of(Path(name).expanduser()).resolve() for name in (config.test, config.opt_out) if name)
+    return [Source(name, config.subset, split, task, by_line, others) if name else None for name, split in named]
+
+
+def _check_splits(train: Source | None, test: Source | None) -> None:
+    """Raise DataError if two splits of a folder are the same files, because it has no splits."""
+    if not (train and test and train.path.is_dir()) or train.split == test.split or "[" in train.split + test.split:
+        return
+    if train.files and train.files == test.files:
+        raise DataError(
+            f"{test.name}: has no split {test.split!r}, so the training records would be tested; set data.test to the "
+            "test file itself, or remove it to hold out a part"
+        )
 
 
 def columns_of(config: DataConfig) -> frozenset[str]:

@@ -16,7 +16,7 @@ from typing import Any
 from raflora.common.tasks import TASKS, task_spec
 from raflora.worker.config import DataConfig, not_found_hint
 from raflora.worker.readers.documents import DOCUMENT_KINDS, document_rows, line_rows
-from raflora.worker.readers.folder_splits import ALL_SPLITS
+from raflora.worker.readers.folder_splits import ALL_SPLITS, below_split
 from raflora.worker.readers.folders import OTHER_FORMAT, Listing, is_pattern, list_files
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.parquet_rows import with_class_names
@@ -54,6 +54,7 @@ class Source:
     split: str = "train"  # as for Hub datasets, such as `train[:80%]+validation`
     task: str = ""  # empty if unknown
     by_line: bool = False  # each line of a document is a record
+    others: tuple[Path, ...] = ()  # resolved paths that are not part of it, even if its folder holds them
     _blank: set[Path] = field(default_factory=set, init=False, compare=False)  # the files that held no record
 
     @property
@@ -70,7 +71,9 @@ class Source:
         if kind_of(path) in FILE_KINDS:
             return Layout.FILE
         if path.is_file():
-            raise DataError(f"{path}: {_EXPECTED}; a spreadsheet can be saved as CSV UTF-8")
+            raise DataError(
+                f"{path}: {_EXPECTED}; divide a text into documents; a spreadsheet can be saved as CSV UTF-8"
+            )
         return Layout.HUB
 
     @property
@@ -124,7 +127,7 @@ class Source:
 
     @cached_property
     def _listings(self) -> dict[str, Listing]:
-        return {name: list_files(self.path, self.subset, name) for name in self._split_names}
+        return {name: list_files(self.path, self.subset, name, self.others) for name in self._split_names}
 
     def _folder_layout(self) -> Layout:
         is_folder = self.path.is_dir()
@@ -166,10 +169,12 @@ class Source:
             return
         listing = self._listings[split]
         for file in listing.files:
-            if kind_of(file) in DOCUMENT_KINDS:
-                rows = (line_rows if self.by_line else document_rows)(file, listing.root)
-            else:
+            if kind_of(file) not in DOCUMENT_KINDS:
                 rows = read_rows(file, asked)
+            elif self.by_line:
+                rows = line_rows(file, listing.root)
+            else:
+                rows = document_rows(file, listing.root, below_split(file.relative_to(listing.root)))
             if (first := next(rows, None)) is None:
                 self._blank.add(file)
                 continue

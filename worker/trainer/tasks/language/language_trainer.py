@@ -21,6 +21,7 @@ from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.tasks.language.length_batches import cheapest_passes, is_padded_text, sorted_batches
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
@@ -106,15 +107,16 @@ class LanguageTrainer(SFTTrainer):
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: torch.device) -> Any:
         """Return the micro-batches of one optimizer step, and their number of target tokens."""
         batches, num_targets = super().get_batch_samples(epoch_iterator, num_batches, device)
-        if self._by_length and batches and all(map(is_padded_text, batches)):
-            batches = sorted_batches(batches, self._padding)
+        if self._by_length and (texts := list(filter(is_padded_text, batches))):  # a placeholder is none
+            ordered = iter(sorted_batches(texts, self._padding))
+            batches = [next(ordered) if is_padded_text(batch) else batch for batch in batches]
         return batches, num_targets
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         """Add a micro-batch's gradient, and return its share of the loss."""
         step: Any = super().training_step
         # The processes of a group may share a sharded model, and must then make equally many passes.
-        if not self._by_length or not is_padded_text(inputs) or hasattr(self, "group"):
+        if not self._by_length or not is_padded_text(inputs) or getattr(self, "group", SINGLE_PROCESS).size > 1:
             return step(model, inputs, num_items_in_batch)
         return sum(step(model, part, num_items_in_batch) for part in cheapest_passes(inputs))
 
