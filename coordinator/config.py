@@ -15,7 +15,7 @@ from pydantic import AfterValidator, Field, ValidationInfo, field_validator, mod
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.remainder import Precision
 from raflora.common.modes import Protection
-from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
+from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.settings import Section
 from raflora.common.tasks import task_spec

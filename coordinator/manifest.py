@@ -518,10 +518,9 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     tries = source.recovery.max_rollbacks
     usual = source.recovery.usual_learning_rate
     passes = passes_of(source)
-    is_spaced = "evaluate_every" not in rounds.model_fields_set
     needs_training = tries or rounds.continue_schedule or passes
     return Rules(
-        planning=Planning(epoch_parts_of(source), is_spaced) if passes else None,
+        planning=Planning(epoch_parts_of(source), "evaluate_every" not in rounds.model_fields_set) if passes else None,
         timing=_timing_of(rounds),
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,

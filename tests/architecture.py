@@ -85,12 +85,12 @@ CALLED_ONLY_IN: Mapping[tuple[str, ...], tuple[str, ...]] = {
 
 PURE = "coordinator/federation/*"
 # The state machine shares the wire's typed errors, the formatting of sizes, the rules of secure aggregation, and the
-# arithmetic of class counts.
+# arithmetic of class counts and of rounds.
 PURE_MAY_USE = frozenset(
     {"raflora.common.errors", "raflora.common.text.formatting", "raflora.common.secure_aggregation.roster"}
     | {"raflora.common.telemetry.metric_names", "raflora.common.reports.sums", "raflora.common.tasks"}
     | {f"raflora.common.reports.{name}" for name in ("counts", "curves", "data_summary", "preprocessing", "report")}
-    | {"raflora.common.text.durations"}
+    | {"raflora.common.text.durations", "raflora.common.recipe.round_plan", "raflora.common.recipe.partial_training"}
     | {"raflora.common.reports.protection", "raflora.common.reports.combined_metrics", "raflora.common.modes"}
 )
 # Standard library modules that a pure function must not use.

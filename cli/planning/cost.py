@@ -25,7 +25,8 @@ from raflora.common.lora.statistics_file import MAX_WIDTH, StatisticsLayout
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_size
 from raflora.common.recipe import partial_training
-from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS, parts_of
+from raflora.common.recipe.epoch_parts import parts_of
+from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.training_roster import core_refinement, steps_in
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes

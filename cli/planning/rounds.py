@@ -4,8 +4,7 @@ from dataclasses import replace
 from math import inf
 
 from raflora.cli.planning.cost import PlanInputs, plan_federation, training_seconds
-from raflora.common.recipe.cursor import blocks_per_part
-from raflora.common.recipe.round_plan import SiteWork, Workload, evaluation_interval, plan_rounds
+from raflora.common.recipe.round_plan import SiteWork, Workload, blocks_per_part, evaluation_interval, plan_rounds
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.manifest import passes_of, rules_of
 

@@ -77,17 +77,6 @@ def round_blocks(cursor: Cursor, plan: TrainingPlan, num_examples: int) -> Round
     return RoundBlocks(tuple(blocks), max(end, blocks[-1].stop / per_pass), num_examples, plan.batch_size)
 
 
-def min_batches_for(min_examples: int, batch_size: int) -> int:
-    """Return the batches in a block that has so many examples, even if its last batch has only one."""
-    return max(MIN_BATCHES, 1 + ceil((min_examples - 1) / batch_size))
-
-
-def blocks_per_part(num_examples: int, num_parts: int, batch_size: int, min_examples: int = 1) -> int:
-    """Return the number of blocks in a site's smallest part."""
-    batches = ceil(num_examples / batch_size) // num_parts
-    return max(1, batches // min_batches_for(min_examples, batch_size))
-
-
 def _blocks_in(part: range, batch_size: int, min_batches: int) -> list[range]:
     first = part.start // batch_size
     batches = ceil(len(part) / batch_size)

@@ -14,8 +14,6 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.step_size import step_for_parts
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
-MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
-
 
 def count_parts(num_examples: int, most: int, batch_size: int) -> int:
     """Return the number of parts, up to `most`, that each have as many batches as secure aggregation needs."""

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from math import ceil
 
-from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
+from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
 CHECKPOINT_SECONDS = 300.0  # between two checkpoints of a round at a site

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, floor, inf
 
-from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
+from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
+MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
 MAX_ROUNDS = 1000  # the state and every status grow with them
 EVALUATIONS = 10  # in a run
 _OVERHEAD_SHARE = 0.1  # of a round's time, for transfers and aggregation
@@ -56,6 +57,17 @@ class RoundPlan:
     rounds: int
     local_epochs: float
     reason: str = ""  # why the rounds are not shorter
+
+
+def min_batches_for(min_examples: int, batch_size: int) -> int:
+    """Return the batches in a block that has so many examples, even if its last batch has only one."""
+    return max(MIN_BATCHES, 1 + ceil((min_examples - 1) / batch_size))
+
+
+def blocks_per_part(num_examples: int, num_parts: int, batch_size: int, min_examples: int = 1) -> int:
+    """Return the number of blocks in a site's smallest part."""
+    batches = ceil(num_examples / batch_size) // num_parts
+    return max(1, batches // min_batches_for(min_examples, batch_size))
 
 
 def plan_rounds(load: Workload) -> RoundPlan:

@@ -5,8 +5,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil, inf
 from statistics import median_low
 
-from raflora.common.recipe.cursor import blocks_per_part
-from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload
+from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload, blocks_per_part
 from raflora.coordinator.federation.rounds import Kind, OpenRound, RoundRecord
 from raflora.coordinator.federation.state import State
 

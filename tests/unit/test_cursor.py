@@ -8,9 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.cursor import GAP, Cursor, min_batches_for, round_blocks
+from raflora.common.recipe.cursor import GAP, Cursor, round_blocks
 from raflora.common.recipe.epoch_parts import part_indices
 from raflora.common.recipe.partial_training import TimeLimit, stopping_points
+from raflora.common.recipe.round_plan import min_batches_for
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.worker.agent.messages import Blob, MaskedTask, Task, TaskKind
 from raflora.worker.agent.personalization.history import Federation, TrainingHistory

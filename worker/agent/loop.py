@@ -270,8 +270,7 @@ class Agent:
         sends_sketch = BASIS_SKETCH.name in offer.sent
         sends_statistics = layer is not None or sends_sketch
         profile = _profile_of(settled, told, max_rank, sends_statistics=sends_statistics, of_sums=is_private)
-        if handshake.plans_rounds:
-            profile = replace(profile, min_round_examples=policy.min_round_examples(config))
+        profile = replace(profile, min_round_examples=policy.min_round_examples(config, handshake))
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
         if (sums := is_summing(config, handshake)) and (

@@ -358,6 +358,16 @@ class _Trainer:
                 made = codec.encode(read_adapter(session.model), codec.WireDtype(request.wire_dtype))
                 write_durably(Path(f"{request.update_path}.{progress.step}"), made)
             raise
+        self._write_update(request, session, update)
+        metrics = {**outcome.metrics, "micro_batch": float(micro_batch)}
+        cut = stop.stopped_after if stop else 0
+        steps = (cut, progress.total_steps) if cut else (progress.total_steps, 0)
+        position = blocks.position_after(cut) if blocks else 0.0
+        return Trained(
+            session.data.num_examples, outcome.seconds, metrics, request.privacy is not None, *steps, position
+        )
+
+    def _write_update(self, request: Train, session: _Session, update: Adapter) -> None:
         content = codec.encode(update, codec.WireDtype(request.wire_dtype))
         reach("result.writing")
         if self._is_first:
@@ -366,13 +376,6 @@ class _Trainer:
             warn_if_unchanged(given, trained, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
             Path(request.update_path).write_bytes(content)
         reach("result.written")
-        metrics = {**outcome.metrics, "micro_batch": float(micro_batch)}
-        cut = stop.stopped_after if stop else 0
-        steps = (cut, progress.total_steps) if cut else (progress.total_steps, 0)
-        position = blocks.position_after(cut) if blocks else 0.0
-        return Trained(
-            session.data.num_examples, outcome.seconds, metrics, request.privacy is not None, *steps, position
-        )
 
     def _slice_task(self, request: Train, session: _Session) -> "SliceTask":
         from raflora.worker.trainer.slice_training import SliceTask  # noqa: PLC0415

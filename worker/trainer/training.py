@@ -33,7 +33,7 @@ from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.tasks import task_spec
 from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.attributes import with_callback
-from raflora.worker.trainer.checkpoints import Checkpoints
+from raflora.worker.trainer.checkpoints import Checkpoints, Resumable
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.loss_scale import kept_loss_scale
@@ -156,24 +156,14 @@ def train(
     started = time.monotonic()
     adjusts = plan.freezes_head and not decays  # only personalization decays, and it should learn the class mix
     adjusted = adjusted_logits(model, all_examples, class_counts, plan.recipe) if adjusts else nullcontext(0.0)
-    is_squared_error = task_spec(model.task.name).is_squared_error
-    whitening = _whitening_for(model, group)
     with (
         with_callback(trainer, stop) if stop else nullcontext(),
         frozen_by_plan(model, plan),
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         kept_loss_scale(trainer, model),
         adjusted as full_loss,
-        muon_for_cores(
-            trainer,
-            model.live,
-            plan,
-            full_loss,
-            is_squared_error=is_squared_error,
-            whitening=whitening if plan.uses_moments else None,
-            slows_slice=True,
-        ) as parts,
-        checkpoints.resuming(trainer, [*parts, *filter(None, [whitening])]) if checkpoints else nullcontext() as saved,
+        _core_steps(trainer, model, plan, group, full_loss) as parts,
+        checkpoints.resuming(trainer, parts) if checkpoints else nullcontext() as saved,
     ):
         result = _run(trainer, tensor_cores(model.device)(lambda: trainer.train(saved)))
     seconds = time.monotonic() - started
@@ -197,10 +187,23 @@ def _for_this_round(
     return own, subset_of(examples, part_indices(own, len(examples))) if plan.has_parts else examples, set()
 
 
-def _whitening_for(model: AdaptedModel, group: Group) -> InputWhitening | None:
+@contextmanager
+def _core_steps(
+    trainer: Any, model: AdaptedModel, plan: TrainingPlan, group: Group, full_loss: float
+) -> Iterator[list[Resumable]]:
     """A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten."""
     sums = moment_sums(model.remainder)
-    return InputWhitening(sums, group) if sums else None
+    whitening = InputWhitening(sums, group) if sums else None
+    with muon_for_cores(
+        trainer,
+        model.live,
+        plan,
+        full_loss,
+        is_squared_error=task_spec(model.task.name).is_squared_error,
+        whitening=whitening if plan.uses_moments else None,
+        slows_slice=True,
+    ) as parts:
+        yield [*parts, whitening] if whitening else parts
 
 
 def check_finite(model: nn.Module) -> None:

@@ -292,9 +292,10 @@ def has_builtin_steps(config: WorkerConfig) -> bool:
     return config.policy.privacy is None and not config.trainer.script
 
 
-def min_round_examples(config: WorkerConfig) -> int:
+def min_round_examples(config: WorkerConfig, handshake: HandshakeResult) -> int:
     """Return the fewest examples of a short round, or 0 if the site takes none. They would use up its result limit."""
-    return config.policy.min_examples if has_builtin_steps(config) and not has_budget(config.policy) else 0
+    takes_them = handshake.plans_rounds and has_builtin_steps(config) and not has_budget(config.policy)
+    return config.policy.min_examples if takes_them else 0
 
 
 def steps_of(plan: TrainingPlan, num_examples: int) -> float:

@@ -11,7 +11,7 @@ from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
-from raflora.common.recipe.epoch_parts import MAX_EPOCH_PARTS
+from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
 from raflora.common.recipe.step_size import MAX_MUON_STEP
 from raflora.common.recipe.versions import VERSIONS
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS

@@ -14,9 +14,10 @@ from raflora.common.lora.codec import check_file, read_tensor
 from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
-from raflora.common.recipe.cursor import Cursor, min_batches_for
+from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight, training_seconds
+from raflora.common.recipe.round_plan import min_batches_for
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change

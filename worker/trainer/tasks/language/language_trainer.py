@@ -21,7 +21,6 @@ from trl.trainer import utils as trl_utils
 from trl.trainer.sft_config import SFTConfig
 from trl.trainer.sft_trainer import DataCollatorForLanguageModeling, SFTTrainer
 
-from raflora.worker.trainer.distributed.group import SINGLE_PROCESS
 from raflora.worker.trainer.tasks.language.length_batches import cheapest_passes, is_padded_text, sorted_batches
 from raflora.worker.trainer.tasks.trainers import OneDevice
 
@@ -116,7 +115,7 @@ class LanguageTrainer(SFTTrainer):
         """Add a micro-batch's gradient, and return its share of the loss."""
         step: Any = super().training_step
         # The processes of a group may share a sharded model, and must then make equally many passes.
-        if not self._by_length or not is_padded_text(inputs) or getattr(self, "group", SINGLE_PROCESS).size > 1:
+        if not self._by_length or not is_padded_text(inputs) or (hasattr(self, "group") and self.group.size > 1):
             return step(model, inputs, num_items_in_batch)
         return sum(step(model, part, num_items_in_batch) for part in cheapest_passes(inputs))
 
