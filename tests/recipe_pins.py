@@ -53,7 +53,7 @@ MODELS = {"narrow": (64, 5_000), "small": (768, 100_000), "large": (1024, 2_600_
 TRAINED = {
     "classifier": ("sequence-classification", "plain", {}),
     "multi-label": ("multi-label-classification", "plain", {}),
-    "regression": ("regression", "plain", {}),
+    "regression": ("regression", "plain", {"learning_rate": 1e-3}),  # its norm varies less at the usual rate
     "language model": ("causal-lm", "plain", {}),
     "vision-language model": ("image-text-to-text", "plain", {}),
     "seq2seq": ("seq2seq", "plain", {}),
@@ -65,6 +65,7 @@ TRAINED = {
 _SECTIONS = ("adapter", "rounds", "recovery", "aggregation", "training", "evaluation")
 _PLACE = dict.fromkeys(("name", "state_dir", "export_dir", "folder"), '"pins"')
 _PLACE |= {"listen": '"127.0.0.1:0"', "names": '["localhost"]'}
+_STABLE_RATE = 3e-5  # at the usual rate, tiny random models turn another CPU's rounding into a 15 % change of the norm
 _NUM_RECORDS = (28, 400, 20_000)
 
 
@@ -102,7 +103,7 @@ def trained_adapter(case, folder):
     """Return the digest and the size of a tiny model's adapter after two rounds at three sites."""
     task, protection, training = TRAINED[case]
     work = _work("sequence-classification" if task == CUSTOM else task, folder)
-    config = _config(task, protection, work.spec, {"batch_size": 2, **training})
+    config = _config(task, protection, work.spec, {"batch_size": 2, "learning_rate": _STABLE_RATE, **training})
     rows = np.split(np.arange(40), (8, 16))
     sites = [SimulatedClient(f"site{n}", rank, rows[n], rows[n][:0]) for n, rank in enumerate((2, 4, 4))]
     setup = Setup(Manifest.of(config, work.spec, work.base_model_digest), sites, work)
@@ -111,7 +112,7 @@ def trained_adapter(case, folder):
         checkpoint = publish_next(setup, checkpoint).checkpoint
     assert checkpoint.state.round == 2
     squares = sum(np.square(each.lora_B @ each.lora_A).sum() for each in checkpoint.adapter.modules.values())
-    return {"digest": digest_of(encode(checkpoint.adapter)), "norm": round(float(np.sqrt(squares)), 4)}
+    return {"digest": digest_of(encode(checkpoint.adapter)), "norm": round(float(np.sqrt(squares)), 6)}
 
 
 def arithmetic():
