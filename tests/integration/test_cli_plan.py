@@ -422,9 +422,10 @@ def test_speeds_in_tokens_give_the_duration_the_slowest_site_and_its_passes(fini
 
 
 def test_passes_are_planned_as_the_shortest_rounds_that_the_sites_allow(tmp_path, capsys):
-    file = write_federation(tmp_path, write_spec(tmp_path), rounds={"passes": 3}, training={"learning_rate": 1e-3})
+    file = write_federation(tmp_path, write_spec(tmp_path), rounds__min_clients=2, training__local_steps=0)
+    file.write_text(file.read_text().replace("num_rounds = 50", "passes = 3"))
     sites = ("--site", "clinic=8:10000", "--site", "lab=8:2000", "--tokens", "500")
     speeds = ("--tokens-per-second", "clinic=400", "--tokens-per-second", "lab=12000")
     totals = planned(capsys, file, *sites, *speeds)["totals"]
-    assert totals["rounds"] == 3 * (2000 // (4 * 16))
+    assert totals["rounds"] == 3 * (2000 // (4 * 8))
     assert [site["passes"] for site in totals["time"]["sites"]] == pytest.approx([3, 3])
