@@ -75,7 +75,7 @@ batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
 _EPOCH_PARTS = """\
-epoch_parts = {parts:<19} # rounds that share a pass over a site's records, so updates are merged more often
+epoch_parts = {parts:<19} # the fewest rounds that share a pass over a site's records
 """
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it

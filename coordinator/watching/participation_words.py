@@ -41,7 +41,8 @@ def training_sentences(state: State, sites: Sequence[Participation], number: int
         yield f"Rounds missed by sites with {share:.0f} % of the records: {counts}."
     if partial := [f"{each.client_id} ({each.partial_updates} of {rounds})" for each in sites if each.partial_updates]:
         yield f"Rounds in which a site ran out of time: {_listed(partial)}."
-    yield f"Passes over the sites' records: {_passes({each.client_id: each.passes for each in sites})}."
+    until = "" if number == state.adapter_round else f", up to round {number}"
+    yield f"Passes over the sites' records: {_passes({each.client_id: each.passes for each in sites})}{until}."
 
 
 def sample_sentences(state: State, scored: RoundRecord | None) -> Iterator[str]:

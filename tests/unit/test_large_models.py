@@ -58,11 +58,11 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     spec = shapes.shapes_of(ModelConfig(path=str(tmp_path), offline=True), order).spec
     check_rank(spec, rank)
     if remainder in ("rotated", "coarse"):
+        manifest = Manifest.of(settings_of(CoordinatorConfig, tmp_path / "fed/federation.toml"), spec, "")
         own = Layout(spec, 4, WireDtype.BFLOAT16).size_bytes
         for_sketch = own / manifest.rules.num_rounds
         assert own + for_sketch + RemainderLayout(spec, 4, rank, remainder).size_bytes < 4 * own
     if remainder == "rotated":
-        manifest = Manifest.of(settings_of(CoordinatorConfig, tmp_path / "fed/federation.toml"), spec, "")
         sketch = manifest.sketch_layout(4).size_bytes / manifest.rules.num_rounds
         assert manifest.update_bytes(4, has_moments=True) + sketch < 2.5 * own
     assert read_metadata(str(tmp_path)).per_rank == sum(each.in_features + each.out_features for each in spec.modules)

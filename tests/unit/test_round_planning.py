@@ -7,7 +7,7 @@ import pytest
 from coordinators import SPEC
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from rounds import ADA, BOB, CEM, At, after, claims, evaluates, publishes, uploads
+from rounds import ADA, BOB, CEM, At, after, claims, evaluates, lost, publishes, trains, uploads
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.recipe.cursor import Cursor, round_blocks
@@ -144,6 +144,13 @@ def test_rounds_grow_when_the_link_stays_slow_but_not_after_one_outage():
     run.overhead = 1000.0
     assert run.until(6).state.known_rules.num_rounds == planned
     assert run.until(8).state.known_rules.num_rounds < planned / 4
+
+
+@pytest.mark.parametrize(("finish_in", "phase"), [("off", Phase.TRAINING), ("100h", Phase.AGGREGATING)])
+def test_short_rounds_wait_for_a_restart_unless_the_time_is_limited(finish_in, phase):
+    run = Run(quorum=2, max_wait_seconds=72_000, finish_in=finish_in).until(2)
+    run.ask(*trains(BOB), *trains(CEM), lost(ADA))
+    assert run.state.phase is phase
 
 
 def test_rounds_become_short_after_an_outage_in_round_one():

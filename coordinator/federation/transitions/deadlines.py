@@ -39,11 +39,17 @@ def moved_deadline(
 
 
 def may_resume(state: State, opened: OpenRound, assignment: Assignment) -> bool:
-    """Return whether a lost client has trained long enough to have a checkpoint, so that the round waits for it."""
+    """Return whether a round waits for a lost client's restart.
+
+    It does if the client has a checkpoint, or if many short rounds would pass meanwhile and the time is not limited.
+    """
     client = state.clients[assignment.client_id]
+    if client.membership is not Membership.LOST or not state.known_rules.max_wait_seconds:
+        return False
     is_training = opened.kind is Kind.TRAIN and opened.step is MaskedStep.WORK and assignment.lease_token > 0
     has_checkpoint = is_training and (client.heard_at or 0.0) >= opened.opened_at + CHECKPOINT_SECONDS
-    return has_checkpoint and client.membership is Membership.LOST and state.known_rules.max_wait_seconds > 0
+    is_short = opened.training is not None and bool(opened.training.passes) and opened.training.local_epochs < 1
+    return has_checkpoint or (is_short and opened.step is MaskedStep.WORK and not state.finish_at)
 
 
 def time_limit_of(state: State, opened: OpenRound, now: float) -> float:

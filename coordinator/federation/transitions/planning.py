@@ -27,6 +27,9 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
         # A privacy budget is divided among the rounds that were announced, so these stay as they are.
         whole = RoundPlan(max(1, round(load.work)), 1.0, f"{min(fixed)} cannot take short rounds")
         return _change_to(whole, state) if current.local_epochs != 1 else None
+    is_just_planned = state.changes and state.changes[-1].is_planned and state.changes[-1].after_round == state.round
+    if is_just_planned and _SLACK * current.local_epochs >= load.least_work:
+        return None  # a plan changes the number of evaluations, and thus the time left, so plans could alternate
     wanted = plan_rounds(load)
     if wanted.rounds == current.rounds and isclose(wanted.local_epochs, current.local_epochs):
         return None
