@@ -150,7 +150,9 @@ def test_if_nothing_fits_the_probe_reports_what_it_tried_and_what_to_do(
         "fewer target_modules",
     ):
         assert advice in shown
-    assert main(["worker", "--config", str(settings), "--set", f"data.train={settings}"]) == 2
+    records = tmp_path / "records.jsonl"
+    records.write_text('{"text": "cough", "label": "yes"}\n')
+    assert main(["worker", "--config", str(settings), "--set", f"data.train={records}"]) == 2
     assert "the last probe found nothing that fits this machine" in capsys.readouterr().err
 
 
