@@ -15,6 +15,7 @@ from raflora.worker.trainer.tasks.site_records import history_of
 from raflora.worker.trainer.tasks.task import length_limit, tokenizer_in
 from raflora.worker.trainer_protocol import ModelOrder, Preview, Previewed
 
+_MANY_EXAMPLES = 16  # per record; a batch counts records
 _MAX_PIECES = 6  # of the example that is shown: three prompts and their answers
 _END_CHARACTERS = 160  # shown at each end of a piece
 
@@ -45,6 +46,10 @@ def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
     if data.summary.num_truncated and data.summary.max_length < config.data.max_length:
         most, name = length_limit(config.data.max_length, tokenizer_in(folder), model)
         notes += (f"data.max_length has no effect beyond {name} ({most} tokens)",)
+    if (per_record := len(data.train) // max(1, data.num_examples)) >= _MANY_EXAMPLES:
+        notes += (
+            f"a record has about {per_record:,} examples, so a pass has few and long steps; divide long documents",
+        )
     return Previewed(
         data.summary,
         data.count_units(per_person=True)[1],

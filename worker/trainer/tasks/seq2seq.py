@@ -23,7 +23,12 @@ from raflora.worker.trainer.tasks.language.conversations import check_language_s
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
 from raflora.worker.trainer.tasks.record_scores import RecordScores
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated, warn_unknown_tokens, warn_unwritable
+from raflora.worker.trainer.tasks.site_data.data_warnings import (
+    OWN_LIMIT,
+    warn_truncated,
+    warn_unknown_tokens,
+    warn_unwritable,
+)
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import check_known, longest_input, num_embeddings, tokenizer_in
@@ -129,6 +134,7 @@ class _SourceTexts:
         self._config = config
         self._num_known = num_embeddings(model)
         self._max_length = min(config.max_length, longest_input(model))
+        self._limit = OWN_LIMIT if self._max_length == config.max_length else "the model's positions"
         self.collator = Seq2SeqCollator(DataCollatorWithPadding(tokenizer), tokenizer, self._selection.generating)
 
     def inputs(self, row: Row) -> Example:
@@ -149,7 +155,7 @@ class _SourceTexts:
         sources = list(map(len, self._tokenizer(texts[0], verbose=False)["input_ids"]))
         targets = list(map(len, self._tokenizer(text_target=texts[1], verbose=False)["input_ids"]))
         num_cut = sum(max(pair) > most for pair in zip(sources, targets, strict=True))
-        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=most)
+        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=most, limit=self._limit)
         unknown = self._tokenizer.unk_token_id
         warn_unknown_tokens((one["input_ids"] for one in found), unknown)
         warn_unwritable(sum(unknown in one["labels"] for one in found), len(rows))
@@ -159,7 +165,7 @@ class _SourceTexts:
         """Warn about the sources that `inputs` truncates."""
         sources = self._tokenizer([self._source(row) for row in rows], verbose=False)["input_ids"]
         num_cut = sum(len(ids) > self._max_length for ids in sources)
-        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length)
+        warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=self._max_length, limit=self._limit)
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         return row_fingerprints(rows, lambda row: text_fingerprint(self._source(row)))
