@@ -158,7 +158,7 @@ def older(tmp_path):
     release = release_of("edd238b4", tmp_path / "release", "0.5.0")
 
     async def start(file):
-        newer = ("may_send_input_moments", "may_send_basis_sketch")
+        newer = ("may_send_input_moments", "may_send_basis_sketch", "batch_by_length")
         file.write_text("".join(line for line in file.read_text().splitlines(True) if not line.startswith(newer)))
         await asyncio.to_thread(release.run, "worker", "--config", str(file))
 
@@ -209,6 +209,7 @@ async def test_an_upgraded_worker_sends_nothing_that_holds_token_layers(
     unsent = []
 
     async def upgraded(file):
+        file.write_text(file.read_text().replace("batch_by_length = true\n", ""))  # which that release lacks
         environment = {**release.environment, FAILPOINTS_VARIABLE: f"kill@upload.beginning:{upload}"}
         command = release.command("worker", "--config", str(file))
         killed = await asyncio.to_thread(subprocess.run, command, env=environment, check=False)
