@@ -13,17 +13,22 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
 MODEL = "EleutherAI/pythia-14m"
-_END = 0  # in its vocabulary
-_PAD = 1
+_PAD = 1  # in its vocabulary, and in the saved one
+_MAX_TOKENS = 60
 
 Pair = tuple[list[int], list[int]]  # the tokens of a prompt and of its response
 
 
-def tokenized(prompts: Sequence[str], responses: Sequence[str]) -> list[Pair]:
+def tokenized(prompts: Sequence[str], responses: Sequence[str], name: str = MODEL) -> list[Pair]:
     """Return the records in the tokens of the original model."""
-    tokenizer: Any = AutoTokenizer.from_pretrained(MODEL)
+    tokenizer: Any = AutoTokenizer.from_pretrained(name)
     of_prompts = tokenizer([f"{prompt}\n" for prompt in prompts])["input_ids"]
     return list(zip(of_prompts, tokenizer(list(responses))["input_ids"], strict=True))
+
+
+def is_short(pair: Pair) -> bool:
+    """Return whether a record is short enough for the testbed."""
+    return sum(map(len, pair)) <= _MAX_TOKENS
 
 
 def record_of(pair: Pair) -> dict[str, str]:
@@ -32,16 +37,18 @@ def record_of(pair: Pair) -> dict[str, str]:
     return {"prompt": prompt, "response": response}
 
 
-def save_model(pairs: Sequence[Pair], folder: Path) -> None:
+def save_model(pairs: Sequence[Pair], folder: Path, name: str = MODEL) -> None:
     """Save the model and a tokenizer with the tokens of these records."""
-    tokens = [_END, _PAD, *sorted({token for pair in pairs for part in pair for token in part} - {_END, _PAD})]
+    original: Any = AutoTokenizer.from_pretrained(name)
+    used = {token for pair in pairs for part in pair for token in part}
+    tokens = [original.eos_token_id, _PAD, *sorted(used - {original.eos_token_id})]
     names = ["<eos>", "<pad>", *(f"t{token}" for token in tokens[2:])]
-    words = Tokenizer(models.WordLevel({name: index for index, name in enumerate(names)}, unk_token="<pad>"))  # noqa: S106
+    words = Tokenizer(models.WordLevel({word: index for index, word in enumerate(names)}, unk_token="<pad>"))  # noqa: S106
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     fast: Any = PreTrainedTokenizerFast
     fast(tokenizer_object=words, eos_token="<eos>", pad_token="<pad>").save_pretrained(folder)  # noqa: S106
 
-    model: Any = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32, pad_token_id=_PAD)
+    model: Any = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, bos_token_id=0, eos_token_id=0, pad_token_id=_PAD)
     inputs = model.get_input_embeddings().weight.data[tokens]
     outputs = model.get_output_embeddings().weight.data[tokens]
     model.resize_token_embeddings(len(tokens), mean_resizing=False)

@@ -26,7 +26,6 @@ TASK = "causal-lm"
 GLOBAL_RANK = 32
 DEFAULTS = defaults_of(TASK)
 SHARES = {"airline": 1.0, "finance": 0.45, "media": 0.2, "software": 0.1}  # of the largest site's records
-_MAX_TOKENS = 60
 _HELD_OUT = 150  # validation records per site, and as many test records
 
 
@@ -49,18 +48,23 @@ def load_testbed(data: Path, shares: Mapping[str, float], largest: int, folder: 
     own = [_pairs(source / "train.jsonl", name, _HELD_OUT + round(share * largest)) for name, share in shares.items()]
     tests = [_pairs(source / "test.jsonl", name, _HELD_OUT) for name in shares]
     splits = [*(each[_HELD_OUT:] for each in own), *(each[:_HELD_OUT] for each in own), *tests]
+    return testbed_of(splits, dict.fromkeys(shares, rank), folder)
+
+
+def testbed_of(splits: Sequence[Sequence[testbed.Pair]], ranks: Mapping[str, int], folder: Path, base_model: str = testbed.MODEL) -> Testbed:
+    """Save the model in `folder`, and load it. `splits` has each site's training, then validation, then test records."""
     pairs = [pair for split in splits for pair in split]
-    testbed.save_model(pairs, folder / "model")
+    testbed.save_model(pairs, folder / "model", base_model)
     file = folder / "records.jsonl"
     file.write_text("".join(json.dumps(testbed.record_of(pair)) + "\n" for pair in pairs))
-    order = ModelOrder(TASK, (), ("all-linear",), (), lora_rank=rank, seed=0)
+    order = ModelOrder(TASK, (), ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
     model = load_model(ModelConfig(path=str(folder / "model"), device="cpu", offline=True), order)
     config = DataConfig(train=str(file), test=str(file), prompt_column="prompt", response_column="response")
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
     examples = load_data(config, preparation, seed=0, offline=True, task=TASK).train
     assert len(examples) == len(pairs), "the sites are ranges of the records"
     ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, splits)]))]
-    sites = [SimulatedClient(name, rank, *ranges[number :: len(shares)]) for number, name in enumerate(shares)]
+    sites = [SimulatedClient(name, ranks[name], *ranges[number :: len(ranks)]) for number, name in enumerate(ranks)]
     return Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), sites)
 
 
@@ -77,7 +81,7 @@ def default_config(rounds: Mapping[str, Any], *, masked: bool = False) -> Coordi
 def _pairs(file: Path, site: str, count: int) -> list[testbed.Pair]:
     rows = [row for line in file.read_text().splitlines() if (row := json.loads(line))["site"] == site]
     pairs = testbed.tokenized([row["request"] for row in rows], [row["json"] for row in rows])
-    short = [pair for pair in pairs if sum(map(len, pair)) <= _MAX_TOKENS]
+    short = [pair for pair in pairs if testbed.is_short(pair)]
     if len(short) < count:
         raise SystemExit(f"{file} has {len(short)} short records of {site}, but {count} are needed")
     return short[:count]

@@ -1,0 +1,174 @@
+"""A language model's default beside pooled training and two baselines: `python -m benchmarks.data_sizes DATA`.
+
+The real sites of a source (real_sources.py) train the testbed (testbed.py) for three passes. An arm is one of
+
+  pooled RATE     one machine with all records at the global rank: AdamW with 5 % warmup and linear decay
+  alone RATE      each site does that with its own records at its own rank, and is scored on its own records
+  fedavg RATE     the mean of factors at the smallest site's rank, with AdamW in the default's rounds
+  recipe-4        what `raflora init` wrote in 0.6.0, with planned rounds
+  default         what `raflora init` writes
+
+The last two take `secure`, and changes such as `aggregation.momentum=0` or `muon_ratio=100`. Transfers take no time.
+Results are appended to a file as they arrive, and a later run omits those that it finds there.
+"""
+
+import argparse
+import json
+import time
+import tomllib
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import cycle
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+
+from benchmarks import testbed
+from benchmarks.common.report import print_table
+from benchmarks.real_sources import SOURCES, Record
+from benchmarks.testbed_sites import TASK, Testbed, testbed_of
+from raflora.common.lora.adapter import Adapter, initial_adapter
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.defaults import defaults_of
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.coordinator.aggregation.method import MethodOptions
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.defaults import parsed, render
+from raflora.coordinator.manifest import Manifest
+from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
+from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.worker.trainer.quiet import silence_libraries
+
+_PASSES = 3
+_BATCH_SIZE = 8
+_HELD_OUT = 600  # validation records, and as many test records
+_SETTING = ("model", "source", "records", "global_rank", "ranks")
+_SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the arms, and print all results of the file."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path, help="the folder that holds the data sets")
+    parser.add_argument("--model", default=testbed.MODEL)
+    parser.add_argument("--source", choices=SOURCES, default="multidogo")
+    parser.add_argument("--records", type=int, default=2000, help="at all sites together")
+    parser.add_argument("--global-rank", type=int, default=32)
+    parser.add_argument("--ranks", type=int, nargs="+", default=[32], help="of the sites, in turn")
+    parser.add_argument("--arms", nargs="+", default=["pooled 1e-3", "default", "default secure"])
+    parser.add_argument("--results", type=Path, default=Path("runs/data-sizes.jsonl"))
+    given = parser.parse_args(arguments)
+    silence_libraries()
+    set_up_logs("text", "error")
+    given.results.parent.mkdir(parents=True, exist_ok=True)
+    given.results.touch()
+    rows = [json.loads(line) for line in given.results.read_text().splitlines()]
+    setting = {name: getattr(given, name) for name in _SETTING}
+    done = {row["arm"] for row in rows if setting == {name: row[name] for name in _SETTING}}
+    with TemporaryDirectory() as folder:
+        bed = _load(given, Path(folder))
+        for arm in (arm for arm in given.arms if arm not in done):
+            started = time.process_time()
+            found = run(bed, arm, given.global_rank)
+            rows.append({**setting, "arm": arm, **found, "cpu_seconds": round(time.process_time() - started)})
+            with given.results.open("a") as file:
+                print(json.dumps(rows[-1]), file=file)
+    print_table(_SHOWN, [[str(row.get(key, "")) for key in _SHOWN] for row in rows])
+
+
+def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
+    """Return the losses of one arm's last adapter."""
+    kind, *words = arm.split()
+    if kind == "alone":
+        return _losses(bed, [_trained_alone(bed, site, float(words[0])) for site in bed.sites])
+    if kind == "pooled":
+        everyone = replace(bed.sites[0], rank=global_rank, train=np.concatenate([site.train for site in bed.sites]))
+        return _losses(bed, [_trained_alone(bed, everyone, float(words[0]))])
+    manifest = _manifest(bed, kind, words, global_rank)
+    sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
+    setup = Setup(manifest, sites, bed.work)
+    checkpoint = initialize_federation(setup).checkpoint
+    while not checkpoint.is_over:
+        checkpoint = publish_next(setup, checkpoint).checkpoint
+    if checkpoint.state.is_paused:
+        raise SystemExit(f"{arm}: {checkpoint.state.pause_reason}")
+    return {"rounds": checkpoint.state.round, **_losses(bed, [checkpoint.adapter])}
+
+
+def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:
+    settings = _settings(bed, kind, words, global_rank)
+    settings["adapter"]["target_modules"] = ["all-linear"]
+    settings["model"] = {"base_model": "testbed", "task": TASK}
+    settings["rounds"] = {"evaluate_every": 0, "min_clients": len(bed.sites), "passes": _PASSES}
+    constants = []
+    for name, change in tomllib.loads("\n".join(word for word in words if "=" in word)).items():
+        if name in settings:
+            settings[name] |= change
+        else:
+            constants.append(f"{name}={change}")
+    config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
+    manifest = Manifest.of(config, bed.work.spec, bed.work.base_model_digest)
+    return replace(manifest, recipe_name=" ".join([manifest.recipe_name, *constants]))
+
+
+def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> dict[str, dict[str, Any]]:
+    if kind == "fedavg":
+        return {
+            "adapter": {"global_rank": min(site.rank for site in bed.sites)},
+            "aggregation": {"method": "fedit"},
+            "training": {"learning_rate": float(words[0]), "batch_size": _BATCH_SIZE, "local_epochs": 1},
+        }
+    row = {"default": defaults_of(TASK), "recipe-4": defaults_of(TASK)}[kind]
+    return parsed(render(row, masked="secure" in words, narrowest_layer=global_rank))
+
+
+def _trained_alone(bed: Testbed, site: SimulatedClient, rate: float) -> Adapter:
+    plan = TrainingPlan(
+        learning_rate=rate,
+        local_steps=0,
+        local_epochs=_PASSES,
+        batch_size=_BATCH_SIZE,
+        weight_decay=0.0,
+        max_grad_norm=1.0,
+        warmup_steps=round(0.05 * _PASSES * site.num_examples / _BATCH_SIZE),
+        seed=0,
+    )
+    start = initial_adapter(bed.work.spec, site.rank, 0)
+    return bed.work.train(LocalTask(site, start, 1.0, plan, MethodOptions("raflora"), decays=True)).adapter
+
+
+def _losses(bed: Testbed, adapters: Sequence[Adapter]) -> dict[str, float]:
+    """Return the mean of the sites' losses, weighted by records, with one adapter for all or one for each."""
+    found = {}
+    for split in ("validation", "test"):
+        scores = [
+            bed.work.evaluate(adapter, EvaluationSet("validation", getattr(site, split)), scaling=1.0)
+            for site, adapter in zip(bed.sites, cycle(adapters))
+        ]
+        found[split] = round(float(np.average([s.loss for s in scores], weights=[s.num_examples for s in scores])), 4)
+    return found
+
+
+def _load(given: argparse.Namespace, folder: Path) -> Testbed:
+    sizes = given.records, _HELD_OUT, _HELD_OUT
+    splits = [_by_site(given.model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
+    ranks = dict(zip(sorted(splits[0]), cycle(given.ranks)))
+    return testbed_of([split[name] for split in splits for name in ranks], ranks, folder, given.model)
+
+
+def _by_site(model: str, records: Sequence[Record], count: int) -> dict[str, list[testbed.Pair]]:
+    pairs = testbed.tokenized([each.prompt for each in records], [each.response for each in records], model)
+    short = [(each.site, pair) for each, pair in zip(records, pairs, strict=True) if testbed.is_short(pair)]
+    if len(short) < count:
+        raise SystemExit(f"the source has {len(short)} short records, but {count} are needed")
+    sites: dict[str, list[testbed.Pair]] = {}
+    for site, pair in short[:count]:
+        sites.setdefault(site, []).append(pair)
+    return sites
+
+
+if __name__ == "__main__":
+    main()
