@@ -468,8 +468,8 @@ class WorkerConfig(Section):
     threads: int = Field(default=0, ge=0)
     """Number of CPU threads for training. 0: one per CPU core."""
     checkpoint_seconds: float = Field(default=CHECKPOINT_SECONDS, ge=0)
-    """Time between two checkpoints within a round, from which a restarted worker goes on. DP-SGD and custom scripts
-    take none."""
+    """Time between two checkpoints within a round, from which a restarted worker goes on. A custom loop takes none,
+    and warns if its round is longer."""
     batch_size: int | None = Field(default=None, ge=1)
     """Micro-batch size: the number of examples that fit in memory at once. Gradient accumulation makes up the
     federation's full batch size. Unset: the full batch at once, or the micro-batch size that `raflora probe`

@@ -143,6 +143,7 @@ class Collect:
     min_records: int  # a class with fewer records is left out
     query: str = ""  # "leakage", or a noised sum, whose whitening is in `statistics_path`.whitening; empty: statistics
     per_person: bool = False  # as in Privacy
+    checkpoint_dir: str = ""  # as in Train
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ import pytest
 from coordinators import serving
 from masking_sites import stored
 from task_cases import CASES
+from trainer_fork_server import with_torch
 
 from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
@@ -88,6 +89,18 @@ async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monke
     report = json.loads(await run(capsys, "privacy", "--config", "a.toml", "--format", "json"))
     assert (report["unit"], report["delta"]) == ("person", 1e-5)
     assert 7.9 < report["spent"] <= 8
+
+
+@pytest.mark.nightly
+async def test_a_site_that_is_killed_within_every_sum_pays_for_each_once(tmp_path, monkeypatch, capsys):
+    """No trainer lives long enough for a whole sum over the training records."""
+    monkeypatch.chdir(tmp_path)
+    task = "sequence-classification"
+    async with serving(await founded(task, tmp_path, capsys, "rounds.num_rounds=1", "rounds.max_failures=99")):
+        a, *others = [(await joined(task, name, capsys, ["checkpoint_seconds=0"]))[0] for name in "abc"]
+        await asyncio.gather(work(a, with_torch("tests.armed_trainer", "kill@checkpoint.saved:14")), *map(work, others))
+    paid = [each.query for each in trainings_in(Path("a")) if each.query != "test"]
+    assert paid == ["mean", "moments", "classes", "gradients"]
 
 
 async def with_pinned_keys(task, capsys):

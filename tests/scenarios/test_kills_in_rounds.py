@@ -8,8 +8,9 @@ from tiny_models import LLAMA_ORDER
 from trainer_fork_server import with_torch
 
 from raflora.coordinator.defaults import default_settings
+from raflora.worker.agent.privacy.ledger import interrupted_training, trainings_in
 from raflora.worker.agent.run import work
-from raflora.worker.config import CoordinatorAddress
+from raflora.worker.config import CoordinatorAddress, PrivacyPolicy, SitePolicy
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
 
@@ -41,3 +42,25 @@ async def test_a_trainer_that_is_killed_every_few_steps_loses_nothing(tmp_path):
     *found, failure = await federate(tmp_path / "killed", "kill@checkpoint.saved:2")
     assert failure.startswith("trainer_died")
     assert found == expected
+
+
+async def test_killed_dp_sgd_pays_once_for_one_update(tmp_path):
+    """A trainer that did not resume would be killed at its third step forever."""
+    config = config_of(
+        tmp_path / "coordinator",
+        model={"base_model": "llama", "task": "causal-lm"},
+        adapter={"global_rank": 8, "target_modules": ["v_proj"]},
+        training={"batch_size": 2, "local_steps": 5},
+        rounds={"num_rounds": 1, "min_clients": 1, "evaluate_every": 0},
+    )
+    policy = SitePolicy(privacy=PrivacyPolicy(epsilon=1.0, num_examples="exact"))
+    settings = {"home": "off", "checkpoint_seconds": 0, "compared_prompts": 0, "policy": policy}
+    async with serving(config) as address:
+        ada = site(tmp_path / "ada", LLAMA_ORDER, coordinator=CoordinatorAddress(address=address), **settings)
+        ada.state_dir.mkdir()
+        await work(ada, with_torch("tests.armed_trainer", "kill@checkpoint.saved:3"))
+    assert stored(config).clients["ada"].last_failure.startswith("trainer_died")
+    assert not list(ada.state_dir.glob("checkpoint/*"))
+    (paid,) = trainings_in(ada.state_dir)
+    (tmp_path / "restored" / paid.mark).mkdir(parents=True)
+    assert interrupted_training(ada.state_dir, tmp_path / "restored") is None, "its update has left"

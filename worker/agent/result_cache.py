@@ -112,12 +112,12 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     """Return a name that changes with the settings and the opt-outs, even if the data has no stamp."""
     listed = file_of(config.data.opt_out.expanduser()) if config.data.opt_out else None
     listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
-    settings = config.model_dump_json(include={"model", "data"})
+    settings = config.model_dump_json(include={"model": True, "data": True, "policy": {"privacy"}})
     return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
 
 
 def keep_checkpoints(state_dir: Path, work: str) -> str:
-    """Delete the checkpoints (trainer/checkpoints.py) of all other work. Return the folder for this work's, if any."""
+    """Delete the checkpoints (trainer/checkpoint_files.py) of all other work. Return this work's folder, if any."""
     for folder in (state_dir / _CHECKPOINTS).glob("*"):
         if folder.name != work:
             shutil.rmtree(folder, ignore_errors=True)

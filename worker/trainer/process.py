@@ -18,7 +18,7 @@ import traceback
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypeVar
@@ -78,6 +78,7 @@ from raflora.worker.trainer_protocol import (
 )
 
 if TYPE_CHECKING:
+    from raflora.worker.trainer.checkpoint_files import CheckpointFiles
     from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.dry_run import DryRunSetup
     from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -108,6 +109,13 @@ class _Session:
     evaluating: MicroBatch
     has_reference: bool = False  # as in ModelOrder
     reference: dict[Evaluate, list[Any]] = field(default_factory=dict)  # its hooks on the model, by its location
+
+    @cached_property
+    def data_digest(self) -> str:
+        """What a checkpoint recognizes its data by."""
+        from raflora.worker.trainer.record_digest import digest_of_data  # noqa: PLC0415
+
+        return digest_of_data(self.data)
 
 
 def run() -> NoReturn:
@@ -334,10 +342,8 @@ class _Trainer:
             train = partial(
                 train, decays=request.decays, class_counts=session.data.class_counts, stop=stop, blocks=blocks
             )
-        if request.checkpoint_dir:
-            folder = Path(request.checkpoint_dir, session.data.summary.train_digest)  # the records may have changed
-            checkpoints = Checkpoints(folder, session.config.checkpoint_seconds, group)
-            train = partial(train, checkpoints=checkpoints)
+        if files := self._checkpoint_files(request, session):
+            train = partial(train, checkpoints=files if request.privacy else Checkpoints(files))
         session.records.note(Use.PERSONALIZED if request.keeps_steps else Use.TRAINED, request.round)
         progress = Progress(self._say, "training", self._stopping, session.model.device)
 
@@ -366,6 +372,16 @@ class _Trainer:
         return Trained(
             session.data.num_examples, outcome.seconds, metrics, request.privacy is not None, *steps, position
         )
+
+    def _checkpoint_files(self, request: Train | Collect, session: _Session) -> "CheckpointFiles | None":
+        from raflora.worker.trainer.checkpoint_files import CheckpointFiles  # noqa: PLC0415
+        from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
+
+        if not request.checkpoint_dir:
+            return None
+        seconds = session.config.checkpoint_seconds
+        group = self._group or SINGLE_PROCESS
+        return CheckpointFiles(Path(request.checkpoint_dir), seconds, lambda: session.data_digest, group)
 
     def _write_update(self, request: Train, session: _Session, update: Adapter) -> None:
         content = codec.encode(update, codec.WireDtype(request.wire_dtype))
@@ -461,6 +477,7 @@ class _Trainer:
                 report=progress,
                 group=group,
                 class_counts=session.data.class_counts,
+                checkpoints=self._checkpoint_files(request, session),
             )
 
         statistics, _ = session.evaluating.fit(
@@ -520,7 +537,8 @@ class _Trainer:
         if not is_test or session.config.policy.privacy is not None:
             session.records.note(Use.TESTED if is_test else Use.TRAINED, request.given.round)
         by_unit = units.of(len(examples), per_person=request.per_person)
-        summed = Summed(examples, by_unit, session.preparation.collator, request.given.quantities)
+        checkpoints = self._checkpoint_files(request, session)
+        summed = Summed(examples, by_unit, session.preparation.collator, request.given.quantities, checkpoints)
         progress = Progress(self._say, f"summing {query}", self._stopping, device)
         values, _ = (session.training if query is Query.GRADIENTS else session.evaluating).fit(
             lambda batch: clipped_sum(session.model, summed, SumRequest(query, 1.0, whitening), batch, progress),

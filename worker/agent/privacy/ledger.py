@@ -269,6 +269,18 @@ def spend(
     return privacy, spent_by([*counts, *costs, begun.cost], begun.delta), begun.mark
 
 
+def interrupted_training(state_dir: Path, checkpoints: Path) -> LedgerEntry | None:
+    """Return the entry that has a folder in `checkpoints`, unless its update was sent. Raises LedgerDamaged.
+
+    The steps after a checkpoint never left the site, so the resumed training releases only what the entry paid for.
+    """
+    begun = {folder.name for folder in checkpoints.glob("*")}
+    if not begun:
+        return None
+    unsent = begun - {entry.get("training") for entry in egress.read_entries(state_dir)[0]}
+    return next((each for each in entries_in(state_dir) if each.mark in unsent), None)
+
+
 def append_entry(state_dir: Path, known: Sequence[LedgerEntry], begun: LedgerEntry) -> None:
     """Durably append an entry to the ledger, which the caller has locked. Raises StorageFailed or TooBusy."""
     _write(ledger_file(state_dir), [*known, begun])

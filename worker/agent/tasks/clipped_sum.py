@@ -81,10 +81,12 @@ class ClippedSum:
         query = self.request.query
         given = replace(await site.fetch_adapter(), remainder=None, round=task.round, quantities=quantities)
         await asyncio.to_thread(self._path.with_suffix(".whitening").write_bytes, self.request.whitening)
-        async with site.trainer("collect", f"summing {query}") as trainer:
+        async with site.checkpoints(per_person) as folder, site.trainer("collect", f"summing {query}") as trainer:
             log.info("summing", round=task.round, what=query.value)
             started = site.worker.clock.now()
-            await trainer.collect(Collect(given, str(self._path), 1, query.value, per_person), self._on_progress)
+            await trainer.collect(
+                Collect(given, str(self._path), 1, query.value, per_person, folder), self._on_progress
+            )
         if task.kind is not TaskKind.STATISTICS:  # personalization repeats a round as one local epoch
             steps = int(steps_of(task.plan, site.terms.num_examples)) if task.kind is TaskKind.TRAIN else 0
             seconds = site.worker.clock.now() - started

@@ -18,6 +18,7 @@ from raflora.worker.agent.lease import Lease
 from raflora.worker.agent.messages import Blob, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_progress
 from raflora.worker.agent.progress_log import ProgressLog
+from raflora.worker.agent.result_cache import checkpoint_name, keep_checkpoints, work_digest
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.transport.downloads import SliceCache
@@ -99,6 +100,17 @@ class TaskContext:
         async with self.worker.trainer.turn(purpose, self.lease.seconds_left, self.lease.wait_for):
             self.lease.set_activity(Progress(activity))
             yield self.worker.trainer
+
+    @asynccontextmanager
+    async def checkpoints(self, details: object) -> AsyncIterator[str]:
+        """Yield the folder of this task's checkpoints, which is deleted unless the work is interrupted.
+
+        `details` are what decides the result besides the task, the data and the settings.
+        """
+        work = work_digest(self.task, f"{self.terms.data_stamp} {details}")
+        name = checkpoint_name(work, self.worker.config, self.terms.num_examples)
+        yield await asyncio.to_thread(keep_checkpoints, self.state_dir, name)
+        await asyncio.to_thread(keep_checkpoints, self.state_dir, "")
 
     def time_limit(self, seconds: float) -> TimeLimit:
         """Return a limit for the trainer, with the fewest steps that the site allows."""

@@ -80,9 +80,9 @@ class HeadStatistics(UploadKind):
         """Download the slice, which holds the head's frozen layers, and leave the statistics on disk."""
         site = self._site
         given = await site.fetch_slice()
-        async with site.trainer("collect", "collecting statistics") as trainer:
+        async with site.checkpoints(min_records) as folder, site.trainer("collect", "collecting statistics") as trainer:
             log.info("collecting head statistics", examples=site.terms.num_examples)
-            await trainer.collect(Collect(given, str(self._path), min_records), site.on_progress)
+            await trainer.collect(Collect(given, str(self._path), min_records, checkpoint_dir=folder), site.on_progress)
         site.worker.meter.done(site.task)
 
     def _describe(self, dtype: str, words: str) -> Description:

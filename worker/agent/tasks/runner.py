@@ -7,6 +7,7 @@ Noise is added only after the ledger has its cost, and nothing is sent before th
 import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from pathlib import Path
 
 import structlog
 
@@ -106,7 +107,7 @@ class TaskRunner:
             paid = unpaid.budget.charge(replace(unpaid.cost, time=self._worker.timestamp()))
         return unpaid.add_noise(paid)
 
-    async def _pay_for_training(self, budget: PrivacyPolicy) -> tuple[Privacy, str]:
+    async def _pay_for_training(self, budget: PrivacyPolicy, checkpoints: Path) -> tuple[Privacy, str]:
         """Record a round of DP-SGD in the ledger (`PayForTraining`). Raises PolicyRefused or LedgerDamaged."""
         site = self._site
         file = site.state_dir / ledger.FILE
@@ -114,6 +115,9 @@ class TaskRunner:
         time = self._worker.timestamp()
         known = await asyncio.to_thread(ledger.entries_in, site.state_dir)
         unit = ledger.unit_of_ledger(known, self._worker.config)
+        if paid := await asyncio.to_thread(ledger.interrupted_training, site.state_dir, checkpoints):
+            log.info("the interrupted round is already in the privacy ledger", round=site.task.round)
+            return Privacy(paid.noise, paid.clip, paid.sampling_rate, paid.steps, paid.per_person), paid.mark
         privacy, spent, mark = await asyncio.to_thread(
             ledger.spend, site.state_dir, budget, site.task, site.terms.num_public_examples, time, unit=unit
         )

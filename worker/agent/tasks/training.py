@@ -33,8 +33,6 @@ from raflora.worker.agent.privacy.disclosure import reported_examples, reported_
 from raflora.worker.agent.result_cache import (
     TrainingResult,
     blob_of,
-    checkpoint_name,
-    keep_checkpoints,
     load_result,
     save_result,
     work_digest,
@@ -46,8 +44,9 @@ from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.trainer_protocol import Privacy, Train, Trained
 
-# Records one round of DP-SGD in the ledger, and returns its parameters and the digest of the entry.
-PayForTraining: TypeAlias = Callable[[PrivacyPolicy], Awaitable[tuple[Privacy, str]]]
+# Records one round of DP-SGD in the ledger, and returns its parameters and the digest of the entry. It is given
+# the folder of the round's checkpoints, in which each subfolder is named after the entry that paid for it.
+PayForTraining: TypeAlias = Callable[[PrivacyPolicy, Path], Awaitable[tuple[Privacy, str]]]
 log = structlog.get_logger()
 
 
@@ -147,8 +146,6 @@ class Training(UploadKind):
         cursor = await asyncio.to_thread(self._cursor)
         stamp = site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments)
         work = work_digest(task, f"{stamp}{cursor or ''}")
-        config = site.worker.config
-        checkpoint = checkpoint_name(work, config, site.terms.num_examples) if has_builtin_steps(config) else ""
         if site.terms.data_stamp:
             cached = await asyncio.to_thread(self._load_result, work)
             if cached is not None and (cached.trained.is_private or site.policy.privacy is None):
@@ -167,11 +164,10 @@ class Training(UploadKind):
             extra_core_rank=site.terms.extra_core_rank,
             sends_moments=bool(site.terms.sends_moments),
             cursor=cursor,
-            checkpoint_dir=await asyncio.to_thread(keep_checkpoints, site.state_dir, checkpoint),
         )
-        done = await self._train(request)
-        await asyncio.to_thread(save_result, site.state_dir, work, done)
-        await asyncio.to_thread(keep_checkpoints, site.state_dir, "")
+        async with site.checkpoints(work) as folder:
+            done = await self._train(replace(request, checkpoint_dir=folder))
+            await asyncio.to_thread(save_result, site.state_dir, work, done)
         return done
 
     def _cursor(self) -> Cursor | None:
@@ -230,8 +226,9 @@ class Training(UploadKind):
             shown |= {"why": task.rank_reason} if task.rank_reason else {}
             log.info("training", round=task.round, rank=task.lora_rank, examples=site.terms.num_examples, **shown)
             if budget is not None:
-                privacy, mark = await self._pay(budget)
-                request = replace(request, privacy=privacy)
+                folder = Path(request.checkpoint_dir)
+                privacy, mark = await self._pay(budget, folder)
+                request = replace(request, privacy=privacy, checkpoint_dir=str(folder / mark))
             reach("task.training")
             trained = await trainer.train(replace(request, time_limit=self._time_limit()), site.on_progress)
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))

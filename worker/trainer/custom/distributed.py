@@ -3,12 +3,15 @@
 Requests are broadcast as protocol lines with torch's collectives; nothing is pickled.
 """
 
+from typing import Any
+
 import torch
 from torch import distributed
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.settings import number_of_processes
 from raflora.worker.trainer.custom.connection import AgentChannel, Connection, PendingRequest, connect
+from raflora.worker.trainer.distributed.group import Group
 from raflora.worker.trainer_protocol import Answer, End, ProgressMade, request_from_line, to_line
 
 _ALIVE_SECONDS = 30.0  # longest interval between broadcasts of process 0, so that the others do not time out
@@ -76,3 +79,17 @@ class GroupChannel:
         if len(content):
             distributed.broadcast(content, src=0)
         return bytes(content.cpu().numpy().tobytes())
+
+
+class AcceleratorGroup(Group):
+    """The processes of a user's Trainer, whose backend may have no collectives on the CPU."""
+
+    def __init__(self, accelerator: Any) -> None:
+        super().__init__(accelerator.process_index, accelerator.num_processes, accelerator.local_process_index)
+        self._accelerator = accelerator
+
+    def agree(self, amount: int = 0) -> int:
+        """Wait for all processes and return the sum of their amounts."""
+        if self.size == 1:
+            return amount
+        return int(self._accelerator.reduce(torch.tensor(amount, device=self._accelerator.device)))

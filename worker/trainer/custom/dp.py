@@ -13,6 +13,8 @@ import torch
 from transformers import Trainer
 
 from raflora.worker.trainer.attributes import override_attributes
+from raflora.worker.trainer.checkpoint_files import Tensors
+from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.custom.record_gradients import RecordGradients
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model, clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
@@ -48,13 +50,15 @@ def _obstacles(trainer: Any) -> Iterator[str]:
 
 
 @contextmanager
-def applying_dp_sgd(trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes = os.urandom) -> Iterator[None]:
+def applying_dp_sgd(
+    trainer: Any, privacy: Privacy | None, random_bytes: RandomBytes = os.urandom
+) -> Iterator[list[Resumable]]:
     """Make `trainer.train()` run the DP-SGD steps recorded in the site's privacy ledger, within the context.
 
-    Has no effect if `privacy` is None. Raises NotPrivate.
+    Has no effect if `privacy` is None. Yields the parts that a checkpoint must hold. Raises NotPrivate.
     """
     if privacy is None:
-        yield
+        yield []
         return
     records = RecordGradients(trainer)
     steps = _DpTrainingStep(trainer, records, Mechanism(privacy, len(records), random_bytes))
@@ -66,10 +70,11 @@ def applying_dp_sgd(trainer: Any, privacy: Privacy | None, random_bytes: RandomB
         "max_steps": privacy.steps,
         "gradient_accumulation_steps": 1,
         "max_grad_norm": 0.0,  # gradients are already clipped per record
+        "ignore_data_skip": True,  # a resumed round has no batches to skip
         "auto_find_batch_size": False,  # a restart would run steps that the ledger has not recorded
     }
     with override_attributes(trainer, methods), override_attributes(trainer.args, plan):
-        yield
+        yield [steps]
     if steps.made != trainer.state.global_step:
         raise NotPrivate(
             f"policy.privacy: {type(trainer).__name__}.train() made {trainer.state.global_step} steps, of which "
@@ -84,7 +89,17 @@ class _DpTrainingStep:
         self._trainer = trainer
         self._records = records
         self._mechanism = mechanism
+        self._tried_model: Any = None
         self.made = 0
+
+    def snapshot(self) -> Tensors:
+        """See Resumable. Raises NotPrivate, because after a restart the steps so far could not be checked."""
+        self._records.try_again(self._tried_model)
+        return {"dp/steps": torch.tensor(self.made)}
+
+    def restore(self, saved: Tensors) -> None:
+        """See Resumable."""
+        self.made = int(saved["dp/steps"])
 
     def take(self, model: Any, _batch: Any, _num_items: Any = None) -> torch.Tensor:
         """Set the model's gradients for one DP-SGD step and return the records' mean loss. Raises NotPrivate."""
@@ -94,9 +109,10 @@ class _DpTrainingStep:
                 f"policy.privacy: the trainer makes more steps than the ledger records for this round ({self.made}); "
                 "let train() iterate over its data only once"
             )
-        if not self.made:
+        if self._tried_model is None:
             self._check_optimizer()
             self._records.try_out(model)
+            self._tried_model = model
         self.made += 1
         chosen = self._mechanism.draw().tolist()
         sums = {parameter: torch.zeros_like(parameter, dtype=torch.float32) for parameter in self._records.trained}

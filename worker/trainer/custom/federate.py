@@ -3,6 +3,7 @@
 import gc
 import logging
 import re
+import time
 from collections.abc import Iterator, Mapping, Sized
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -10,19 +11,22 @@ from math import isfinite
 from os import PathLike
 from typing import Any
 
-import torch
 from torch.utils.data import IterableDataset, Subset
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import TimeLimit
+from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.worker.trainer.attributes import with_callback
+from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.custom.by_record import recording_predictions
+from raflora.worker.trainer.custom.distributed import AcceleratorGroup
 from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.custom.join import Round, join_with_privacy_check
 from raflora.worker.trainer.custom.metrics import OUTCOMES, EvaluationResult, Metrics
 from raflora.worker.trainer.custom.plan_overrides import applying_plan, overridden_settings
+from raflora.worker.trainer.custom.resuming import Resumption, is_overridden
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.time_limit import StopInTime
@@ -40,10 +44,11 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
     The call returns when the federation has finished. `trainer.model` is then a `PeftModel` with the final adapter.
 
     The model, data, loss, collator, precision and callbacks remain the trainer's. The federation's training plan sets
-    the length of a round, the learning rate, batch size, weight decay, warmup and seed. No checkpoints are written
-    during training. With `training.core_optimizer = "muon"`, Muon replaces the trainer's optimizer for the core
-    matrices. If the trainer has an `eval_dataset`, the site also evaluates every published adapter. If a round's time
-    runs out, the site uploads what it has trained.
+    the length of a round, the learning rate, batch size, weight decay, warmup and seed. With
+    `training.core_optimizer = "muon"`, Muon replaces the trainer's optimizer for the core matrices. If the trainer has
+    an `eval_dataset`, the site also evaluates every published adapter. If a round's time runs out, the site uploads
+    what it has trained. Checkpoints go to the site's `state_dir` instead of `output_dir`, and a script that is started
+    again goes on from the latest one.
 
     If the settings contain `policy.privacy`, training uses DP-SGD: each record is processed as a separate batch, and
     its gradient is clipped. Trainer options that would break the privacy guarantee are rejected.
@@ -84,6 +89,8 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
         if (trainer.args.gradient_checkpointing_kwargs or {}).get("use_reentrant"):
             site.model.enable_input_require_grads()  # otherwise no gradient reaches the adapter
         dataset = trainer.train_dataset
+        resumption = Resumption(trainer, site._checkpoint_seconds)
+        site._why_no_checkpoints = resumption.obstacle
         memory = MicroBatch()
         is_first = True
         seen = 0
@@ -91,8 +98,12 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
             if is_first:
                 _warn_overridden(trainer, round.plan)
                 _warn_custom_sampling(trainer, round.plan)
-            trainer.train_dataset = _part_of(dataset, round.examples or _order_from(trainer, seen))
-            result = _train_round(trainer, round, memory, warns=is_first)
+                # A restarted script must come to the same rows as its checkpoint.
+                seen = max(0, round.number - 1) * steps_in(round.plan, len(dataset)) * round.plan.batch_size
+            rows = round.examples or _order_from(trainer, seen)
+            trainer.train_dataset = _part_of(dataset, rows)
+            checkpoints = resumption.checkpoints(round._request.checkpoint_dir, rows)
+            result = _train_round(trainer, round, memory, checkpoints, warns=is_first)
             is_first = False
             seen = seen + result.global_step * round.plan.batch_size
             if round.is_wanted:
@@ -100,13 +111,23 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
                 round.submit(metrics={"train_loss": loss} if isfinite(loss) else {})
 
 
-def _train_round(trainer: Any, round: Round, memory: MicroBatch, *, warns: bool) -> Any:
+def _train_round(
+    trainer: Any, round: Round, memory: MicroBatch, checkpoints: Checkpoints | None, *, warns: bool
+) -> Any:
     """Train one round according to its plan and return the result of `trainer.train()`."""
 
     def train(at_most: int) -> Any:
         frozen = head_frozen(round._site._live) if round.plan.freezes_head else nullcontext()
-        with frozen, applying_plan(trainer, round.plan, at_most), applying_dp_sgd(trainer, round.privacy):
-            return trainer.train()
+        with (
+            frozen,
+            applying_plan(trainer, round.plan, at_most) as of_plan,
+            applying_dp_sgd(trainer, round.privacy) as of_privacy,
+            checkpoints.resuming(trainer, of_plan + of_privacy) if checkpoints else nullcontext() as saved,
+        ):
+            if not (checkpoints and saved):
+                return trainer.train()
+            round._began = time.monotonic() - checkpoints.earlier_seconds
+            return trainer.train(saved)._replace(training_loss=checkpoints.mean_loss)
 
     def restart(at_most: int) -> Any:
         round._restore()  # an attempt that ran out of memory may have changed the adapter
@@ -149,8 +170,7 @@ def _warn_custom_sampling(trainer: Any, plan: TrainingPlan) -> None:
         return
     choosing = ["its IterableDataset"] if isinstance(trainer.train_dataset, IterableDataset) else []
     for name in ("get_train_dataloader", "_get_train_sampler"):
-        module = getattr(getattr(trainer, name), "__module__", "")
-        if module.partition(".")[0] not in {"transformers", "trl"}:
+        if is_overridden(trainer, name):
             choosing.append(f"{type(trainer).__name__}.{name}")
     if choosing:
         log.warning(
@@ -242,11 +262,7 @@ class _StopRoundInTime(StopInTime):
     """A callback that stops the training in time, and makes the round's update a partial one."""
 
     def __init__(self, round: Round, limit: TimeLimit, accelerator: Any) -> None:
-        def add_up(number: int) -> int:
-            is_alone = accelerator.num_processes == 1
-            return number if is_alone else int(accelerator.reduce(torch.tensor(number, device=accelerator.device)))
-
-        super().__init__(limit, add_up)
+        super().__init__(limit, AcceleratorGroup(accelerator).agree)
         self._round = round
 
     def on_train_end(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002

@@ -1,5 +1,6 @@
 """`raflora.join`: federated training with a custom training loop."""
 
+import logging
 import os
 import time
 import warnings
@@ -16,6 +17,7 @@ from raflora.common.errors import InvalidRequest, NotFinite, RafloraError
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.custom.adapting import adapt, device_of, digest_of_base, name_of_base
 from raflora.worker.trainer.custom.connection import AgentChannel, PendingRequest, error_of
@@ -48,6 +50,8 @@ from raflora.worker.trainer_protocol import (
 )
 
 _WHAT_TO_CHECK = "create the optimizer after joining, from the joined model's parameters that require gradients"
+
+log = logging.getLogger(__name__)
 
 
 def join(
@@ -210,6 +214,7 @@ class Round:
             ...             round.progress(step, round.plan.local_steps, loss)
             ...         sent = round.submit()
         """
+        self._warn_if_long()
         loss = train_loss if isfinite(train_loss) else 0.0
         self._site._connection.tell(self._order, ProgressMade("training", step, total_steps, loss))
 
@@ -252,7 +257,22 @@ class Round:
             )
         valid_metrics = validate_metrics(metrics or {})
         self._is_done = True
+        self._warn_if_long()
         return self._site._send(self, examples, valid_metrics)
+
+    def _warn_if_long(self) -> None:
+        """Warn once if a kill would lose more work than the time between two checkpoints."""
+        site = self._site
+        seconds = time.monotonic() - self._began
+        if site._why_no_checkpoints and self._request.checkpoint_dir and seconds >= site._checkpoint_seconds:
+            log.warning(
+                "round %d has run for %.0f s without a checkpoint, because %s. If the script is killed, the round "
+                "starts again; the operator can shorten the rounds with training.local_steps",
+                self.number,
+                seconds,
+                site._why_no_checkpoints,
+            )
+            site._why_no_checkpoints = ""
 
     def _restore(self) -> None:
         """Reset the model's adapter to its state at the start of this round."""
@@ -309,6 +329,8 @@ class Site:
         self._loaded: Loaded | None = None
         self._round: Round | None = None
         self._is_closed = False
+        self._checkpoint_seconds = CHECKPOINT_SECONDS
+        self._why_no_checkpoints = "only raflora.federate can resume a training loop"  # empty: no warning is due
 
     @property
     def model(self) -> Any:
@@ -399,6 +421,7 @@ class Site:
         if self._adapter is not None:
             raise InvalidRequest("the federation now trains different layers; restart this script")
         config = WorkerConfig.model_validate_json(request.config_json)
+        self._checkpoint_seconds = config.checkpoint_seconds
         if config.policy.privacy is not None:
             self._check_privacy()
         source = config.model.path or name_of_base(self._given)

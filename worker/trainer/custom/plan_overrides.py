@@ -16,6 +16,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.rules import slice_rate
 from raflora.worker.trainer.attributes import override_attributes
+from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.out_of_memory import largest_divisor
@@ -26,10 +27,10 @@ _GENERATION_STATE = {"_step": 0, "_buffered_inputs": None, "_last_loaded_step": 
 
 
 @contextmanager
-def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[None]:
+def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[list[Resumable]]:
     """Make `trainer.train()` follow the plan within the context, with at most `at_most` examples per device at once.
 
-    The optimizer is recreated, as in every round.
+    The optimizer is recreated, as in every round. Yields the parts that a checkpoint must hold.
     """
     seed = plan.seed % MAX_SEED
     if plan.muon_step and named_cores(trainer.model):  # the trainer's optimizer is left with the slice
@@ -47,7 +48,7 @@ def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[No
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
             stack.enter_context(override_attributes(target, values))
-        stack.enter_context(muon_for_cores(trainer, trainer.model, plan))
+        parts = stack.enter_context(muon_for_cores(trainer, trainer.model, plan))
         _sync_batch_size(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model
@@ -56,7 +57,7 @@ def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[No
         if trainer.args.gradient_accumulation_steps > 1 and trainer.loss_is_scaled_for_ga is None:
             trainer.loss_is_scaled_for_ga = _is_of_whole_batch(trainer)
         set_seed(seed)  # seeds samplers and dropout, as the Trainer's constructor does
-        yield
+        yield parts
 
 
 def overridden_settings(trainer: Any, plan: TrainingPlan) -> list[str]:
@@ -87,6 +88,7 @@ def _arguments(args: Any, plan: TrainingPlan, at_most: int) -> dict[str, Any]:
         "seed": seed,
         "data_seed": seed,
         "save_strategy": "no",
+        "ignore_data_skip": False,
         "eval_strategy": "no",
         "eval_on_start": False,
         "load_best_model_at_end": False,

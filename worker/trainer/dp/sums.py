@@ -5,11 +5,12 @@ No unit moves a sum by more than 1. The agent adds the noise.
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import numpy as np
+import torch
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.core_matrix import name_of_core
@@ -19,6 +20,7 @@ from raflora.common.privacy.queries import MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, S
 from raflora.common.privacy.scores import num_rows
 from raflora.common.reports.quantities import NOISED_COUNTS, QUANTITIES, Quantity
 from raflora.common.tasks import Target, task_spec
+from raflora.worker.trainer.checkpoint_files import Checkpoint, CheckpointFiles
 from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
 from raflora.worker.trainer.dp.dp_sgd import check_model
 from raflora.worker.trainer.dp.per_sample_gradients import example_gradients
@@ -35,7 +37,6 @@ from raflora.worker.trainer.training import Report
 
 SUM_BATCH = 32  # examples at a time, unless a site says otherwise
 Result = TypeVar("Result")
-_ByUnit = Callable[..., Iterator[Iterator[Any]]]
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,7 @@ class Summed:
     units: Sequence[Sequence[int]]  # the indices of each unit's examples
     collator: Collator
     quantities: Sequence[str] = ()  # those that a sum over the test split holds after its counts
+    checkpoints: CheckpointFiles | None = None
 
 
 def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_size: int, report: Report) -> Numbers:
@@ -55,27 +57,55 @@ def clipped_sum(model: AdaptedModel, summed: Summed, request: SumRequest, batch_
     units = summed.units
     if model.base.main_input_name == "input_ids" and not isinstance(summed.examples, LazyExamples):  # less padding
         units = sorted(units, key=lambda unit: len(summed.examples[unit[0]]["input_ids"]))
-    order = [number for unit in units for number in unit]
+    ordered = replace(summed, units=units)
 
-    def by_unit(compute: Callable[[list[Example]], Sequence[Result]]) -> Iterator[Iterator[Result]]:
-        def results() -> Iterator[Result]:
-            for step, start in enumerate(starts := range(0, len(order), at_once), start=1):
-                report(step, len(starts), 0.0)
-                yield from compute([summed.examples[number] for number in order[start : start + at_once]])
-
-        found = results()
-        return (islice(found, len(unit)) for unit in units)
+    def begin(name: str) -> _Pass:
+        return _Pass(ordered, name, at_once, report)
 
     if request.query is Query.GRADIENTS:
-        return _gradients(model, summed, by_unit)
+        return _gradients(model, summed, begin(request.query))
     with evaluation_mode(model.live):
         if request.query is Query.TEST:
             wanted = (NOISED_COUNTS, *(QUANTITIES[name] for name in summed.quantities))
-            return np.concatenate([_test_sum(model, summed.collator, one, by_unit) for one in wanted])
-        return _head_sum(model, summed.collator, request, by_unit)
+            return np.concatenate([_test_sum(model, summed.collator, one, begin(one.name)) for one in wanted])
+        return _head_sum(model, summed.collator, request, begin(request.query))
 
 
-def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers:
+class _Pass:
+    """A pass over the units that its checkpoint lacks. Checkpoints lie between units, so each is clipped once."""
+
+    def __init__(self, summed: Summed, name: str, at_once: int, report: Report) -> None:
+        self._summed = summed
+        self._at_once = at_once
+        self._report = report
+        self._files = summed.checkpoints.of_pass(name) if summed.checkpoints else None
+        self._saved = self._files.load() if self._files else Checkpoint()
+
+    def by_unit(
+        self, compute: Callable[[list[Example]], Sequence[Result]], added: Callable[[], Numbers]
+    ) -> Iterator[Iterator[Result]]:
+        """Yield the results of each unit's examples. `added` returns the sum of the units that were yielded."""
+        results = self._results(compute)
+        for done, unit in enumerate(self._summed.units[self._saved.step :], start=self._saved.step + 1):
+            yield islice(results, len(unit))
+            if self._files and self._files.is_due():
+                self._files.save(Checkpoint(done, {"sum": torch.from_numpy(self.with_earlier(added()))}))
+
+    def with_earlier(self, added: Numbers) -> Numbers:
+        """Add the sum of the units before the checkpoint."""
+        return added + self._saved.tensors["sum"].numpy() if self._saved.step else added
+
+    def _results(self, compute: Callable[[list[Example]], Sequence[Result]]) -> Iterator[Result]:
+        units = self._summed.units
+        order = [number for unit in units for number in unit]
+        first = sum(map(len, units[: self._saved.step]))
+        starts = range(first, len(order), self._at_once)
+        for start in starts:
+            self._report(start // self._at_once + 1, first // self._at_once + len(starts), 0.0)
+            yield from compute([self._summed.examples[number] for number in order[start : start + self._at_once]])
+
+
+def _gradients(model: AdaptedModel, summed: Summed, run: _Pass) -> Numbers:
     """Scale each unit's gradient to a length that follows its loss, so that no clipping norm has to be tuned.
 
     The length is twice the probability of a wrong answer, and at most 1. If all had the length 1, the records that are
@@ -87,7 +117,7 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
     total = np.zeros(gradient_size(model.spec, model.rank))
     with head_frozen(model), example_gradients(model.live) as collected:
         work = ClippedGradients(model, summed.collator, collected, at_once=1)  # `by_unit` makes the batches
-        for rows in by_unit(lambda examples: work.dense(examples, cores).cpu().numpy()):
+        for rows in run.by_unit(lambda examples: work.dense(examples, cores).cpu().numpy(), total.copy):
             own = np.zeros(len(total) - 1)
             count = 0
             for row in rows:
@@ -99,10 +129,10 @@ def _gradients(model: AdaptedModel, summed: Summed, by_unit: _ByUnit) -> Numbers
                 total[:-2] += own[:-1] * (math.sqrt(1 - 2 * SLOPE_WEIGHT**2) * min(1.0, 2 * error) / length)
                 log_slope = min(1.0, max(-1.0, math.log(length / count / error) / MAX_LOG_SLOPE))
                 total[-2:] += SLOPE_WEIGHT * log_slope, SLOPE_WEIGHT
-    return total
+    return run.with_earlier(total)
 
 
-def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, by_unit: _ByUnit) -> Numbers:
+def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, run: _Pass) -> Numbers:
     layer = output_layer_for(model.spec, model.task.name, len(model.labels))
     target = task_spec(model.task.name).target
     if layer is None:
@@ -116,19 +146,19 @@ def _head_sum(model: AdaptedModel, collator: Collator, request: SumRequest, by_u
         return [(features[None], labels[None]) for features, labels in pairs]
 
     with features_as_logits(model, layer):
-        for pairs in by_unit(vectors):
+        for pairs in run.by_unit(vectors, total.values):
             features, labels = map(np.concatenate, zip(*pairs, strict=True))
             total.add(features, target_rows(labels, layer, of_labels=target is Target.LABEL_SET))
-    return total.values()
+    return run.with_earlier(total.values())
 
 
-def _test_sum(model: AdaptedModel, collator: Collator, quantity: Quantity, by_unit: _ByUnit) -> Numbers:
+def _test_sum(model: AdaptedModel, collator: Collator, quantity: Quantity, run: _Pass) -> Numbers:
     """Return the sum of the units' values, each clipped to `quantity.clip` and measured in units of it."""
     compute = EXAMPLE_VALUES[quantity.name]
     total = np.zeros(quantity.size or 2 * num_rows(model.task.name, model.labels))
-    for rows in by_unit(lambda examples: list(compute(model, collator(examples)))):
+    for rows in run.by_unit(lambda examples: list(compute(model, collator(examples))), total.copy):
         own = sum(rows, start=np.zeros_like(total))
         length = float(np.linalg.norm(own))
         if math.isfinite(length):
             total += own / max(quantity.clip, length)
-    return total
+    return run.with_earlier(total)

@@ -15,6 +15,8 @@ from transformers import get_constant_schedule_with_warmup
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.trainer.checkpoint_files import Checkpoint, CheckpointFiles
+from raflora.worker.trainer.checkpoints import TrainingState
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
 from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model
@@ -55,11 +57,13 @@ def train_with_dp_sgd(
     group: Group = SINGLE_PROCESS,
     random_bytes: RandomBytes = os.urandom,
     units: Sequence[Sequence[int]] = (),
+    checkpoints: CheckpointFiles | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place with DP-SGD. Raises NotPrivate or Diverged.
 
     `memory_batch` is the micro-batch size. Noise is added once per step, regardless of the number of micro-batches.
-    `units` lists the examples that are sampled and clipped as one; by default, each example is a unit.
+    `units` lists the examples that are sampled and clipped as one; by default, each example is a unit. After a
+    checkpoint, only the remaining steps are taken, with new samples and new noise.
     """
     if plan.batch_size < 1 or privacy.steps < 1:
         raise InvalidRequest(f"plan: nothing to do in {plan}")
@@ -77,9 +81,10 @@ def train_with_dp_sgd(
         work = ClippedGradients(model, collator, collected, at_once)
         units = units or [[number] for number in range(len(examples))]
         mechanism = Mechanism(privacy, len(units), random_bytes)
-        train_loss = _run_steps(work, examples, _StepSettings(plan, mechanism, report, units))
+        train_loss = _run_steps(work, examples, _StepSettings(plan, mechanism, report, units, checkpoints))
     check_finite(model.live)
-    return WorkOutcome({"train_loss": train_loss}, time.monotonic() - started)
+    earlier_seconds = checkpoints.earlier_seconds if checkpoints else 0.0
+    return WorkOutcome({"train_loss": train_loss}, earlier_seconds + time.monotonic() - started)
 
 
 @dataclass(frozen=True)
@@ -88,6 +93,7 @@ class _StepSettings:
     mechanism: Mechanism
     report: Report
     units: Sequence[Sequence[int]]
+    checkpoints: CheckpointFiles | None
 
 
 def _run_steps(work: ClippedGradients, examples: Sequence[Example], order: _StepSettings) -> float:
@@ -105,9 +111,13 @@ def _run_steps(work: ClippedGradients, examples: Sequence[Example], order: _Step
         lr=plan.learning_rate,
     )
     schedule = get_constant_schedule_with_warmup(optimizer, plan.warmup_steps)
-    losses = 0.0
-    count = 0
-    for step in range(1, privacy.steps + 1):
+    state = TrainingState(work.model.live, optimizer, schedule)
+    saved = order.checkpoints.load() if order.checkpoints else Checkpoint()
+    if saved.step:
+        state.restore(saved)
+    losses: float = saved.values.get("loss_sum", 0.0)
+    count: int = saved.values.get("num_sampled", 0)
+    for step in range(saved.step + 1, privacy.steps + 1):
         drawn = sorted((order.units[unit] for unit in mechanism.draw()), key=lambda unit: len(unit) > 1)
         chosen = np.array([number for unit in drawn for number in unit], np.int64)
         if isinstance(examples, LazyExamples) and parameters[0].device.type != "cpu":
@@ -129,4 +139,6 @@ def _run_steps(work: ClippedGradients, examples: Sequence[Example], order: _Step
         losses = losses + loss
         count = count + len(chosen)
         report(step, privacy.steps, loss / max(1, len(chosen)))
+        if step < privacy.steps and order.checkpoints and order.checkpoints.is_due():
+            order.checkpoints.save(state.checkpoint(step, {}, {"loss_sum": losses, "num_sampled": count}))
     return losses / max(1, count)

@@ -13,6 +13,7 @@ from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.ridge_head import without_small_groups
 from raflora.common.reports.counting import UNKNOWN
 from raflora.common.tasks import Target, task_spec
+from raflora.worker.trainer.checkpoint_files import Checkpoint, CheckpointFiles, Tensors
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import part_of
 from raflora.worker.trainer.model.adapter import AdaptedModel
@@ -34,6 +35,7 @@ def collect_statistics(
     report: Report,
     group: Group = SINGLE_PROCESS,
     class_counts: Sequence[int] = (),
+    checkpoints: CheckpointFiles | None = None,
 ) -> HeadStatistics:
     """Return the statistics of the base model's features, using the head that is loaded and ignoring the LoRA factors.
 
@@ -50,10 +52,11 @@ def collect_statistics(
     counts, sums, moment = (torch.zeros(shape).double() for shape in ((classes,), (classes, width), (width, width)))
     has_label_sets = task_spec(model.task.name).target is Target.LABEL_SET
     unknown = torch.zeros(layer.num_targets, layer.num_features + 1).double()
-    starts = mine[::batch_size]
+    totals = {"counts": counts, "sums": sums, "moment": moment, "unknown": unknown}
+    files = checkpoints.of_pass("statistics") if checkpoints else None
     with evaluation_mode(model.live), features_as_logits(model, layer):
-        for step, start in enumerate(starts, start=1):
-            batch = collator([examples[number] for number in range(start, min(start + batch_size, mine.stop))])
+        for numbers in _remaining_batches(mine, batch_size, totals, files, report):
+            batch = collator([examples[number] for number in numbers])
             labels = batch.pop("labels")
             found = model.live(**{name: value.to(model.device) for name, value in batch.items()}).logits
             if has_label_sets:
@@ -69,12 +72,26 @@ def collect_statistics(
             counts += torch.bincount(labels, minlength=classes)
             sums.index_add_(0, labels, features)
             moment.addmm_(features.T, features)
-            report(step, len(starts), 0.0)
     group.agree()
     for tensor in (counts, sums, moment, *([unknown] if has_label_sets else [])):
         group.add_up(tensor)
     statistics = HeadStatistics(counts.numpy(), sums.numpy(), moment.numpy())
     return without_small_groups(statistics, layer, min_records, unknown.numpy()) if has_label_sets else statistics
+
+
+def _remaining_batches(
+    numbers: range, batch_size: int, totals: Tensors, files: CheckpointFiles | None, report: Report
+) -> Iterator[range]:
+    """Restore the totals from any checkpoint, and yield the batches that the caller must still add to them."""
+    saved = files.load() if files else Checkpoint()
+    for name, total in saved.tensors.items():
+        totals[name].copy_(total)
+    starts = range(saved.step, len(numbers), batch_size)
+    for start in starts:
+        yield numbers[start : start + batch_size]
+        report(start // batch_size + 1, saved.step // batch_size + len(starts), 0.0)
+        if files and files.is_due():
+            files.save(Checkpoint(start + batch_size, totals))
 
 
 @contextmanager

@@ -87,7 +87,7 @@ class PreparedCopy:
     def __init__(self, state_dir: Path, key: str) -> None:
         self.folder = state_dir / PREPARED_FOLDER
         self._state_dir = state_dir
-        self._key = key
+        self.key = key
 
     def load(self, prepare: Callable[[], LocalData], rule: SplitRule, *, needs_test_rows: bool) -> LocalData:
         """Open the copy, which `prepare` first builds unless it is current, and log what that logged."""
@@ -98,7 +98,7 @@ class PreparedCopy:
             discard_prepared(self._state_dir)
             self.folder.mkdir(0o700)
             try:
-                stamp = _Stamp(self._key, self._used_digest())
+                stamp = _Stamp(self.key, self._used_digest())
                 with _recorded_logs() as events:
                     self._write(prepare(), events, needs_test_rows=needs_test_rows)
                 self._write_stamp(stamp)
@@ -120,7 +120,7 @@ class PreparedCopy:
             note()
             with self._locked(), suppress(OSError, ValueError):
                 if stamp and stamp == self._read_stamp():
-                    self._write_stamp(_Stamp(self._key, self._used_digest(), stamp.noted | {use}))
+                    self._write_stamp(_Stamp(self.key, self._used_digest(), stamp.noted | {use}))
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -135,7 +135,7 @@ class PreparedCopy:
     def _current_stamp(self) -> _Stamp | None:
         with suppress(OSError, ValueError):
             stamp = self._read_stamp()
-            return stamp if (stamp.key, stamp.used) == (self._key, self._used_digest()) else None
+            return stamp if (stamp.key, stamp.used) == (self.key, self._used_digest()) else None
         return None
 
     def _read_stamp(self) -> _Stamp:

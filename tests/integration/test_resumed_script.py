@@ -1,0 +1,83 @@
+"""A script that is started again goes on within its round, or has warned that it cannot."""
+
+from functools import partial
+
+import pytest
+from coordinators import serving
+from masking_sites import stored
+from own_sites import Tiny, beside, custom_federation, site_file, take_part
+from own_trainer import HEAD, examples, trainer_of
+from tiny_models import save_bert
+from transformers import TrainerCallback
+
+import raflora
+from raflora.worker.agent.privacy.ledger import trainings_in
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+EVERY_STEP = "checkpoint_seconds = 0\n"
+
+
+class Crash(TrainerCallback):
+    def __init__(self, after):
+        self.after = after
+        self.steps = []
+
+    def on_step_begin(self, _args, state, *_, **__):
+        if len(self.steps) == self.after:
+            raise InterruptedError
+        self.steps.append(state.global_step + 1)
+
+
+async def federate(folder, base, *, crash_after=None, settings=EVERY_STEP, later_seed=1, **arguments):
+    """Train two rounds of four steps. Return the steps of the last script, and the adapter's digest."""
+    folder.mkdir()
+    config = custom_federation(
+        folder, adapter=HEAD, rounds__min_clients=1, rounds__num_rounds=2, training__local_steps=4
+    )
+
+    def script(file, crash, seed):
+        trainer = trainer_of(base, folder / "out", train_dataset=examples(25, seed), callbacks=[crash])
+        vars(trainer.args).update(arguments)
+        raflora.federate(trainer, file)
+
+    last = Crash(None)
+    async with serving(config) as address:
+        file = site_file(folder, "ada", address, 4, settings)
+        if crash_after:
+            with pytest.raises(InterruptedError):
+                await beside(partial(script, file, Crash(crash_after), 1))
+        await beside(partial(script, file, last, later_seed))
+    return last.steps, stored(config).adapter_digest
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    return save_bert(tmp_path_factory.mktemp("base"))
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{}, pytest.param({"optim": "adafactor", "train_sampling_strategy": "sequential"}, marks=pytest.mark.nightly)],
+)
+async def test_a_trainer_goes_on_to_the_same_adapter(tmp_path, base, arguments, caplog):
+    _, expected = await federate(tmp_path / "undisturbed", base, settings="", **arguments)
+    assert await federate(tmp_path / "crashed", base, crash_after=6, **arguments) == ([3, 4], expected)
+    assert "without a checkpoint" not in caplog.text
+
+
+async def test_other_records_start_the_round_again(tmp_path, base):
+    steps, _ = await federate(tmp_path / "crashed", base, crash_after=6, later_seed=2)
+    assert steps == [1, 2, 3, 4]
+
+
+async def test_dp_sgd_goes_on_under_its_ledger_entry(tmp_path, base):
+    budget = '[policy.privacy]\nepsilon = 1\nnum_examples = "exact"'
+    steps, _ = await federate(tmp_path / "crashed", base, crash_after=6, settings=EVERY_STEP + budget)
+    assert steps == [3, 4]
+    assert [each.round for each in trainings_in(tmp_path / "crashed/ada")] == [1, 2]
+
+
+async def test_a_custom_loop_warns_once_of_a_long_round(tmp_path, caplog):
+    async with serving(custom_federation(tmp_path, rounds__min_clients=1)) as address:
+        await beside(partial(take_part, site_file(tmp_path, "ada", address, 2, EVERY_STEP), 0, Tiny()))
+    assert caplog.text.count("without a checkpoint") == 1

@@ -1,0 +1,118 @@
+"""The checkpoints of one task on disk, readable only by their owner. The agent names and deletes their folder.
+
+    FOLDER/STEP-RANK-of-SIZE.safetensors    one for each process of the site
+
+A checkpoint is used only with the data that it was made from. It never holds the state of a source of noise.
+"""
+
+import json
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import structlog
+import torch
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save
+
+from raflora.common.errors import RafloraError
+from raflora.common.system.durable import write_durably
+from raflora.common.system.failpoints import reach
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
+
+Tensors = Mapping[str, torch.Tensor]
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """The state of a task."""
+
+    step: int = 0  # the steps, examples or privacy units that are done; 0: the task starts from its beginning
+    tensors: Tensors = field(default_factory=dict)
+    values: Mapping[str, Any] = field(default_factory=dict)  # stored as JSON
+
+
+class CheckpointFiles:
+    """The folder of one task. All processes of a group must make the same calls."""
+
+    def __init__(
+        self, folder: Path, seconds: float, data_digest: Callable[[], str], group: Group = SINGLE_PROCESS
+    ) -> None:
+        """`data_digest` may take a pass over the data, so it is called only to save or to load a checkpoint."""
+        self.earlier_seconds = 0.0  # of the work up to the checkpoint that was loaded
+        self._folder = folder
+        self._seconds = seconds
+        self._data_digest = data_digest
+        self._group = group
+        self._began_at = self._saved_at = time.monotonic()
+
+    def of_pass(self, name: str) -> "CheckpointFiles":
+        """Return the files of one pass over the data, which this process saves without waiting for the others."""
+        folder = self._folder / f"{name}-{self._group.rank}-of-{self._group.size}"
+        return CheckpointFiles(folder, self._seconds, self._data_digest)
+
+    def load(self) -> Checkpoint:
+        """Return the latest checkpoint that all processes can use, or an empty one."""
+        ranks = range(self._group.size)
+        step = max((n for n in self._own_steps() if all(self._file(n, rank).exists() for rank in ranks)), default=0)
+        found = self._read(step) if step else Checkpoint()
+        if self._group.agree(int(not found.step)):
+            found = Checkpoint()
+        else:
+            log.info("the task goes on from a checkpoint", step=step)
+        # A later step that only some processes have saved must not be completed by another run's files.
+        self._keep_only(found.step)
+        self.earlier_seconds = found.values.get("seconds", 0.0)
+        self._began_at = self._saved_at = time.monotonic()
+        return found
+
+    def is_due(self) -> bool:
+        """Return whether it is time to save."""
+        return bool(self._group.agree(int(time.monotonic() - self._saved_at >= self._seconds)))
+
+    def save(self, checkpoint: Checkpoint) -> None:
+        """Write a checkpoint, and delete the earlier one once every process has. A full disk does not end the task."""
+        has_failed = False
+        try:
+            write_durably(self._file(checkpoint.step, self._group.rank), self._content(checkpoint), mode=0o600)
+        except (OSError, RafloraError, TypeError) as error:  # a user's optimizer may have a state that is no JSON
+            log.warning("the task's checkpoint was not saved", why=str(error))
+            has_failed = True
+        if not self._group.agree(int(has_failed)):
+            self._keep_only(checkpoint.step)
+            reach("checkpoint.saved")
+        self._saved_at = time.monotonic()
+
+    def _file(self, step: int | str, rank: int) -> Path:
+        return self._folder / f"{step}-{rank}-of-{self._group.size}.safetensors"
+
+    def _own_steps(self) -> list[int]:
+        return [int(file.name.partition("-")[0]) for file in self._folder.glob(self._file("*", self._group.rank).name)]
+
+    def _read(self, step: int) -> Checkpoint:
+        try:
+            with safe_open(self._file(step, self._group.rank), "pt") as file:
+                tensors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 # no mapping
+                values = json.loads(file.metadata()["values"])
+        except (OSError, SafetensorError, ValueError) as error:
+            log.warning("the task's checkpoint is damaged, so the task starts again", why=str(error))
+            return Checkpoint()
+        if values.get("data") != self._data_digest():
+            log.warning("the data or the trainer has changed since the task's checkpoint, so the task starts again")
+            return Checkpoint()
+        return Checkpoint(step, tensors, values)
+
+    def _keep_only(self, step: int) -> None:
+        for other in set(self._own_steps()) - {step}:
+            self._file(other, self._group.rank).unlink(missing_ok=True)
+
+    def _content(self, checkpoint: Checkpoint) -> bytes:
+        seconds = self.earlier_seconds + time.monotonic() - self._began_at
+        values = {**checkpoint.values, "seconds": seconds, "data": self._data_digest()}
+        # safetensors refuses tensors that share their memory.
+        copies = {name: each.detach().to("cpu", copy=True).contiguous() for name, each in checkpoint.tensors.items()}
+        return save(copies, {"values": json.dumps(values)})
