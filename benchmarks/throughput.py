@@ -1,10 +1,11 @@
 """Measure trained tokens per CPU second on chats whose lengths differ 20-fold, beside trl with and without packing.
 
-    python -m benchmarks.throughput    about seven minutes and 12 GB of memory
+    python -m benchmarks.throughput    about three minutes
 
-All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, in float32. The model has the
-tokenizer and the layer sizes of SmolLM2-135M. The worker also trains the default recipe's core matrices, with Muon and
-input moments. With packing, trl gets about as many tokens per step as the others.
+All arms make one pass over the same chats with LoRA of rank 8 on all linear layers, in float32, and train on the same
+tokens: those of the answers. The model has the tokenizer and the layer sizes of SmolLM2-135M, and `--layers 30` gives
+it all layers. The worker also trains the default recipe's core matrices, with Muon and input moments. With packing, trl
+gets about as many tokens per step as the others.
 """
 
 import argparse
@@ -14,6 +15,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from peft import LoraConfig
 from transformers import PrinterCallback
@@ -34,36 +36,56 @@ from raflora.worker.trainer_protocol import ModelOrder
 RANK = 8
 BATCH = 8
 MAX_LENGTH = 1024
+# SmolLM2's format with the marks by which trl finds the answers. Its default system prompt would even out the lengths.
+TEMPLATE = (
+    "{% for turn in messages %}{{ '<|im_start|>' + turn.role + '\\n' }}"
+    "{% if turn.role == 'assistant' %}{% generation %}{{ turn.content + '<|im_end|>' }}{% endgeneration %}"
+    "{% else %}{{ turn.content + '<|im_end|>' }}{% endif %}{{ '\\n' }}{% endfor %}"
+    "{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"
+)
+
+
+class Pass(NamedTuple):
+    """One arm's pass over the chats."""
+
+    trained_tokens: int
+    seconds: float
 
 
 def main() -> None:
     """Run the benchmark and print the results."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, default in (("records", 16), ("layers", 30), ("global-rank", 128), ("turns", 1)):
+    for name, default in (("records", 48), ("layers", 4), ("global-rank", 128), ("turns", 1)):
         parser.add_argument(f"--{name}", type=int, default=default)
+    parser.add_argument("--unsorted", action="store_true", help="add the worker without data.batch_by_length")
     given = parser.parse_args()
     silence_libraries()
     set_up_logs("text", "error")
     with tempfile.TemporaryDirectory() as scratch:
         folder = save_model(Path(scratch, "model"), num_hidden_layers=given.layers)
-        chats = write_chats(Path(scratch, "chats.jsonl"), given.records, words=(20, 400))
+        (folder / "chat_template.jinja").write_text(TEMPLATE)
+        chats = write_chats(Path(scratch, "chats.jsonl"), given.records, words=(9, 400))
         lengths = list(map(len, stock_trainer(folder, chats).train_dataset["input_ids"]))
         rows_per_step = max(1, round(BATCH * statistics.mean(lengths) / MAX_LENGTH))
-        arms: dict[str, Callable[[Path, Path], float]] = {
+        arms: dict[str, Callable[[Path, Path], Pass]] = {
             "raFLoRA": partial(_worker, global_rank=given.global_rank, by_length=True),
             "raFLoRA without batch_by_length": partial(_worker, global_rank=given.global_rank, by_length=False),
             "trl": partial(_trl, packing=False, batch=BATCH),
             "trl with packing": partial(_trl, packing=True, batch=rows_per_step),
         }
-        turns = [{name: sum(lengths) / arm(folder, chats) for name, arm in arms.items()} for _ in range(given.turns)]
-    rates = {name: statistics.median(turn[name] for turn in turns) for name in arms}
+        if not given.unsorted:
+            del arms["raFLoRA without batch_by_length"]
+        turns = [{name: arm(folder, chats) for name, arm in arms.items()} for _ in range(given.turns)]
+    rates = {name: statistics.median(turn[name].trained_tokens / turn[name].seconds for turn in turns) for name in arms}
     best = max(rates["trl"], rates["trl with packing"])
     print(f"{sum(lengths):,} tokens, {min(lengths)} to {max(lengths)} per chat")
-    rows = [[name, f"{rate:.0f}", f"{rate / best:.2f}"] for name, rate in rates.items()]
-    print_table(("arm", "tokens/s", "over the faster trl"), rows)
+    rows = [
+        [name, str(turns[0][name].trained_tokens), f"{rate:.0f}", f"{rate / best:.2f}"] for name, rate in rates.items()
+    ]
+    print_table(("arm", "trained tokens", "per second", "over the faster trl"), rows)
 
 
-def _worker(folder: Path, chats: Path, *, global_rank: int, by_length: bool) -> float:
+def _worker(folder: Path, chats: Path, *, global_rank: int, by_length: bool) -> Pass:
     order = ModelOrder("causal-lm", (), ("all-linear",), (), RANK, 0, extra_core_rank=global_rank)
     model = load_model(ModelConfig(path=str(folder), device="cpu", dtype="float32"), order)
     config = DataConfig(max_length=MAX_LENGTH, batch_by_length=by_length)
@@ -74,17 +96,20 @@ def _worker(folder: Path, chats: Path, *, global_rank: int, by_length: bool) -> 
     plan = TrainingPlan(1e-4, 0, 1.0, BATCH, 0.0, 1.0, 0, 0, muon_step=0.01, uses_moments=True)
     began = time.process_time()
     train(model, examples, plan, collator=preparation.collator, memory_batch=None, report=lambda *_: None)
-    return time.process_time() - began
+    seconds = time.process_time() - began
+    return Pass(sum(label >= 0 for example in examples for label in example["labels"]), seconds)
 
 
-def _trl(folder: Path, chats: Path, *, packing: bool, batch: int) -> float:
+def _trl(folder: Path, chats: Path, *, packing: bool, batch: int) -> Pass:
     lora = LoraConfig(r=RANK, target_modules="all-linear")
     settings = {"max_length": MAX_LENGTH, "per_device_train_batch_size": batch, "num_train_epochs": 1}
+    settings |= {"assistant_only_loss": True}
     trainer = stock_trainer(folder, chats, lora, packing=packing, model_init_kwargs={"dtype": "float32"}, **settings)
     trainer.remove_callback(PrinterCallback)
     began = time.process_time()
     trainer.train()
-    return time.process_time() - began
+    seconds = time.process_time() - began
+    return Pass(sum(int((each["labels"] >= 0).sum()) for each in trainer.get_train_dataloader()), seconds)
 
 
 if __name__ == "__main__":
