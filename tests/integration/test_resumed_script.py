@@ -1,5 +1,7 @@
 """A script that is started again goes on within its round, or has warned that it cannot."""
 
+import os
+import sys
 from functools import partial
 
 import pytest
@@ -11,10 +13,18 @@ from tiny_models import save_bert
 from transformers import TrainerCallback
 
 import raflora
+from raflora.cli.support.roles import settings_of
 from raflora.worker.agent.privacy.ledger import trainings_in
+from raflora.worker.agent.run import work
+from raflora.worker.config import WorkerConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]
-EVERY_STEP = "checkpoint_seconds = 0\n"
+
+
+def settings_file(folder, address, more="", seconds=0):
+    file = site_file(folder, "ada", address, 2, more)
+    file.write_text(f"checkpoint_seconds = {seconds}\n{file.read_text()}")
+    return file
 
 
 class Crash(TrainerCallback):
@@ -28,7 +38,7 @@ class Crash(TrainerCallback):
         self.steps.append(state.global_step + 1)
 
 
-async def federate(folder, base, *, crash_after=None, settings=EVERY_STEP, later_seed=1, **arguments):
+async def federate(folder, base, *, crash_after=None, more="", seconds=0, later_seed=1, **arguments):
     """Train two rounds of four steps. Return the steps of the last script, and the adapter's digest."""
     folder.mkdir()
     config = custom_federation(
@@ -42,7 +52,7 @@ async def federate(folder, base, *, crash_after=None, settings=EVERY_STEP, later
 
     last = Crash(None)
     async with serving(config) as address:
-        file = site_file(folder, "ada", address, 4, settings)
+        file = settings_file(folder, address, more, seconds)
         if crash_after:
             with pytest.raises(InterruptedError):
                 await beside(partial(script, file, Crash(crash_after), 1))
@@ -60,7 +70,7 @@ def base(tmp_path_factory):
     [{}, pytest.param({"optim": "adafactor", "train_sampling_strategy": "sequential"}, marks=pytest.mark.nightly)],
 )
 async def test_a_trainer_goes_on_to_the_same_adapter(tmp_path, base, arguments, caplog):
-    _, expected = await federate(tmp_path / "undisturbed", base, settings="", **arguments)
+    _, expected = await federate(tmp_path / "undisturbed", base, seconds=300, **arguments)
     assert await federate(tmp_path / "crashed", base, crash_after=6, **arguments) == ([3, 4], expected)
     assert "without a checkpoint" not in caplog.text
 
@@ -72,12 +82,36 @@ async def test_other_records_start_the_round_again(tmp_path, base):
 
 async def test_dp_sgd_goes_on_under_its_ledger_entry(tmp_path, base):
     budget = '[policy.privacy]\nepsilon = 1\nnum_examples = "exact"'
-    steps, _ = await federate(tmp_path / "crashed", base, crash_after=6, settings=EVERY_STEP + budget)
+    steps, _ = await federate(tmp_path / "crashed", base, crash_after=6, more=budget)
     assert steps == [3, 4]
     assert [each.round for each in trainings_in(tmp_path / "crashed/ada")] == [1, 2]
 
 
 async def test_a_custom_loop_warns_once_of_a_long_round(tmp_path, caplog):
     async with serving(custom_federation(tmp_path, rounds__min_clients=1)) as address:
-        await beside(partial(take_part, site_file(tmp_path, "ada", address, 2, EVERY_STEP), 0, Tiny()))
+        await beside(partial(take_part, settings_file(tmp_path, address), 0, Tiny()))
     assert caplog.text.count("without a checkpoint") == 1
+
+
+KILLED_SCRIPT = """
+import sys
+import raflora
+from own_trainer import trainer_of
+from raflora.common.system.failpoints import arm_as_planned
+arm_as_planned("kill@checkpoint.saved:3")
+raflora.federate(trainer_of(sys.argv[1], sys.argv[2] + "/out"), sys.argv[2] + "/ada.toml")
+"""
+
+
+@pytest.mark.nightly
+async def test_two_processes_finish_a_round_that_is_longer_than_their_lives(tmp_path, base, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    (tmp_path / "train.py").write_text(KILLED_SCRIPT)
+    more = f'[trainer]\nscript = "{tmp_path}/train.py"\narguments = ["{base}", "{tmp_path}"]\n[launch]\nprocesses = 2'
+    config = custom_federation(
+        tmp_path, adapter=HEAD, rounds__min_clients=1, rounds__num_rounds=1, training__local_steps=5
+    )
+    async with serving(config) as address:
+        await work(settings_of(WorkerConfig, settings_file(tmp_path, address, more)))
+    assert stored(config).clients["ada"].last_failure
+    assert len(stored(config).history) == 1

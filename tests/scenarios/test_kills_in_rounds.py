@@ -50,7 +50,7 @@ async def test_killed_dp_sgd_pays_once_for_one_update(tmp_path):
         tmp_path / "coordinator",
         model={"base_model": "llama", "task": "causal-lm"},
         adapter={"global_rank": 8, "target_modules": ["v_proj"]},
-        training={"batch_size": 2, "local_steps": 5},
+        training={"batch_size": 2, "local_steps": 5, "learning_rate": 0.01},
         rounds={"num_rounds": 1, "min_clients": 1, "evaluate_every": 0},
     )
     policy = SitePolicy(privacy=PrivacyPolicy(epsilon=1.0, num_examples="exact"))

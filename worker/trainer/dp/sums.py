@@ -4,7 +4,7 @@ No unit moves a sum by more than 1. The agent adds the noise.
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TypeVar
@@ -31,6 +31,7 @@ from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.record_digest import digest_of_records
 from raflora.worker.trainer.tasks.data import Example, LazyExamples
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report
@@ -78,11 +79,13 @@ class _Pass:
         self._summed = summed
         self._at_once = at_once
         self._report = report
-        self._files = summed.checkpoints.of_pass(name) if summed.checkpoints else None
+        files = summed.checkpoints
+        # In another order of the units, one could be added twice.
+        self._files = files.of_pass(f"{name}-{digest_of_records(summed.units)}") if files else None
         self._saved = self._files.load() if self._files else Checkpoint()
 
     def by_unit(
-        self, compute: Callable[[list[Example]], Sequence[Result]], added: Callable[[], Numbers]
+        self, compute: Callable[[list[Example]], Iterable[Result]], added: Callable[[], Numbers]
     ) -> Iterator[Iterator[Result]]:
         """Yield the results of each unit's examples. `added` returns the sum of the units that were yielded."""
         results = self._results(compute)
@@ -95,7 +98,7 @@ class _Pass:
         """Add the sum of the units before the checkpoint."""
         return added + self._saved.tensors["sum"].numpy() if self._saved.step else added
 
-    def _results(self, compute: Callable[[list[Example]], Sequence[Result]]) -> Iterator[Result]:
+    def _results(self, compute: Callable[[list[Example]], Iterable[Result]]) -> Iterator[Result]:
         units = self._summed.units
         order = [number for unit in units for number in unit]
         first = sum(map(len, units[: self._saved.step]))

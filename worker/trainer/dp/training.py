@@ -81,7 +81,7 @@ def train_with_dp_sgd(
         work = ClippedGradients(model, collator, collected, at_once)
         units = units or [[number] for number in range(len(examples))]
         mechanism = Mechanism(privacy, len(units), random_bytes)
-        train_loss = _run_steps(work, examples, _StepSettings(plan, mechanism, report, units, checkpoints))
+        train_loss = _run_steps(model.live, work, examples, _StepSettings(plan, mechanism, report, units, checkpoints))
     check_finite(model.live)
     earlier_seconds = checkpoints.earlier_seconds if checkpoints else 0.0
     return WorkOutcome({"train_loss": train_loss}, earlier_seconds + time.monotonic() - started)
@@ -96,7 +96,9 @@ class _StepSettings:
     checkpoints: CheckpointFiles | None
 
 
-def _run_steps(work: ClippedGradients, examples: Sequence[Example], order: _StepSettings) -> float:
+def _run_steps(
+    live: torch.nn.Module, work: ClippedGradients, examples: Sequence[Example], order: _StepSettings
+) -> float:
     """Run all steps and return the mean loss of the sampled examples."""
     plan = order.plan
     mechanism = order.mechanism
@@ -111,7 +113,7 @@ def _run_steps(work: ClippedGradients, examples: Sequence[Example], order: _Step
         lr=plan.learning_rate,
     )
     schedule = get_constant_schedule_with_warmup(optimizer, plan.warmup_steps)
-    state = TrainingState(work.model.live, optimizer, schedule)
+    state = TrainingState(live, optimizer, schedule)
     saved = order.checkpoints.load() if order.checkpoints else Checkpoint()
     if saved.step:
         state.restore(saved)
