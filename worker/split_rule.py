@@ -3,6 +3,7 @@
 import json
 import secrets
 import shutil
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum, StrEnum
 from pathlib import Path
@@ -16,6 +17,8 @@ from raflora.worker.readers.rows import DataError
 FILE = "split.json"
 USED_FILE = "used-records.bin"  # trainer/tasks/site_data/used_records.py
 PREPARED_FOLDER = "prepared-examples"  # trainer/tasks/prepared_copy.py
+PENDING_FOLDER = f"{PREPARED_FOLDER}.pending"  # the copy that joining prepares before the site consents
+PREPARED_LOCK = f"{PREPARED_FOLDER}.lock"
 
 
 class SplitMethod(StrEnum):
@@ -77,6 +80,14 @@ def write_rule(state_dir: Path, rule: SplitRule) -> None:
     write_durably(state_dir / FILE, _RULE.dump_json(rule, indent=1), mode=0o600)
 
 
-def discard_prepared(state_dir: Path) -> None:
-    """Delete the prepared copy of both splits, if there is one."""
-    shutil.rmtree(state_dir / PREPARED_FOLDER, ignore_errors=True)
+def discard_prepared(state_dir: Path, folder: str = PREPARED_FOLDER) -> None:
+    """Delete a prepared copy of both splits, if there is one."""
+    shutil.rmtree(state_dir / folder, ignore_errors=True)
+
+
+def adopt_pending(state_dir: Path) -> None:
+    """Replace the prepared copy with the pending one, if there is one."""
+    if (state_dir / PENDING_FOLDER).exists():
+        discard_prepared(state_dir)
+        with suppress(OSError):  # the worker then prepares its own
+            (state_dir / PENDING_FOLDER).rename(state_dir / PREPARED_FOLDER)

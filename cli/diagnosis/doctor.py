@@ -271,7 +271,7 @@ def _site(config: WorkerConfig) -> Iterator[Check]:
         return
     yield check_model(config.model)
     yield from check_hub(config.model)
-    yield from check_data(config.data)
+    yield from check_data(config.data, config.state_dir)
     yield check_device(config.model)
     if config.launch.is_group or config.launch.shard_base:
         yield check_group(config)

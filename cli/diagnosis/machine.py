@@ -29,6 +29,9 @@ from raflora.worker.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l
 from raflora.worker.readers.folders import is_pattern
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of
 from raflora.worker.readers.rows import DataError
+from raflora.worker.split_rule import (
+    read_rule,
+)
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.source import Layout, Source
@@ -231,9 +234,14 @@ def _weights_in(folder: Path) -> Iterable[str]:
     return sorted(set(index["weight_map"].values()))
 
 
-def check_data(config: DataConfig) -> Iterator[Check]:
+def check_data(config: DataConfig, state_dir: Path | None = None) -> Iterator[Check]:
     """Check that the data files exist and are readable. A Hub dataset ID is not verified."""
-    for key, source in zip(("data.train", "data.test"), sources_of(config), strict=True):
+    rule = None
+    try:
+        rule = read_rule(state_dir) if state_dir and state_dir.is_dir() else None
+    except DataError as error:
+        yield failed("split", str(error), "restore the file")
+    for key, source in zip(("data.train", "data.test"), sources_of(config, rule=rule), strict=True):
         if source and (source.path.is_dir() or is_pattern(source.path)):
             yield from _data_folder(key, source, config)
         elif source:

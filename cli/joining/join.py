@@ -7,7 +7,7 @@ import signal
 import sys
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -20,6 +20,8 @@ from cyclopts.types import UInt16
 from cyclopts.validators import Number
 
 from raflora.cli.diagnosis.hub import require_hub
+from raflora.cli.joining.cleanup import deleted_afterwards
+from raflora.cli.joining.max_length import record_choice, was_chosen
 from raflora.cli.joining.preview import (
     NOT_COUNTED,
     consent_settings,
@@ -41,6 +43,7 @@ from raflora.common.modes import Protection, TrainedParts
 from raflora.common.recipe.defaults import BY_TASK
 from raflora.common.settings import read_toml
 from raflora.common.system.durable import write_durably
+from raflora.common.system.environment import current_environment
 from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.text_files import read_text
@@ -59,7 +62,11 @@ from raflora.worker.hardware import has_gpu_device
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.split_rule import discard_prepared
+from raflora.worker.split_rule import (
+    PENDING_FOLDER,
+    PREPARED_LOCK,
+    adopt_pending,
+)
 from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, mapped_table
 from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
@@ -77,6 +84,7 @@ _ANSWER_SECONDS = 60.0
 _PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
+_MAX_LENGTH = "data.max_length"
 _FOLLOWING = {"data.train": ("data.one_hot", "data.group_by"), "model.path": ("model.revision",)}  # void after a change
 
 Settings: TypeAlias = dict[str, str]  # TOML values by key, such as "data.train"
@@ -194,17 +202,18 @@ async def _confirmed(
     settings = _of_other_worker(effective, handshake) | settings
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
-    try:
-        counted = await _counted(settings, effective.policy, handshake, may_group=may_group)
+    chooses_again = _MAX_LENGTH in inherited and was_chosen(draft)
+    with _temporary_copy(draft.state_dir, PENDING_FOLDER):
+        counted = await _counted(settings, effective.policy, handshake, may_group=may_group, again=chooses_again)
         settings |= counted.settings
         chosen = _settings_of(settings).model_copy(update={"policy": effective.policy})
         _print_section("counts", counted.lines)
         _print_section("uploads", upload_lines(effective, handshake))
         _print_section("privacy", privacy_lines(chosen, handshake))
         _confirm(joining)
-    except BaseException:
-        discard_prepared(draft.state_dir)
-        raise
+        adopt_pending(draft.state_dir)
+    if _MAX_LENGTH in counted.settings:
+        record_choice(chosen)
     return settings, not chosen.rank and has_gpu_device()
 
 
@@ -213,7 +222,7 @@ async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> Non
     set_up_logs("text", "warning")
     usual = BY_TASK[model.task]
     handshake = HandshakeResult(protocol=0, federation="", model=model, batch_size=usual.batch_size)
-    with TemporaryDirectory() as scratch:
+    with TemporaryDirectory() as scratch, _temporary_copy(Path(scratch), "."):
         given = {"data.train": str(data), "model.path": model.base_model, "state_dir": scratch}
         settings = _parsed(set_) | {key: _toml_string(value) for key, value in given.items()}
         draft = with_policy_file(_settings_of(settings))
@@ -228,6 +237,10 @@ async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> Non
     _print_section("settings", (f"{key} = {value}" for key, value in chosen.items() if key not in settings))
 
 
+def _temporary_copy(state_dir: Path, folder: str) -> AbstractContextManager[None]:
+    return deleted_afterwards(state_dir / folder, lock=state_dir / PREPARED_LOCK, environment=current_environment())
+
+
 def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
     """Return the settings that the first records suggest, and a few of these records. Raises ConfigError."""
     task = handshake.model.task
@@ -236,23 +249,28 @@ def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
     found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
     added |= {"data.one_hot": "true"} if found.one_hot else {}
-    added |= {"data.max_length": str(IMAGE_TEXT_TOKENS)} if task == IMAGE_TEXT else {}
+    added |= {_MAX_LENGTH: str(IMAGE_TEXT_TOKENS)} if task == IMAGE_TEXT else {}
     if task == CAUSAL_LM and not has_sent_results(draft.state_dir):
         is_plain_text = Table(task, labels, rows, found.applied_to(draft.data)).format == TEXT
         added |= {"data.batch_by_length": "true"} | ({"data.documents": "true"} if is_plain_text else {})
     return _Findings(added, list(_examples(rows, found, labels, task, draft.data)))
 
 
-async def _counted(settings: Settings, rules: SitePolicy, handshake: HandshakeResult, *, may_group: bool) -> _Findings:
-    """Prepare all records, and return the groups and the length that they suggest, with their counts."""
+async def _counted(
+    settings: Settings, rules: SitePolicy, handshake: HandshakeResult, *, may_group: bool, again: bool = False
+) -> _Findings:
+    """Prepare all records, and return the groups and the length that they suggest, with their counts.
+
+    With `again`, the length is chosen although the settings have one.
+    """
     model = handshake.model
     grouping, lines = record_lines(_settings_of(settings), model.task, model.labels, may_group=may_group)
     added = {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
     config = _settings_of(settings | added).model_copy(update={"policy": rules})
-    if "max_length" in config.data.model_fields_set or has_sent_results(config.state_dir):
+    if not again and ("max_length" in config.data.model_fields_set or has_sent_results(config.state_dir)):
         return _Findings(added, [*await data_lines(config, handshake), *lines])
     length, counts = await length_and_data_lines(config, handshake)
-    return _Findings(added | ({"data.max_length": str(length)} if length else {}), [*counts, *lines])
+    return _Findings(added | ({_MAX_LENGTH: str(length)} if length else {}), [*counts, *lines])
 
 
 def _of_other_worker(config: WorkerConfig, handshake: HandshakeResult) -> Settings:

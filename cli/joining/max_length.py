@@ -4,12 +4,14 @@ from math import ceil
 
 from raflora.cli.planning.footprint import BaseFacts, StepSetting, footprint_of
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.system.durable import write_durably
 from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import LengthSurvey
 
 _SHORTEST = DataConfig().max_length
+_CHOICE_FILE = "chosen-max-length"  # in the state folder
 _COVERED = 0.99  # of the records; a few outliers should not cost every step's memory
 _USUAL = 1024  # if the records must not decide, or lose nothing by being divided
 _GPU_SHARE = 0.8  # of its memory
@@ -44,6 +46,17 @@ def choose_max_length(survey: LengthSurvey, config: WorkerConfig, handshake: Han
         remedy = "a smaller batch_size" if survey.device == "cpu" else "model.quantization"
         why = f"limited by the memory of {survey.device}; {remedy} or model.gradient_checkpointing may allow more"
     return length, why
+
+
+def record_choice(config: WorkerConfig) -> None:
+    """Note that joining has chosen the length in these settings."""
+    write_durably(config.state_dir / _CHOICE_FILE, b"%d" % config.data.max_length)
+
+
+def was_chosen(config: WorkerConfig) -> bool:
+    """Return whether the settings still have the length that joining chose."""
+    file = config.state_dir / _CHOICE_FILE
+    return file.is_file() and file.read_bytes() == b"%d" % config.data.max_length
 
 
 def _fits(length: int, survey: LengthSurvey, config: WorkerConfig, handshake: HandshakeResult) -> bool:

@@ -23,8 +23,11 @@ from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
-from raflora.worker.readers.rows import Row, unsaved_formulas
-from raflora.worker.trainer.tasks.columns.checks import Table, unread_input
+from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
+from raflora.worker.split_rule import (
+    read_rule,
+)
+from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, unread_input
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
 from raflora.worker.trainer.tasks.columns.detection import usual_settings
 from raflora.worker.trainer.tasks.data import columns_of
@@ -131,7 +134,7 @@ def read_export(folder: Path, overrides: Mapping[str, Any]) -> Export:
     origin = read_origin(folder)
     if origin.task == CUSTOM:
         raise ConfigError(f"{folder}: was trained by a custom script; load it with PEFT, as its README.md shows")
-    recorded = _recorded_settings(origin)
+    recorded = _recorded_settings(origin) | _site_settings(folder.absolute().parent)
     recorded |= {"keep_windows": False} if "image_range" in overrides else {}
     if overrides.get("chat"):
         recorded.pop("prompt_template", None)
@@ -251,6 +254,16 @@ def _recorded_settings(origin: Origin) -> dict[str, Any]:
             "keep_windows": bool(used.image_range) and not used.replaces_windows,
         }
     return {key: value for key, value in found.items() if value}
+
+
+def _site_settings(state_dir: Path) -> dict[str, Any]:
+    """Return how the site reads text files, if the export is a personalized adapter in its state folder."""
+    if (past := read_history(state_dir)) is None or past.federation.load.order.task != CAUSAL_LM:
+        return {}
+    documents = past.settings.data.documents
+    with suppress(DataError):  # the worker reports a lost rule
+        documents = read_rule(state_dir).reads_documents if documents is None else documents
+    return {"documents": False} if documents is False else {}
 
 
 def _named_base(folder: Path, origin: Origin) -> str:

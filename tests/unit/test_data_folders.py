@@ -8,12 +8,15 @@ import datasets
 import pyarrow
 import pytest
 from PIL import Image
-from tiny_models import tiny_llama
+from tiny_models import LLAMA_ORDER, tiny_llama
 from transformers import AutoModelForCausalLM
 
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
-from raflora.worker.config import DataConfig
+from raflora.cli.prediction.loading import read_export
+from raflora.cli.results.origin import Origin, write_origin
+from raflora.worker.agent.personalization import history
+from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.split_rule import read_rule
@@ -21,6 +24,7 @@ from raflora.worker.trainer.prediction.records import rows_in
 from raflora.worker.trainer.tasks.data import load_data, sources_of
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
 from raflora.worker.trainer.tasks.source import Source
+from raflora.worker.trainer_protocol import Load
 
 pytestmark = pytest.mark.torch
 CARD = """---
@@ -52,6 +56,11 @@ def texts(source):
     [
         ("train", "blood-test.jsonl part-0.jsonl sub/part-1.jsonl", ""),
         ("train", "test-results-1.jsonl test-results-2.jsonl", ""),
+        ("train", "blood-test.jsonl cardio.jsonl strength-training.jsonl", ""),
+        ("train", "cardio/0.jsonl strength-training/0.jsonl", "test.jsonl"),
+        ("train", "bus.jsonl night-train.jsonl training-notes.jsonl", ""),
+        ("train", "training_data.jsonl", "holdout.jsonl"),
+        ("train", "notes_training.jsonl", "notes_holdout.jsonl extra.jsonl"),
         ("train", "part-0.jsonl", "test.jsonl validation/0.jsonl"),
         ("train", "my_train.json", "val.json my_test.json extra.json"),
         ("validation", "validation/test_1.jsonl", "train/1.jsonl"),
@@ -168,3 +177,26 @@ def test_a_site_of_an_earlier_release_still_reads_text_files_by_line(tmp_path):
     assert texts(sources_of(config, rule=read_rule(tmp_path))[0]) == ["one\ntwo\n"]
     (tmp_path / "split.json").write_text('{"method": "stable"}')
     assert texts(sources_of(config, rule=read_rule(tmp_path))[0]) == ["one", "two"]
+    assert "one record per line" in next(check_data(config, tmp_path)).found
+    load = Load(WorkerConfig(model=ModelConfig(path="m"), data=config).model_dump_json(), LLAMA_ORDER)
+    history.begin(tmp_path, history.Federation(load, "", "float32", 4))
+    (tmp_path / "adapter").mkdir()
+    write_origin(tmp_path / "adapter", Origin("f", "m", "", "causal-lm", (), (), (), "", "", "", 1, 1, 4, 4, ""))
+    predicted = rows_in(tmp_path / "docs", read_export(tmp_path / "adapter", {}).config, has_images=False)
+    assert [row["text"] for row in predicted] == ["one", "two"]
+
+
+@pytest.mark.parametrize(
+    ("content", "records"),
+    [("a\r\nb\r\n \r\n\r\nc", ["a\nb", "c"]), ("\na\nb\n\n", ["a", "b"]), ("a\n\n" + "b\n" * 150, ["a", *"b" * 150])],
+)
+def test_a_single_text_is_read_by_paragraph_or_else_by_line(tmp_path, content, records):
+    file = write(tmp_path, **{"corpus.txt": content}) + "/corpus.txt"
+    assert texts(Source(file, task="causal-lm")) == records
+    assert [check.verdict for check in check_data(DataConfig(train=file))] == [Verdict.OK]
+
+
+@pytest.mark.parametrize(("task", "told"), [("causal-lm", "looks like a table"), ("regression", "only causal-lm")])
+def test_a_table_is_not_read_as_a_text(tmp_path, task, told):
+    with pytest.raises(DataError, match=told):
+        texts(Source(write(tmp_path, **{"a.txt": "id\ttext\n1\tcough\n"}) + "/a.txt", task=task))

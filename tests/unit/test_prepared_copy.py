@@ -82,8 +82,9 @@ def test_the_copy_equals_the_examples_in_memory(tmp_path, task):
     data = DataConfig(train=str(case.write(tmp_path / "a.jsonl", range(20))), **_COLUMNS.get(task, {}))
     config = WorkerConfig(state_dir=tmp_path, model=ModelConfig(path=str(case.save(tmp_path / "model"))), data=data)
     model = load_model(config.model, case.order(task))
-    _, stored, _ = load_site_data(config, model, Load("", case.order(task)), is_first=True)
+    preparation, stored, _ = load_site_data(config, model, Load("", case.order(task)), is_first=True)
     assert isinstance(stored.train, ArrowSequence)
+    assert preparation.store is stored.store, "it writes its examples as they arrive"
     assert contents(stored) == contents(prepare_data(config, model, 0)[1])
 
 
@@ -123,6 +124,17 @@ def test_any_change_rebuilds_the_copy(site):
     with pytest.raises(DataError):
         site.start(group_column="absent")
     assert not site.copy.exists()
+
+
+def test_unread_files_are_counted_anew_without_rebuilding_the_copy(site):
+    parts = site.folder / "parts"
+    parts.mkdir()
+    shutil.copy(site.folder / "a.jsonl", parts)
+    for number in (1, 2):
+        (parts / f"{number}.pdf").touch()
+        with capture_logs() as logs:
+            assert site.start(train=str(parts)) == (number == 2)
+        assert [int(each["why"][0]) for each in logs if each["event"] == "files are not read"] == [number]
 
 
 def test_what_a_kill_leaves_at_any_step_is_not_used(site):

@@ -20,3 +20,13 @@ def test_an_upgrade_does_not_force_retraining(tmp_path: Path, monkeypatch: pytes
     assert compute_data_stamp(config, "sequence-classification") == AS_BEFORE
     other = config.model_copy(update={"model": ModelConfig(path="base", keep_frozen=True)})
     assert compute_data_stamp(other, "sequence-classification") != AS_BEFORE
+
+
+@pytest.mark.parametrize("task", ["causal-lm", "image-classification"])
+def test_the_stamp_of_a_pattern_follows_its_files(tmp_path: Path, task: str) -> None:
+    config = WorkerConfig(model=ModelConfig(path="base"), data=DataConfig(train=f"{tmp_path}/**/*.jsonl"))
+    (tmp_path / "a.jsonl").touch()
+    before = compute_data_stamp(config, task)
+    assert before == compute_data_stamp(config, task) != ""
+    (tmp_path / "b.jsonl").touch()
+    assert before != compute_data_stamp(config, task)

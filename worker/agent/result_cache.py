@@ -16,6 +16,7 @@ from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.messages import Blob, Task
 from raflora.worker.config import WorkerConfig
+from raflora.worker.readers.folders import files_under, is_pattern, root_of
 from raflora.worker.readers.reading import file_of
 from raflora.worker.trainer_protocol import Trained
 
@@ -58,12 +59,12 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     Call this when the data is read, because the files may change on disk afterwards.
     """
     data = file_of(Path(config.data.train).expanduser())
-    if not config.data.train or not data.exists():
+    if not config.data.train or not root_of(data).exists():
         return ""  # a hub dataset can change at any time
-    # Images and recordings may be stored next to the table that lists them.
-    root = data if data.is_dir() else data.parent
-    has_files = data.is_dir() or task_spec(task).reads_files
-    files = sorted(islice(root.rglob("*"), _MAX_FILES + 1)) if has_files else [data]
+    try:
+        files = _data_files(data, task)
+    except OSError:  # the trainer reports it
+        return ""
     if len(files) > _MAX_FILES:
         return ""
     files += [file_of(config.data.opt_out.expanduser())] if config.data.opt_out else []
@@ -81,6 +82,14 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
         for section, settings in dumped.items()
     }
     return hashlib.sha256(json.dumps([dumped, seen], sort_keys=True).encode()).hexdigest()
+
+
+def _data_files(data: Path, task: str) -> list[Path]:
+    # Images and recordings may be stored next to the table that lists them.
+    if data.is_dir() or task_spec(task).reads_files:
+        root = root_of(data) if root_of(data).is_dir() else data.parent
+        return sorted(islice(root.rglob("*"), _MAX_FILES + 1))
+    return files_under(data)[1] if is_pattern(data) else [data]
 
 
 def work_digest(task: Task, stamp: str) -> str:

@@ -1,6 +1,7 @@
 """The splits of a dataset folder: as a saved dataset or a dataset card declares them, or else by the files' names.
 
-The names are those of the Hub. Unlike there, a word such as "test" within one part's name does not make it a split.
+The names are those of the Hub. Unlike there, a word such as "test" or "training" within one part's name does
+not make it a split.
 """
 
 import glob
@@ -22,6 +23,7 @@ _SPLITS = {
 ALL_SPLITS = "all"
 _SHARD = re.compile(r"data/(\w+)-[0-9]{5}-of-[0-9]{5}[^/]*")
 _BETWEEN_WORDS = re.compile(r"[-._ 0-9/]+")
+_FILLERS = frozenset({"", "data", "dataset", "of", "part", "set", "shard", "split"})  # words that name no topic
 _FRONT_MATTER = re.compile(r"\s*---\n(.*?)\n---", re.DOTALL)
 
 
@@ -111,14 +113,30 @@ def _split_names(files: Sequence[Path]) -> list[str]:
         return _document_splits(files)
     levels = (
         [found[1] if (found := _SHARD.fullmatch(file.as_posix())) else "" for file in files],
-        [_split_in(file.parent.as_posix()) for file in files],
-        [_split_in(file.parent.name) for file in files],
-        [_split_in(file.name) for file in files],
+        _splits_among([file.parent.as_posix() for file in files]),
+        _splits_among([file.parent.name for file in files]),
+        _splits_among([file.name.lower().rpartition(kind_of(file))[0] if file.suffix else file.name for file in files]),
     )
     if named := [names for names in levels if "train" in names or (all(names) and len(set(names)) > 1)]:
         return next((names for names in named if len(set(names) - {""}) > 1), named[0])
     stems = ([re.sub(r"([-_0-9]|-of-)*(\..*)?$", "", part.lower()) for part in file.parts] for file in files)
     return [next(filter(None, map(_SPLITS.get, own)), "") for own in stems]
+
+
+def _splits_among(names: Sequence[str]) -> list[str]:
+    """Return each name's split, or none at all if training is a topic, as in "strength-training" beside "cardio"."""
+    splits = list(map(_split_in, names))
+    words = [_BETWEEN_WORDS.split(name.lower()) for name in names]
+    training = [own for own, split in zip(words, splits, strict=True) if split == "train"]
+    others = {frozenset(own) for own, split in zip(words, splits, strict=True) if split != "train"}
+    has_other_split = bool(set(splits) - {"", "train"})
+
+    def names_the_split(own: list[str]) -> bool:
+        topic = set(own) - _SPLITS.keys() - _FILLERS
+        has_counterpart = any(topic <= other for other in others)
+        return own[0] == "train" or has_counterpart or ("train" in own and has_other_split)
+
+    return splits if all(splits) or any(map(names_the_split, training)) else [""] * len(names)
 
 
 def _document_splits(files: Sequence[Path]) -> list[str]:

@@ -14,13 +14,19 @@ from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import discard_prepared
+from raflora.worker.split_rule import (
+    PENDING_FOLDER,
+    PREPARED_FOLDER,
+    discard_prepared,
+)
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.data import LocalData, load_data, sources_of
 from raflora.worker.trainer.tasks.prepared_copy import PreparedCopy, key_of
+from raflora.worker.trainer.tasks.site_data.data_warnings import warn_unread_parts
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.tasks.site_records import SiteRecords, history_of, open_records
+from raflora.worker.trainer.tasks.source import Source
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer_protocol import Load
 
@@ -70,33 +76,46 @@ def prepare_data(
 
 
 def site_examples(
-    config: WorkerConfig, preparation: Preparation, model_folder: Path, reading: Reading, history: SiteHistory
+    config: WorkerConfig,
+    preparation: Preparation,
+    model_folder: Path,
+    reading: Reading,
+    history: SiteHistory,
+    *,
+    copy_folder: str = PREPARED_FOLDER,
 ) -> LocalData:
     """Return the examples, from the prepared copy if they are texts from local files. Raises DataError."""
     wanted = config.data.model_copy(update={"train": ""}) if config.evaluator else config.data
     load = partial(load_data, wanted, preparation, offline=config.model.offline, history=history, **vars(reading))
     if history.state_dir is None:
         return load()
+    discard_prepared(history.state_dir, PENDING_FOLDER)  # a power failure may have left it
+    sources = list(filter(None, sources_of(wanted, reading.task, history.rule)))
     key = ""
     with suppress(DataError):  # `load` reports it, once the copy of the missing data is deleted
-        key = _key_of_copy(wanted, model_folder, reading, history)
+        key = _key_of_copy(wanted, sources, model_folder, reading, history)
     if key:
-        copy = PreparedCopy(history.state_dir, key)
+        copy = PreparedCopy(history.state_dir, key, copy_folder, [note for each in sources for note in each.notes])
         try:
             needs_test_rows = task_spec(reading.task).is_language_model
-            return copy.load(partial(load, store=copy), history.rule, needs_test_rows=needs_test_rows)
+            data = copy.load(partial(load, store=copy), history.rule, needs_test_rows=needs_test_rows)
         except (OSError, TooBusy) as error:
             log.warning("the prepared examples cannot be stored in state_dir, so they stay in memory", why=str(error))
-    discard_prepared(history.state_dir)
+        else:
+            for source in sources:
+                warn_unread_parts(source.name, source.notes)
+            return data
+    discard_prepared(history.state_dir, copy_folder)
     return load()
 
 
-def _key_of_copy(data: DataConfig, model_folder: Path, reading: Reading, history: SiteHistory) -> str:
+def _key_of_copy(
+    data: DataConfig, sources: Sequence[Source], model_folder: Path, reading: Reading, history: SiteHistory
+) -> str:
     """Return a digest of all that decides the examples, or "" if a change of it could go unnoticed."""
     spec = task_spec(reading.task)
     if spec.reads_files or spec.input is Input.FEATURES or data.group_by == "dicom":
         return ""
-    sources = list(filter(None, sources_of(data, reading.task, history.rule)))
     files = [file for source in sources for file in source.files]
     files += [file_of(data.opt_out.expanduser())] if data.opt_out else []
     if not all(source.files for source in sources) or not all(map(isfile, files)):
@@ -105,7 +124,7 @@ def _key_of_copy(data: DataConfig, model_folder: Path, reading: Reading, history
     of_model = [*model_folder.glob("*"), *model_folder.glob("additional_chat_templates/*")]
     keeps_holdout = history.keeps_holdout and data.test is not None
     of_split = history.rule.method, history.rule.reads_documents, history.has_test_budget, keeps_holdout
-    settings = data.model_dump(), reading, of_split, files, [source.notes for source in sources]
+    settings = data.model_dump(), reading, of_split, files
     with suppress(OSError):  # reading the file reports it
         return key_of(settings, [*files, *sorted(filter(isfile, of_model))])
     return ""

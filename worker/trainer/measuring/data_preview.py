@@ -4,6 +4,10 @@ from collections.abc import Sequence
 
 from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.config import WorkerConfig
+from raflora.worker.split_rule import (
+    PENDING_FOLDER,
+    PREPARED_FOLDER,
+)
 from raflora.worker.trainer.data_loading import Reading, site_examples
 from raflora.worker.trainer.measuring.length_survey import survey_lengths
 from raflora.worker.trainer.model.base_model import resolve_folder
@@ -30,10 +34,10 @@ def answer_preview(config: WorkerConfig, request: Preview) -> Previewed:
     progress_log.setLevel("INFO")
     if request.is_survey:
         return Previewed(DataSummary(), survey=survey_lengths(config, request.order))
-    return preview_site(config, request.order)
+    return preview_site(config, request.order, PENDING_FOLDER)
 
 
-def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
+def preview_site(config: WorkerConfig, order: ModelOrder, copy_folder: str = PREPARED_FOLDER) -> Previewed:
     """Read and prepare the data as for training, and count it. Raises ModelError or DataError."""
     folder = resolve_folder(config.model)
     model = _on_meta(config.model, order)
@@ -41,7 +45,7 @@ def preview_site(config: WorkerConfig, order: ModelOrder) -> Previewed:
     preparation = task_named(order.task).prepare(folder, model, order.labels, config.data)
     history, is_independent = history_of(config, order)
     reading = Reading(order.task, tuple(order.labels), order.seed, is_independent)
-    data = site_examples(config, preparation, folder, reading, history)
+    data = site_examples(config, preparation, folder, reading, history, copy_folder=copy_folder)
     notes = data.notes
     if data.summary.num_truncated and data.summary.max_length < config.data.max_length:
         most, name = length_limit(config.data.max_length, tokenizer_in(folder), model)

@@ -8,7 +8,7 @@ move in every round, and it puts a record's two texts into rows that DP-SGD cann
 """
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from os.path import commonprefix
@@ -24,10 +24,11 @@ from trl.trainer.utils import disable_dropout_in_model
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
+from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.tasks.classification import ScoredTask
-from raflora.worker.trainer.tasks.data import Example, PreparedExamples
-from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
+from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
+from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation, Tally
 from raflora.worker.trainer.tasks.language.conversations import prompt_in, response_in
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
 from raflora.worker.trainer.tasks.language.side_columns import TOOLS, side_columns
@@ -35,6 +36,8 @@ from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER,
 from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint
+from raflora.worker.trainer.tasks.site_data.progress import with_progress
+from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 
@@ -104,6 +107,7 @@ class _Pairs:
         self._plain = texts.without_chat()
         self._config = config
         self._trained: LanguagePreparation | None = None  # the one that read the first records
+        self.store: ExampleStore | None = None
         self._pad = LanguageCollator(texts.tokenizer)
 
     def collator(self, examples: list[Any]) -> dict[str, Any]:
@@ -123,48 +127,67 @@ class _Pairs:
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         reader = self._reader(rows[0])
-        usable = {n: sides for n, sides in enumerate(map(self._sides, rows)) if sides}
+        usable, sides = self._usable(rows)
         self._trained = self._trained or reader
         if not usable:
             raise DataError(f"{rows[0].where} and all after it: a turn or a response is empty in every record")
-        chosen, rejected = (
-            reader.fit_records(each, is_training=is_training) for each in zip(*usable.values(), strict=True)
-        )
-        kept: dict[int, tuple[Example, Example]] = {}
-        notes = [[_LEFT_OUT] for _ in rows]
-        for index, number in enumerate(usable):
-            one = chosen.examples[index]
-            other = rejected.examples[index]
-            place = _first_difference(one, other)
-            if one and other and one[place] != other[place]:
-                kept[number] = one[place], other[place]
-                later = [_LATER_ANSWERS] if max(len(one), len(other)) > place + 1 else []
-                notes[number] = [*chosen.notes[index], *rejected.notes[index], *later]
+        tallies = Tally(), Tally()
+        chosen, rejected = (reader.fit_each(sides[n::2], tallies[n], is_training=is_training) for n in (0, 1))
+        kept: list[int] = []
+        first: list[Example] = []
+        notes: list[tuple[str, ...]] = [(_LEFT_OUT,)] * len(rows)
+
+        def pairs() -> Iterator[Example]:
+            for number, one, other in zip(usable, chosen, rejected, strict=True):
+                place = _first_difference(one, other)
+                if one and other and one[place] != other[place]:
+                    kept.append(number)
+                    first[:] = first or [one[place]]
+                    later = [_LATER_ANSWERS] if max(len(one), len(other)) > place + 1 else []
+                    notes[number] = (*tallies[0].notes[-1], *tallies[1].notes[-1], *later)
+                    yield _joined(one[place], other[place])
+
+        examples = self.store.keep(pairs(), is_training=is_training) if self.store else list(pairs())
         if not kept:
             raise DataError(
                 f"{rows[0].where} and all after it: the two responses never differ within data.max_length tokens; "
                 "raise it, or check data.chosen_column and data.rejected_column"
             )
-        longer = list(map(max, chosen.lengths.tokens, rejected.lengths.tokens))
-        num_cut = sum(length > chosen.lengths.max_length for length in longer)
+        longer = list(map(max, tallies[0].tokens, tallies[1].tokens))
+        num_cut = sum(length > reader.max_length for length in longer)
         return PreparedExamples(
-            [_joined(*pair) for pair in kept.values()],
+            examples,
             len(kept),
-            lengths=replace(chosen.lengths, tokens=longer, num_truncated=num_cut),
-            sources=list(kept),
+            lengths=TextLengths(longer, reader.max_length, num_cut),
+            sources=kept,
             notes=warn_changed_records(rows, notes, is_training=is_training),
-            shown=reader.shown(kept[min(kept)][0]),
+            shown=reader.shown(first[0]),
         )
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         empty = {self._config.prompt_column: None, self._config.response_column: None}  # which has no fingerprint
-        return self._texts.given([(self._sides(row) or [replace(row, values=empty)])[0] for row in rows])
+        return self._texts.given(self._spooled((self._sides(row) or [replace(row, values=empty)])[0] for row in rows))
 
     def preprocessing(self) -> Preprocessing:
         return (self._trained or self._texts).preprocessing()
 
     def longest_example(self, tokens: list[int]) -> Example:
         return _joined(*({"input_ids": ids, "labels": ids} for ids in (tokens, tokens[::-1])))
+
+    def _usable(self, rows: Sequence[Row]) -> tuple[list[int], list[Row]]:
+        """Return the indices of the records that have two sides, and these sides in turn. Raises DataError."""
+        usable: list[int] = []
+
+        def each_side() -> Iterator[Row]:
+            for number, row in enumerate(with_progress(rows, "pairing")):
+                if sides := self._sides(row):
+                    usable.append(number)
+                    yield from sides
+
+        return usable, self._spooled(each_side())
+
+    def _spooled(self, rows: Iterable[Row]) -> list[Row]:
+        return spooled(rows, self.store.folder if self.store else None)
 
     def _reader(self, row: Row) -> LanguagePreparation:
         """Return the preparation for the record. As in trl, a whole text already has the format to train on."""

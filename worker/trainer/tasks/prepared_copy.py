@@ -12,7 +12,7 @@ import fcntl
 import hashlib
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, fields, replace
 from importlib.metadata import version
@@ -27,7 +27,13 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.readers.source_digest import content_digest
-from raflora.worker.split_rule import PREPARED_FOLDER, USED_FILE, SplitRule, Use, discard_prepared
+from raflora.worker.split_rule import (
+    PREPARED_LOCK,
+    USED_FILE,
+    SplitRule,
+    Use,
+    discard_prepared,
+)
 from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.site_data.arrow_files import ArrowSequence, write_arrow
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units
@@ -82,10 +88,12 @@ def key_of(settings: object, files: Iterable[Path]) -> str:
 
 
 class PreparedCopy:
-    """The copy for one key. A state folder holds one copy, so preparing another deletes it."""
+    """The copy for one key. A folder holds one copy, so preparing another deletes it."""
 
-    def __init__(self, state_dir: Path, key: str) -> None:
-        self.folder = state_dir / PREPARED_FOLDER
+    def __init__(self, state_dir: Path, key: str, folder: str, unread: Collection[str]) -> None:
+        """`unread` are the notes on files that are not read. They may change, so their warnings are not stored."""
+        self.folder = state_dir / folder
+        self._unread = unread
         self._state_dir = state_dir
         self.key = key
 
@@ -95,7 +103,7 @@ class PreparedCopy:
             if self._current_stamp():
                 with suppress(OSError, ValueError, LookupError):  # a damaged copy is built again
                     return self._open(rule)
-            discard_prepared(self._state_dir)
+            discard_prepared(self._state_dir, self.folder.name)
             self.folder.mkdir(0o700)
             try:
                 stamp = _Stamp(self.key, self._used_digest())
@@ -103,7 +111,7 @@ class PreparedCopy:
                     self._write(prepare(), events, needs_test_rows=needs_test_rows)
                 self._write_stamp(stamp)
             except BaseException:
-                discard_prepared(self._state_dir)
+                discard_prepared(self._state_dir, self.folder.name)
                 raise
             return self._open(rule)
 
@@ -125,7 +133,7 @@ class PreparedCopy:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         """Let one process of a group build the copy while the others wait. The agent limits the time of a load."""
-        descriptor = os.open(self._state_dir / f"{PREPARED_FOLDER}.lock", os.O_RDWR | os.O_CREAT, 0o600)
+        descriptor = os.open(self._state_dir / PREPARED_LOCK, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
             yield
@@ -159,7 +167,7 @@ class PreparedCopy:
             "units": [(units.records, units.groups) for units in (data.train_units, data.test_units)],
             "rule": {name: getattr(split.rule, name) for name in ("min_holdout", "max_holdout", "with_answers")},
             "split": {"digest": split.digest, "is_same_file": split.is_same_file},
-            "events": events,
+            "events": [event for event in events if event["fields"].get("why") not in self._unread],
         }
         write_durably(self.folder / _CONTENTS_FILE, json.dumps(contents, default=str).encode(), 0o600)
 

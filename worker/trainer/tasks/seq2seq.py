@@ -17,12 +17,13 @@ from raflora.common.lora.head_statistics import Numbers
 from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
 from raflora.worker.trainer.tasks.language.answers import normalize_answer
 from raflora.worker.trainer.tasks.language.conversations import check_language_settings, prompt_in, response_in
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
 from raflora.worker.trainer.tasks.record_scores import RecordScores
+from raflora.worker.trainer.tasks.site_data.arrow_files import batched
 from raflora.worker.trainer.tasks.site_data.data_warnings import (
     OWN_LIMIT,
     warn_truncated,
@@ -30,6 +31,7 @@ from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_unwritable,
 )
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import check_known, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
@@ -37,6 +39,7 @@ from raflora.worker.trainer_protocol import EXACT
 
 REFERENCE = "reference"  # the key of an example's target text, with which generated texts are compared
 _IGNORED = -100
+_MEASURED_TOGETHER = 256  # records
 # rouge-score's own tokenizer drops everything but a-z and 0-9. In scripts without spaces, each character is a word.
 _WORD = re.compile(
     r"[\u0e00-\u0e7f\u3040-\u9fff]|(?:(?![\u0e00-\u0e7f\u3040-\u9fff])[^\W_]|[\u0300-\u036f\u0900-\u0dff])+"
@@ -135,6 +138,7 @@ class _SourceTexts:
         self._num_known = num_embeddings(model)
         self._max_length = min(config.max_length, longest_input(model))
         self._limit = OWN_LIMIT if self._max_length == config.max_length else "the model's positions"
+        self.store: ExampleStore | None = None
         self.collator = Seq2SeqCollator(DataCollatorWithPadding(tokenizer), tokenizer, self._selection.generating)
 
     def inputs(self, row: Row) -> Example:
@@ -148,12 +152,16 @@ class _SourceTexts:
         check_known(labels, self._num_known, row.where)
         return {**self.inputs(row), "labels": labels, REFERENCE: target}
 
-    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:  # noqa: ARG002
-        found = [self.example(row) for row in rows]
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
+        each = map(self.example, with_progress(rows, "tokenizing"))
+        found = self.store.keep(each, is_training=is_training) if self.store else list(each)
         most = self._max_length
-        texts = [self._source(row) for row in rows], [one[REFERENCE] for one in found]
-        sources = list(map(len, self._tokenizer(texts[0], verbose=False)["input_ids"]))
-        targets = list(map(len, self._tokenizer(text_target=texts[1], verbose=False)["input_ids"]))
+        sources: list[int] = []
+        targets: list[int] = []
+        for batch in batched(zip(with_progress(rows, "measuring lengths"), found, strict=True), _MEASURED_TOGETHER):
+            texts = [self._source(row) for row, _ in batch], [one[REFERENCE] for _, one in batch]
+            sources += map(len, self._tokenizer(texts[0], verbose=False)["input_ids"])
+            targets += map(len, self._tokenizer(text_target=texts[1], verbose=False)["input_ids"])
         num_cut = sum(max(pair) > most for pair in zip(sources, targets, strict=True))
         warn_truncated(num_cut=num_cut, num_records=len(rows), max_length=most, limit=self._limit)
         unknown = self._tokenizer.unk_token_id

@@ -15,7 +15,7 @@ from typing import Any
 
 from raflora.common.tasks import TASKS, task_spec
 from raflora.worker.config import DataConfig, not_found_hint
-from raflora.worker.readers.documents import DOCUMENT_KINDS, document_rows, line_rows
+from raflora.worker.readers.documents import DOCUMENT_KINDS, document_rows, line_rows, paragraph_rows
 from raflora.worker.readers.folder_splits import ALL_SPLITS, below_split
 from raflora.worker.readers.folders import OTHER_FORMAT, Listing, is_pattern, list_files
 from raflora.worker.readers.names import Columns
@@ -38,6 +38,7 @@ class Layout(Enum):
     """How the records are stored."""
 
     FILE = "a file"
+    TEXT = "one text, whose paragraphs or lines each count as a record, also for a privacy budget"
     PARTS = "part(s)"
     DOCUMENTS = "document(s)"
     CLASS_FOLDERS = "images in one subfolder per class"
@@ -70,9 +71,11 @@ class Source:
             return self._folder_layout()
         if kind_of(path) in FILE_KINDS:
             return Layout.FILE
+        if path.is_file() and kind_of(path) in DOCUMENT_KINDS and self._reads_texts:
+            return Layout.TEXT
         if path.is_file():
             raise DataError(
-                f"{path}: {_EXPECTED}; divide a text into documents; a spreadsheet can be saved as CSV UTF-8"
+                f"{path}: {_EXPECTED}; a plain text suits only causal-lm; a spreadsheet can be saved as CSV UTF-8"
             )
         return Layout.HUB
 
@@ -81,11 +84,13 @@ class Source:
         """The tables or documents that are read. It is empty for any other layout."""
         if self.layout in (Layout.PARTS, Layout.DOCUMENTS):
             return [file for listing in self._listings.values() for file in listing.files]
-        return [file_of(self.path)] if self.layout is Layout.FILE else []
+        return [file_of(self.path)] if self.layout in (Layout.FILE, Layout.TEXT) else []
 
     @property
     def description(self) -> str:
         """The layout in words."""
+        if self.layout is Layout.DOCUMENTS and self.by_line:
+            return f"{len(self.files):,} text file(s), with one record per line"
         is_counted = self.layout in (Layout.PARTS, Layout.DOCUMENTS)
         return f"{len(self.files):,} {self.layout.value}" if is_counted else self.layout.value
 
@@ -106,6 +111,8 @@ class Source:
         """Yield the records in order. `asked` lists the requested columns, as in `read_rows`."""
         if self.layout is Layout.FILE:
             yield from read_rows(self.path, asked)
+        elif self.layout is Layout.TEXT:
+            yield from line_rows(self.path, self.path.parent) if self.by_line else paragraph_rows(self.path)
         elif self.layout is Layout.HUB:
             yield from _dataset_rows(self, asked, offline=offline)
         elif self.layout is Layout.MEDIA:
@@ -120,6 +127,10 @@ class Source:
     @cached_property
     def _reads_media(self) -> bool:
         return self.task not in TASKS or task_spec(self.task).reads_files
+
+    @property
+    def _reads_texts(self) -> bool:
+        return self.task not in TASKS or self.task == CAUSAL_LM
 
     @property
     def _split_names(self) -> list[str]:
@@ -144,7 +155,7 @@ class Source:
             raise DataError(
                 f"{self.path}: {'; '.join(listing.notes)}; {_EXPECTED}; convert other files to one of these"
             )
-        if listing.has_documents and self.task in TASKS and self.task != CAUSAL_LM:
+        if listing.has_documents and not self._reads_texts:
             raise DataError(
                 f"{self.path}: holds documents, which have no labels or answers for the task {self.task}; write a "
                 "table with a column for each, or select the folder's tables with a pattern"

@@ -24,12 +24,13 @@ from raflora.common.reports.counts import ClassCounts, CountLimits, entity_types
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row, parse_literal
-from raflora.worker.trainer.tasks.data import Example, PreparedExamples
+from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
 from raflora.worker.trainer.tasks.entities.spans import Span, spans_in, splits_word
 from raflora.worker.trainer.tasks.labels import Labels
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_missing_classes
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     Collator,
@@ -157,6 +158,7 @@ class EntityPreparation:
         self._config = config
         self._max_length = min(config.max_length, tokenizer.model_max_length, longest)
         self.collator: Collator = DataCollatorForTokenClassification(tokenizer)
+        self.store: ExampleStore | None = None
         self._seen = Counter[bool]()  # entity counts, by whether the entity begins or ends inside a word
 
     def example(self, row: Row) -> Example:
@@ -170,8 +172,19 @@ class EntityPreparation:
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert all records, splitting each into chunks that fit the model's input length."""
         self._seen.clear()
-        by_record = [list(self._pieces(row)) for row in rows]
-        pieces = [piece for record in by_record for piece in record]
+        tokens: list[int] = []
+        sources: list[int] = []
+        tags = Counter[str]()
+
+        def counted() -> Iterator[Example]:
+            for number, row in enumerate(with_progress(rows, "tokenizing")):
+                own = list(self._pieces(row))
+                tokens.append(sum(len(piece["input_ids"]) for piece in own))
+                sources.extend([number] * len(own))
+                tags.update(self._labels.names[n] for piece in own for n in piece["labels"] if n != IGNORE_INDEX)
+                yield from own
+
+        pieces = self.store.keep(counted(), is_training=is_training) if self.store else list(counted())
         if 2 * self._seen[True] > self._seen.total():
             log.warning(
                 "entities that begin or end within a word",
@@ -180,14 +193,11 @@ class EntityPreparation:
                 why="offsets count characters from 0, and the end is the first character after the entity",
             )
         kinds = [tag.partition("-")[2] for tag in self._labels.names]
-        found = {kinds[number] for piece in pieces for number in piece["labels"] if number != IGNORE_INDEX}
+        found = {tag.partition("-")[2] for tag in tags}
         warn_missing_classes(found, sorted({*kinds} - {""}), is_training=is_training)
-        tags = Counter(self._labels.names[n] for piece in pieces for n in piece["labels"] if n != IGNORE_INDEX)
         entity_counts = tuple(tags[f"B-{kind}"] for kind in entity_types(self._labels.names))
-        tokens = [sum(len(piece["input_ids"]) for piece in record) for record in by_record]
         num_empty = sum(length <= self._tokenizer.num_special_tokens_to_add() for length in tokens)
         lengths = TextLengths(tokens, self._max_length, num_empty=num_empty)
-        sources = [number for number, record in enumerate(by_record) for _ in record]
         return PreparedExamples(pieces, len(rows), entity_counts=entity_counts, lengths=lengths, sources=sources)
 
     def preprocessing(self) -> Preprocessing:

@@ -118,17 +118,8 @@ class Limits:
     name: str = OWN_LIMIT  # of what sets `max_length`
 
 
-@dataclass(frozen=True)
-class FittedRecords:
-    """What remains of each record within the maximum length."""
-
-    examples: Sequence[Sequence[Example]]  # none for a record whose answers are all cut off
-    notes: Sequence[Sequence[str]]  # as in TokenizedRecord
-    lengths: TextLengths
-
-
 @dataclass
-class _Tally:
+class Tally:
     """What is known of the records that have been tokenized so far."""
 
     notes: list[tuple[str, ...]] = field(default_factory=list)
@@ -137,6 +128,7 @@ class _Tally:
     num_left_out: int = 0
 
     def lengths(self, max_length: int) -> TextLengths:
+        """Return the records' lengths under this limit."""
         return TextLengths(self.tokens, max_length, self.num_cut + self.num_left_out)
 
 
@@ -183,13 +175,13 @@ class LanguagePreparation:
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         """Convert the records that fit, packing them for training if configured. Raises DataError if none fits."""
-        tally = _Tally()
+        tally = Tally()
         sources: list[int] = []
         first: list[Example] = []
         split = _DIVIDED if format_of(rows[0], self._config) == TEXT else _SEPARATE
 
         def kept() -> Iterator[Example]:
-            for number, own in enumerate(self._fit_each(rows, tally, is_training=is_training)):
+            for number, own in enumerate(self.fit_each(rows, tally, is_training=is_training)):
                 sources.extend([number] * len(own))
                 first[:] = first or own[:1]
                 tally.notes[number] += (split,) if own[1:] else ()
@@ -211,16 +203,16 @@ class LanguagePreparation:
 
     def fitting(self, rows: Sequence[Row], *, is_training: bool) -> tuple[list[Example], TextLengths]:
         """Return each record's last example, or an empty one, for programs of earlier releases."""
-        found = self.fit_records(rows, is_training=is_training)
-        return [own[-1] if own else {} for own in found.examples], found.lengths
+        tally = Tally()
+        last = [own[-1] if own else {} for own in self.fit_each(rows, tally, is_training=is_training)]
+        return last, tally.lengths(self.max_length)
 
-    def fit_records(self, rows: Sequence[Row], *, is_training: bool) -> FittedRecords:
-        """Tokenize and truncate the records. Raises like `examples`."""
-        tally = _Tally()
-        kept = list(self._fit_each(rows, tally, is_training=is_training))
-        return FittedRecords(kept, tally.notes, tally.lengths(self._limits.max_length))
+    @property
+    def max_length(self) -> int:
+        """The most tokens of an example."""
+        return self._limits.max_length
 
-    def _fit_each(self, rows: Sequence[Row], tally: _Tally, *, is_training: bool) -> Iterator[list[Example]]:
+    def fit_each(self, rows: Sequence[Row], tally: Tally, *, is_training: bool) -> Iterator[list[Example]]:
         """Yield each record's examples, once it is counted."""
         kind = format_of(rows[0], self._config)
         self._kind = self._kind or kind
