@@ -16,6 +16,7 @@ from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.messages import Blob, Task
 from raflora.worker.config import WorkerConfig
+from raflora.worker.readers.folders import files_under, is_pattern, root_of
 from raflora.worker.readers.reading import file_of
 from raflora.worker.trainer_protocol import Trained
 
@@ -58,12 +59,12 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
     Call this when the data is read, because the files may change on disk afterwards.
     """
     data = file_of(Path(config.data.train).expanduser())
-    if not config.data.train or not data.exists():
+    if not config.data.train or not root_of(data).exists():
         return ""  # a hub dataset can change at any time
-    # Images and recordings may be stored next to the table that lists them.
-    root = data if data.is_dir() else data.parent
-    has_files = data.is_dir() or task_spec(task).reads_files
-    files = sorted(islice(root.rglob("*"), _MAX_FILES + 1)) if has_files else [data]
+    try:
+        files = _data_files(data, task)
+    except OSError:  # the trainer reports it
+        return ""
     if len(files) > _MAX_FILES:
         return ""
     files += [file_of(config.data.opt_out.expanduser())] if config.data.opt_out else []
@@ -81,6 +82,14 @@ def compute_data_stamp(config: WorkerConfig, task: str) -> str:
         for section, settings in dumped.items()
     }
     return hashlib.sha256(json.dumps([dumped, seen], sort_keys=True).encode()).hexdigest()
+
+
+def _data_files(data: Path, task: str) -> list[Path]:
+    # Images and recordings may be stored next to the table that lists them.
+    if data.is_dir() or task_spec(task).reads_files:
+        root = root_of(data) if root_of(data).is_dir() else data.parent
+        return sorted(islice(root.rglob("*"), _MAX_FILES + 1))
+    return files_under(data)[1] if is_pattern(data) else [data]
 
 
 def work_digest(task: Task, stamp: str) -> str:
@@ -112,12 +121,12 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     """Return a name that changes with the settings and the opt-outs, even if the data has no stamp."""
     listed = file_of(config.data.opt_out.expanduser()) if config.data.opt_out else None
     listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
-    settings = config.model_dump_json(include={"model", "data"})
+    settings = config.model_dump_json(include={"model": True, "data": True, "policy": {"privacy"}})
     return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
 
 
 def keep_checkpoints(state_dir: Path, work: str) -> str:
-    """Delete the checkpoints (trainer/checkpoints.py) of all other work. Return the folder for this work's, if any."""
+    """Delete the checkpoints (trainer/checkpoint_files.py) of all other work. Return this work's folder, if any."""
     for folder in (state_dir / _CHECKPOINTS).glob("*"):
         if folder.name != work:
             shutil.rmtree(folder, ignore_errors=True)
