@@ -159,9 +159,10 @@ class CoordinatorContext:
             reach("federation.founding")
             transition = await self.engine.submit(request)
             reach("federation.founded")
-            # Use the journal's manifest: an earlier caller may have disconnected after its own was recorded.
-            path = await self.on_disk(self.blobs.verify, transition.state.manifest_digest)
-            self._adopt(Manifest.from_content(path.read_bytes()))
+            content = manifest.content  # not read from disk: the status already invites requests that need it
+            if transition.state.manifest_digest != manifest.digest:  # an earlier caller's, which has disconnected
+                content = (await self.on_disk(self.blobs.verify, transition.state.manifest_digest)).read_bytes()
+            self._adopt(Manifest.from_content(content))
             log.info("federation founded", manifest=self.known_manifest.digest[:12], modules=len(spec.modules))
             if (warm_start := self.known_manifest.warm_start) is not None:
                 log.info("warm start", start=warm_start.sentence)
