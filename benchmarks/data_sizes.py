@@ -8,7 +8,7 @@ The real sites of a source (real_sources.py) train the testbed (testbed.py) for 
   recipe-4        what `raflora init` wrote in 0.6.0, with planned rounds
   default         what `raflora init` writes
 
-The last two take `secure`, and changes such as `aggregation.momentum=0` or `muon_ratio=100`. Transfers take no time.
+The last two take `secure`, and changes such as `aggregation.momentum=0` or `weight_step=40`. Transfers take no time.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -28,23 +28,26 @@ import numpy as np
 from benchmarks import testbed
 from benchmarks.common.report import print_table
 from benchmarks.real_sources import SOURCES, Record
-from benchmarks.testbed_sites import TASK, Testbed, testbed_of
+from benchmarks.testbed_sites import TASK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.defaults import defaults_of
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import parsed, render
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.presets import Preset, preset_settings
 from raflora.worker.trainer.quiet import silence_libraries
 
 _PASSES = 3
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
+_PRESETS: dict[str, tuple[Preset, Preset]] = {
+    "default": ("init", "init-secure"),
+    "recipe-4": ("init-0.6.0", "init-secure-0.6.0"),
+}
 _SETTING = ("model", "source", "records", "global_rank", "ranks")
 _SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
 
@@ -121,8 +124,7 @@ def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
             "aggregation": {"method": "fedit"},
             "training": {"learning_rate": float(words[0]), "batch_size": _BATCH_SIZE, "local_epochs": 1},
         }
-    row = {"default": defaults_of(TASK), "recipe-4": defaults_of(TASK)}[kind]
-    return parsed(render(row, masked="secure" in words, narrowest_layer=global_rank))
+    return preset_settings(_PRESETS[kind]["secure" in words], TASK, global_rank)
 
 
 def _trained_alone(bed: Testbed, site: SimulatedClient, rate: float) -> Adapter:
@@ -156,7 +158,7 @@ def _load(given: argparse.Namespace, folder: Path) -> Testbed:
     sizes = given.records, _HELD_OUT, _HELD_OUT
     splits = [_by_site(given.model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
     ranks = dict(zip(sorted(splits[0]), cycle(given.ranks)))
-    return testbed_of([split[name] for split in splits for name in ranks], ranks, folder, given.model)
+    return load_splits([split[name] for split in splits for name in ranks], ranks, folder, given.model)
 
 
 def _by_site(model: str, records: Sequence[Record], count: int) -> dict[str, list[testbed.Pair]]:

@@ -48,7 +48,9 @@ def save_model(pairs: Sequence[Pair], folder: Path, name: str = MODEL) -> None:
     fast: Any = PreTrainedTokenizerFast
     fast(tokenizer_object=words, eos_token="<eos>", pad_token="<pad>").save_pretrained(folder)  # noqa: S106
 
-    model: Any = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32, bos_token_id=0, eos_token_id=0, pad_token_id=_PAD)
+    model: Any = AutoModelForCausalLM.from_pretrained(
+        name, dtype=torch.float32, bos_token_id=0, eos_token_id=0, pad_token_id=_PAD
+    )
     inputs = model.get_input_embeddings().weight.data[tokens]
     outputs = model.get_output_embeddings().weight.data[tokens]
     model.resize_token_embeddings(len(tokens), mean_resizing=False)

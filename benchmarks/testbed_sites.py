@@ -48,11 +48,13 @@ def load_testbed(data: Path, shares: Mapping[str, float], largest: int, folder: 
     own = [_pairs(source / "train.jsonl", name, _HELD_OUT + round(share * largest)) for name, share in shares.items()]
     tests = [_pairs(source / "test.jsonl", name, _HELD_OUT) for name in shares]
     splits = [*(each[_HELD_OUT:] for each in own), *(each[:_HELD_OUT] for each in own), *tests]
-    return testbed_of(splits, dict.fromkeys(shares, rank), folder)
+    return load_splits(splits, dict.fromkeys(shares, rank), folder)
 
 
-def testbed_of(splits: Sequence[Sequence[testbed.Pair]], ranks: Mapping[str, int], folder: Path, base_model: str = testbed.MODEL) -> Testbed:
-    """Save the model in `folder`, and load it. `splits` has each site's training, then validation, then test records."""
+def load_splits(
+    splits: Sequence[Sequence[testbed.Pair]], ranks: Mapping[str, int], folder: Path, base_model: str = testbed.MODEL
+) -> Testbed:
+    """Save the model in `folder`, and load it. `splits` has the sites' training, then validation, then test records."""
     pairs = [pair for split in splits for pair in split]
     testbed.save_model(pairs, folder / "model", base_model)
     file = folder / "records.jsonl"

@@ -423,8 +423,8 @@ class TrainingConfig(Section):
     """Number of epochs per round, over the local data or its current part. Used when `local_steps` is 0."""
     epoch_parts: int = Field(default=1, ge=1, le=MAX_EPOCH_PARTS)
     """Number of parts into which each site splits its records. A round trains on the next part. Each has at least four
-    batches, so a small site has fewer. It applies only with `muon`, `adapter.core_merge = "moments"` and no
-    `local_steps`. `raflora init` writes 3 for a language model."""
+    batches, so a small site has fewer. It needs `optimizer = "muon"`, or Muon for cores that are merged by moments,
+    and no `local_steps`. `raflora init` writes 3 for a language model."""
     batch_size: int = Field(default=16, ge=1)
     """Batch size: the number of examples per optimizer step."""
     weight_decay: float = Field(default=0.0, ge=0)
@@ -436,12 +436,16 @@ class TrainingConfig(Section):
     warmup."""
     lora_dropout: float = Field(default=0.0, ge=0, lt=1)
     """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
+    optimizer: Literal["adamw", "muon"] = "adamw"
+    """Optimizer of the slices. `muon` also trains any core matrices, whatever `core_optimizer` says, with steps that
+    follow the scale of the base model's weights. `raflora init` writes it for a language model. Workers up to 0.6.0
+    refuse it."""
     core_optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
-    `muon`."""
+    `muon`, unless it sets `optimizer`."""
     drift_correction: bool = False
-    """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It applies only with `muon`.
-    Each site keeps two copies of the adapter on disk."""
+    """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It applies only where
+    `core_optimizer = "muon"` does. Each site keeps two copies of the adapter on disk."""
 
 
 class RecoveryConfig(Section):

@@ -74,6 +74,10 @@ _MUON = """\
 batch_size = {batch_size}
 core_optimizer = "muon"           # adapts its step size to the model and to the length of a round
 """
+_ADAPTER_MUON = """\
+batch_size = {batch_size}
+optimizer = "muon"                # adapts its step size to the model and to the length of a round
+"""
 _EPOCH_PARTS = """\
 epoch_parts = {parts:<19} # the fewest rounds that share a pass over a site's records
 """
@@ -138,8 +142,8 @@ def render(
     rank = _fitting_rank(most, narrowest_layer, per_rank)
     remainder = _COARSE if per_rank >= LARGE_MODEL and not is_warm else _FINE
     if remainder == _COARSE and rank > _TERNARY_RANK:
-        rank = _ROTATED_RANK if has_moments else _TERNARY_RANK
-        remainder = _ROTATED if has_moments else _TERNARY
+        rank = _ROTATED_RANK if _is_language_model(row) else _TERNARY_RANK
+        remainder = _ROTATED if _is_language_model(row) else _TERNARY
     adapter = (
         _FEW_RECORDS if most > _USUAL_RANK else "",
         _RANKS.format(rank=rank, remainder=remainder),
@@ -157,10 +161,14 @@ def render(
     )
     training = (
         _TRAINING.format(rate="1e-3"),
-        _MUON.format(batch_size=row.batch_size),
+        (_ADAPTER_MUON if row.optimizer == "muon" else _MUON).format(batch_size=row.batch_size),
         _EPOCH_PARTS.format(parts=row.parts) if row.parts > 1 else "",
     )
     return {"adapter": "".join(adapter), "aggregation": "".join(aggregation), "training": "".join(training)}
+
+
+def _is_language_model(row: Defaults) -> bool:
+    return row.merge == "moments" or row.optimizer == "muon"
 
 
 def _core_sections(*, masked: bool, narrowest_layer: int, per_rank: int) -> dict[str, str]:
@@ -193,7 +201,7 @@ def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False,
         row = CUSTOM_SCRIPT  # its rounds suit a head that is trained
     line = f"passes = {passes or row.rounds / row.parts:g}"
     advice = (
-        "a language model overfits soon" if row.merge == "moments" else "add more if the test loss is still falling"
+        "a language model overfits soon" if _is_language_model(row) else "add more if the test loss is still falling"
     )
     return f"{line:<33} # over each site's records; {advice}"
 

@@ -11,8 +11,8 @@ def overlap_warning(manifest: Manifest, state: State) -> str:
     """Return a warning if the next round's records would overlap the parts that the latest one used, or else ""."""
     is_training = state.open is not None and state.open.kind is Kind.TRAIN
     latest = state.open if is_training else state.history[-1] if state.history else None
-    has_blocks = manifest.uses_moments and state.training is not None and state.training.passes is not None
-    if (manifest.epoch_parts == 1 and not has_blocks) or latest is None:
+    has_blocks = state.training is not None and state.training.passes is not None
+    if not manifest.uses_moments or (manifest.epoch_parts == 1 and not has_blocks) or latest is None:
         return ""
     used = latest.training or manifest.training
     new = state.training or manifest.training

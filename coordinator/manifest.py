@@ -93,6 +93,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("adapter", "bases"): "random",
     ("adapter", "head"): "trained",
     ("rounds", "passes"): None,
+    ("training", "optimizer"): "adamw",
     ("training", "core_optimizer"): "adamw",
     ("training", "drift_correction"): False,
     ("training", "epoch_parts"): 1,
@@ -166,7 +167,8 @@ class Manifest:
         """Create the manifest of a new federation."""
         sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
         parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
-        recipe_name = LATEST if any(parts) or config.aggregation.protection is Protection.PRIVATE else ""
+        is_private = config.aggregation.protection is Protection.PRIVATE
+        recipe_name = LATEST if any(parts) or is_private or uses_adapter_muon(config) else ""
         return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=recipe_name)
 
     @cached_property
@@ -256,8 +258,14 @@ class Manifest:
 
     @property
     def muon_ratio(self) -> float:
-        """Muon's step size as a multiple of the learning rate, or 0 if Muon is not used."""
-        return self.recipe.muon_ratio if self.adapter.core and self.training.core_optimizer == "muon" else 0.0
+        """The step size of `core_optimizer = "muon"` as a multiple of the learning rate, or 0 if it is not used."""
+        is_used = self.adapter.core and self.training.core_optimizer == "muon" and not uses_adapter_muon(self)
+        return self.recipe.muon_ratio if is_used else 0.0
+
+    @property
+    def balances_slices(self) -> bool:
+        """Whether the two factors of a slice with a core share each direction's strength. If not, lora_B has it."""
+        return not uses_adapter_muon(self)
 
     @property
     def corrects_drift(self) -> bool:
@@ -278,7 +286,7 @@ class Manifest:
     @property
     def epoch_parts(self) -> int:
         """The number of rounds that share an epoch."""
-        return self.training.epoch_parts if self.uses_moments else 1
+        return self.training.epoch_parts if self.uses_moments or uses_adapter_muon(self) else 1
 
     @cached_property
     def update_spec(self) -> AdapterSpec:
@@ -372,7 +380,7 @@ class Manifest:
 
     def slice_of(self, adapter: Adapter, rank: int) -> Adapter:
         """Return the slice of an effective global adapter that a client of this rank trains."""
-        if self.trained_parts is TrainedParts.FACTORS_AND_CORE:
+        if self.trained_parts is TrainedParts.FACTORS_AND_CORE and self.balances_slices:
             adapter = Adapter({name: balanced(name, f) for name, f in adapter.modules.items()}, adapter.tensors)
         return slice_adapter(adapter, rank, scaling=self.scaling(rank))
 
@@ -470,11 +478,12 @@ class Manifest:
             muon_step=planned_step(self.recipe, facts) if self.muon_ratio else 0.0,
             skew_factor=factor if factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
-            recipe_name=name_for_sites(self.recipe_name),
+            recipe_name=name_for_sites(self.recipe_name, uses_adapter_muon=uses_adapter_muon(self)),
             uses_moments=self.uses_moments,
             epoch_parts=self.epoch_parts if self.epoch_parts > 1 else 0,
             part_number=max(0, round_number - 1) if self.epoch_parts > 1 else 0,
             omits_step_weights=self.omits_step_weights,
+            uses_adapter_muon=uses_adapter_muon(self),
         )
 
     @property
@@ -520,7 +529,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     passes = passes_of(source)
     needs_training = tries or rounds.continue_schedule or passes
     return Rules(
-        planning=Planning(epoch_parts_of(source), "evaluate_every" not in rounds.model_fields_set) if passes else None,
+        planning=_planning_of(source) if passes else None,
         timing=_timing_of(rounds),
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,
@@ -584,7 +593,17 @@ def epoch_parts_of(source: Manifest | CoordinatorConfig) -> int:
     if isinstance(source, Manifest):
         return source.epoch_parts
     has_parts = source.adapter.merges_by_moments and source.training.core_optimizer == "muon"
-    return source.training.epoch_parts if has_parts else 1
+    return source.training.epoch_parts if has_parts or uses_adapter_muon(source) else 1
+
+
+def uses_adapter_muon(source: Manifest | CoordinatorConfig) -> bool:
+    """Return whether Muon trains the slices. The method `core` has none."""
+    return source.training.optimizer == "muon" and trained_parts_of(source) is not TrainedParts.CORE
+
+
+def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
+    planning = Planning(epoch_parts_of(source), "evaluate_every" not in source.rounds.model_fields_set)
+    return replace(planning, min_blocks=1) if uses_adapter_muon(source) else planning
 
 
 def _timing_of(rounds: RoundsConfig) -> Timing | None:

@@ -30,7 +30,15 @@ def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
         return inputs, (_UNKNOWN,)
     whole = plan_federation(inputs)
     overhead = whole.aggregation_seconds + max(level.transfer_seconds for level in whole.levels)
-    plan = plan_rounds(Workload(passes * parts, sites, overhead, rules.finish_in_seconds or inf, rules.masks_updates))
+    load = Workload(
+        passes * parts,
+        sites,
+        overhead,
+        rules.finish_in_seconds or inf,
+        rules.masks_updates,
+        min_blocks=rules.planning.min_blocks,
+    )
+    plan = plan_rounds(load)
     every = evaluation_interval(plan.rounds) if rules.planning.spaces_evaluations else rules.evaluate_every
     sections = {
         "rounds": config.rounds.model_copy(update={"num_rounds": plan.rounds, "evaluate_every": every}),

@@ -168,9 +168,9 @@ def balanced(module: str, factors: Factors) -> Factors:
     return Factors(units.lora_A * roots[:, None], units.lora_B * roots)
 
 
-def prepare_for_core_training(adapter: Adapter) -> Adapter:
+def prepare_for_core_training(adapter: Adapter, *, balances: bool = True) -> Adapter:
     """Convert an effective global adapter to the starting point of clients that train a slice and a core matrix."""
-    modules = {name: balanced(name, factors) for name, factors in adapter.modules.items()}
+    modules = {name: balanced(name, factors) if balances else factors for name, factors in adapter.modules.items()}
     return with_zero_cores(Adapter(modules, adapter.tensors), adapter.rank)
 
 

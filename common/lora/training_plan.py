@@ -47,11 +47,13 @@ class TrainingPlan:
     part_number: int = _since("0.6.0", 0)
     # Cores are weighted by records alone, even without `uses_moments`.
     omits_step_weights: bool = _since("0.6.0", False)
+    # Muon trains the slice and any core matrices (adapter_steps.py), and `muon_step` is 0.
+    uses_adapter_muon: bool = _since("0.7.0", False)
 
     @property
     def has_parts(self) -> bool:
         """Whether the round trains on a part of the examples."""
-        return self.epoch_parts > 1 and self.uses_moments and not self.local_steps
+        return self.epoch_parts > 1 and (self.uses_moments or self.uses_adapter_muon) and not self.local_steps
 
     @property
     def recipe(self) -> Recipe:

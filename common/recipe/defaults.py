@@ -22,17 +22,18 @@ class Defaults:
     batch_size: int
     rounds: int
     rank: int  # the largest global rank; a model that is narrow or large gets less
+    optimizer: Literal["adamw", "muon"] = "adamw"  # of the slices; Muon always trains the core matrices
 
 
-# A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
+# A written text has many targets, so a batch of 4 suffices. With longer steps, fewer of them suffice.
 # A language model overfits after a few epochs, and its loss depends on the size of the core matrices.
 # fmt: off
-#                         head   merge      step     momen- parts batch rounds rank
+#                         head   merge      step     momen- parts batch rounds rank optimizer
 #                                           weights  tum
 CLASSIFIER =     Defaults(True,  "mean",    True,    True,  1,    8,    8,     128)
 MULTI_LABEL =    Defaults(True,  "mean",    True,    False, 1,    8,    8,     128)
 REGRESSION =     Defaults(True,  "mean",    False,   True,  1,    8,    8,     128)
-LANGUAGE_MODEL = Defaults(False, "moments", True,    False, 3,    8,    9,     256)
+LANGUAGE_MODEL = Defaults(False, "mean",    True,    True,  3,    8,    9,     256, "muon")
 IMAGES_TO_TEXT = Defaults(False, "moments", True,    False, 1,    8,    4,     256)
 TEXT_TO_TEXT =   Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
 PREFERENCES =    Defaults(False, "mean",    False,   True,  1,    4,    40,    128)

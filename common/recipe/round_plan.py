@@ -13,8 +13,8 @@ from raflora.common.secure_aggregation.roster import MIN_BATCHES
 MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
 MAX_ROUNDS = 1000  # the state and every status grow with them
 EVALUATIONS = 10  # in a run
+ADAMW_BLOCKS = 4  # per round at the largest site, since AdamW starts anew in each
 _OVERHEAD_SHARE = 0.1  # of a round's time, for transfers and aggregation
-_LARGEST_SITE_BLOCKS = 4  # per round, since the optimizer starts anew in each
 _PLANNED_SHARE = 0.8  # of a time limit, for the work that no site can cut short
 _TOLERANCE = 1e-6
 
@@ -38,6 +38,7 @@ class Workload:
     seconds_left: float = inf
     is_masked: bool = False
     max_rounds: int = MAX_ROUNDS
+    min_blocks: int = ADAMW_BLOCKS  # per round, at the largest site
 
     @property
     def slowest_seconds(self) -> float:
@@ -79,7 +80,7 @@ def plan_rounds(load: Workload) -> RoundPlan:
     smallest = min(load.sites, key=lambda site: site.blocks)
     seconds = min(work * load.slowest_seconds / (1 - _OVERHEAD_SHARE), load.seconds_left)
     bounds = {
-        "the sites have few records": work * max(site.blocks for site in load.sites) / _LARGEST_SITE_BLOCKS,
+        "the sites have few records": work * max(site.blocks for site in load.sites) / load.min_blocks,
         f"{smallest.name} has few records": work * smallest.blocks,
         "transfers and aggregation take time": _ratio(_OVERHEAD_SHARE * seconds, load.overhead_seconds),
         f"a run has at most {MAX_ROUNDS} rounds": load.max_rounds,

@@ -89,6 +89,11 @@ class Recipe:
     whitened_step: float = 1.6  # the factor on Muon's step, which whitening shortens where it would do harm
     data_bases_step: float = 0.6  # the factor without whitening between bases from the data, where a step does more
 
+    # `training.optimizer = "muon"` (adapter_steps.py). A step is a spectral norm over the learning rate.
+    weight_step: float = 0.0  # of lora_B, relative to the base model's weights
+    direction_step: float = 0.0  # of lora_A, whose rows have unit length
+    max_core_factor: float = 0.0  # a core's step over lora_B's is sqrt(global rank / rank), but at most this
+
 
 FIRST = Recipe()
 # A head with few classes reads only a few directions. If it weights them heavily, tiny changes of the adapter fit the
@@ -108,13 +113,16 @@ _FOURTH = replace(
     # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
     step_weights_for_all=0.0,
 )
+# A language model's slices learn as fast as its cores, and need no sketch, moments, whitening or slope.
+_FIFTH = replace(_FOURTH, weight_step=80.0, direction_step=40.0, max_core_factor=4.0)
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,
     "2": _SECOND,
     "3": _THIRD,
     "4": _FOURTH,
+    "5": _FIFTH,
 }
-LATEST = "4"
+LATEST = "5"
 
 # The constants that no site reads. A version that changes only these needs no upgraded workers.
 _COORDINATOR_ONLY = (
@@ -124,10 +132,11 @@ _COORDINATOR_ONLY = (
     "full_rate_layers",
     "step_weights_for_all",
 )
+_ADAPTER_MUON_ONLY = ("weight_step", "direction_step", "max_core_factor")
 _KNOWN_TO_0_5 = ("1", "2", "3")
 
 
-def name_for_sites(name: str) -> str:
+def name_for_sites(name: str, *, uses_adapter_muon: bool = False) -> str:
     """Return the name in a training plan: that of the oldest version with which sites would do the same.
 
     Workers refuse a version that they do not know. Those of 0.5.0 know up to 3, and compare the name in a secure sum.
@@ -135,11 +144,12 @@ def name_for_sites(name: str) -> str:
     if name in _KNOWN_TO_0_5 or name not in VERSIONS:
         return name
     candidates = (other for other in VERSIONS if other not in _KNOWN_TO_0_5[:-1])
-    return next(other for other in candidates if _read_by_sites(VERSIONS[other]) == _read_by_sites(VERSIONS[name]))
+    unread = _COORDINATOR_ONLY if uses_adapter_muon else (*_COORDINATOR_ONLY, *_ADAPTER_MUON_ONLY)
+    return next(other for other in candidates if _without(unread, VERSIONS[other]) == _without(unread, VERSIONS[name]))
 
 
-def _read_by_sites(recipe: Recipe) -> dict[str, object]:
-    return {name: value for name, value in vars(recipe).items() if name not in _COORDINATOR_ONLY}
+def _without(unread: tuple[str, ...], recipe: Recipe) -> dict[str, object]:
+    return {name: value for name, value in vars(recipe).items() if name not in unread}
 
 
 @lru_cache(maxsize=64)

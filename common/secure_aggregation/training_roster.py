@@ -7,11 +7,13 @@ from math import sqrt
 from raflora.common.lora.basis_sketch import SKETCH_LIMIT, sketch_rank
 from raflora.common.lora.moments import LARGEST
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.adapter_steps import largest_change
 from raflora.common.recipe.step_size import core_divisor, muon_reach
 from raflora.common.secure_aggregation.quantization import MAX_REFINEMENT, limit_of, steps_of
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
-# These two define a secure sum's words, so no recipe can change them.
+# These define a secure sum's words, so no recipe can change them.
+_PEAK = 2.0  # the range for Muon's slices, over the bound on their root mean square
 _SHORT_STEPS = 16
 _MAX_NARROW_STEPS = 128  # up to here, finer cores are not worth their traffic
 
@@ -21,7 +23,7 @@ def training_roster(
 ) -> Roster:
     """Return the roster. `has_cores` says whether the federation trains core matrices with the slices."""
     steps = [steps_in(plan, member.num_examples) for member in members]
-    roster = Roster(attempt, tuple(members), limit_of(plan.learning_rate, max(steps)), min_organisations)
+    roster = Roster(attempt, tuple(members), _limit(plan, max(steps)), min_organisations)
     if not has_cores:
         return roster
     if not all(member.knows_moments for member in members):  # 0.5.0 must derive the same roster
@@ -69,6 +71,10 @@ def steps_in(plan: TrainingPlan, num_examples: int) -> int:
     )
 
 
+def _limit(plan: TrainingPlan, steps: int) -> float:
+    return max(limit_of(plan.learning_rate, steps), _PEAK * largest_change(plan, steps))
+
+
 def _core_limit(plan: TrainingPlan, steps: int) -> float:
-    with_adamw = plan.recipe.core_step * limit_of(plan.learning_rate, steps)  # as in a custom loop
+    with_adamw = plan.recipe.core_step * _limit(plan, steps)  # as in a custom loop
     return max(muon_reach(plan, steps), with_adamw)

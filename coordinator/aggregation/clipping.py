@@ -14,7 +14,7 @@ matrices, form a partition of their own. If no client is clipped, the result is 
 
 Sites of one federation may train their cores with Muon or, in a custom loop, with AdamW, which moves them far less. A
 core therefore also passes if Muon could have moved it that far, unless the same client's slice is clipped. A clipped
-core ends at the usual size, not at Muon's reach.
+core ends at the usual size, not at Muon's reach. Where Muon also trains the slices, any part within its reach passes.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
@@ -27,6 +27,7 @@ from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.adapter_steps import largest_change
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.step_size import muon_reach
@@ -182,7 +183,10 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     furthest = 0.0
     for (low, high), distances in _by_partition(changes):
         judged = times = distances / rule.learning_rate / usual
-        if rule.muon is not None and (low, high) == NON_LORA:
+        if rule.muon is not None and rule.muon.plan.uses_adapter_muon:
+            reach = np.array([largest_change(rule.muon.plan, max(1, each)) for each in changes.steps])
+            judged = np.minimum(times, rule.times * distances / reach)
+        elif rule.muon is not None and (low, high) == NON_LORA:
             is_trusted = np.array([client_id not in kept.factors for client_id in changes.client_ids])
             units = np.maximum(1.0, is_trusted * rule.muon.of_cores(changes.steps) / (rule.times * usual))
             squares = changes.beside - changes.cores + changes.cores / units**2

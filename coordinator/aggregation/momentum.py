@@ -7,6 +7,12 @@ With the round's aggregate P = B V^T and the last two global adapters W and W', 
 The previous change is projected onto the aggregate's row space, so the rank does not grow and no second truncation is
 needed. Core matrices change nothing outside that space. Fully trained tensors get the same term without the projection.
 
+With `training.optimizer = "muon"`, the row space moves too, and the next global adapter is the truncated SVD of
+
+    P + beta (P - W) + beta^2 (W - W')
+
+This has the first step and the final speed of Nesterov's momentum, without a stored velocity.
+
 - It needs nothing from the sites, so it works after secure aggregation and costs no privacy budget.
 - The only state is two published adapters. Server: O((m + n) r^2 + r^3) per layer, and no m x n matrix.
 """
@@ -21,7 +27,7 @@ from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.codec import StoredAdapter, module_in, tensor_in
 from raflora.common.recipe.rules import server_momentum
 from raflora.common.recipe.versions import FIRST, Recipe
-from raflora.coordinator.aggregation.low_rank import completed
+from raflora.coordinator.aggregation.low_rank import LowRank, completed, truncate_by_squares, truncate_product
 from raflora.coordinator.aggregation.method import MergedModule
 from raflora.coordinator.aggregation.stacking import canonical
 
@@ -32,6 +38,7 @@ class Momentum:
 
     beta: float
     earlier: Adapter | StoredAdapter
+    is_nesterov: bool = False
 
     def of_module(self, name: str) -> "Momentum":
         """Return the part that one module needs, which is cheaper to send to another process."""
@@ -41,6 +48,9 @@ class Momentum:
     def on_module(self, name: str, merged: MergedModule, previous: Factors) -> MergedModule:
         """Add the momentum term to a module's aggregate, whose lora_A must have orthonormal rows."""
         earlier = module_in(self.earlier, name)
+        if self.is_nesterov:
+            moved = canonical(_truncated_sum((merged.factors, previous, earlier), self._nesterov_weights))
+            return replace(merged, factors=moved.factors, singular_values=moved.singular_values)
         rows = merged.factors.lora_A
         change = previous.lora_B @ (previous.lora_A @ rows.T) - earlier.lora_B @ (earlier.lora_A @ rows.T)
         columns = merged.factors.lora_B + self.beta * change.astype(np.float64)
@@ -54,6 +64,17 @@ class Momentum:
         """Add the momentum term to a fully trained tensor's aggregate."""
         earlier = tensor_in(self.earlier, name)
         return np.asarray(mean + np.float32(self.beta) * (previous - earlier), np.float32)
+
+    @property
+    def _nesterov_weights(self) -> tuple[float, float, float]:
+        return 1 + self.beta, self.beta**2 - self.beta, -(self.beta**2)
+
+
+def _truncated_sum(terms: Sequence[Factors], weights: Sequence[float]) -> LowRank:
+    left = np.hstack([weight * term.lora_B.astype(np.float64) for term, weight in zip(terms, weights, strict=True)])
+    right = np.vstack([term.lora_A for term in terms]).astype(np.float64)
+    reserve = right[: terms[0].rank]
+    return truncate_by_squares(left, right, reserve) or truncate_product(left, right, reserve)
 
 
 def coefficient_of(

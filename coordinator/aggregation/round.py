@@ -90,6 +90,7 @@ class AggregationJob:
     levels: tuple[int, ...]  # the distinct ranks in the federation; for the report only
     rule: ChangeRule | None = None  # None: no clipping
     momentum: Momentum | None = None
+    balances: bool = True  # see Manifest.balances_slices
 
     def __post_init__(self) -> None:
         inputs = tuple(sorted(self.inputs, key=lambda entry: entry.client_id))
@@ -192,6 +193,7 @@ def aggregate_adapters(
     *,
     run: MapFunction = map,
     momentum: Momentum | None = None,
+    balances: bool = True,
 ) -> AggregationResult:
     """Aggregate in-memory adapters, reproducibly to the bit. The other arguments are as in AggregationJob."""
     updates = sorted(updates, key=lambda update: update.client_id)
@@ -201,7 +203,7 @@ def aggregate_adapters(
     )
     _check_ids(cohort.client_ids)
     started = (
-        prepare_for_core_training(previous)
+        prepare_for_core_training(previous, balances=balances)
         if slice_core_names(previous.modules, updates[0].adapter.tensors)
         else previous
     )
@@ -326,7 +328,7 @@ def blas() -> ThreadpoolController:
 def _merge_stored(job: AggregationJob, kept: KeptFractions, name: str) -> MergedModule:
     """Aggregate one module of a job, reading only that module from the files."""
     previous = _previous_module(job, name)
-    started = balanced(name, previous) if job.cores and kept.factors else previous
+    started = balanced(name, previous) if job.cores and job.balances and kept.factors else previous
     parts = [
         ClippedPart(**vars(part), previous=started, kept=kept.factors[part.client_id])
         if part.client_id in kept.factors
@@ -386,7 +388,7 @@ def _values(job: AggregationJob, name: str) -> Iterable[Array]:
 
 def _squares_stored(job: AggregationJob, name: str) -> Matrix:
     previous = _previous_module(job, name)
-    started = balanced(name, previous) if job.cores else previous
+    started = balanced(name, previous) if job.cores and job.balances else previous
     return squares_of(started, _parts(job, name), [entry.scaling for entry in job.inputs])
 
 

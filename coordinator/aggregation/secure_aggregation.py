@@ -71,6 +71,7 @@ class MaskedJob:
     levels: tuple[int, ...]
     inputs: MaskedInputs
     momentum: Momentum | None = None
+    balances: bool = True  # see Manifest.balances_slices
 
 
 @dataclass(frozen=True)
@@ -92,7 +93,7 @@ def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
     spec = without_cores(job.spec)
     previous = StoredAdapter(job.previous, Layout(spec, job.global_rank, WireDtype.FLOAT32))
     mean = mean_change(job.inputs, job.spec, job.global_rank)
-    return apply_sum(previous, mean, job.options, job.levels, job.momentum), mean
+    return apply_sum(previous, mean, job.options, job.levels, job.momentum, balances=job.balances), mean
 
 
 def apply_sum(
@@ -101,6 +102,8 @@ def apply_sum(
     options: MethodOptions,
     levels: Sequence[int],
     momentum: Momentum | None,
+    *,
+    balances: bool = True,
 ) -> AggregationResult:
     """Return the global adapter that follows from an unmasked sum."""
     ranks = tuple(m.rank for m in mean.members)
@@ -119,7 +122,10 @@ def apply_sum(
             before = module_in(previous, name)
             changes = (lora_B * shrinkage, shrinkage[:, None] * lora_A)
             core = mean.changes.get(name_of_core(name))
-            module = apply_changes(before, *changes) if core is None else _with_core(name, before, *changes, core)
+            if core is None:
+                module = apply_changes(before, *changes)
+            else:
+                module = _with_core(name, before, balanced(name, before) if balances else before, changes, core)
             merged[name] = module if momentum is None else momentum.on_module(name, module, before)
         for tensor in spec.tensors:
             was = tensor_in(previous, tensor.name)
@@ -132,9 +138,11 @@ def apply_sum(
     return replace(result, report=report)
 
 
-def _with_core(name: str, previous: Factors, lora_B: Numbers, lora_A: Numbers, core: Numbers) -> MergedModule:
-    """Add the changes to the balanced factors from which the sites started, and the mean core to their product."""
-    started = balanced(name, previous)
+def _with_core(
+    name: str, previous: Factors, started: Factors, changes: tuple[Numbers, Numbers], core: Numbers
+) -> MergedModule:
+    """Add the changes to the factors from which the sites started, and the mean core to their product."""
+    lora_B, lora_A = changes
     rows = previous.lora_A.astype(np.float64)
     columns = started.lora_B + lora_B
     changed = lora_A.any(axis=1)

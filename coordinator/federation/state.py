@@ -15,7 +15,7 @@ from math import ceil
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.common.modes import Protection
-from raflora.common.recipe.round_plan import evaluation_interval
+from raflora.common.recipe.round_plan import ADAMW_BLOCKS, evaluation_interval
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.coordinator.federation.claims import PrivacyClaim, weakest
@@ -111,6 +111,7 @@ class Planning:
 
     epoch_parts: int
     spaces_evaluations: bool  # `rounds.evaluate_every` is not set
+    min_blocks: int = ADAMW_BLOCKS  # per round, at the largest site
 
 
 @dataclass(frozen=True)

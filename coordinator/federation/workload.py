@@ -34,6 +34,7 @@ def workload_of(state: State, now: float) -> Workload | None:
         seconds_left=max(0.0, state.finish_at - now - evaluation_seconds_left(state)) if state.finish_at else inf,
         is_masked=rules.masks_updates,
         max_rounds=MAX_ROUNDS - state.round,
+        min_blocks=rules.planning.min_blocks,
     )
 
 

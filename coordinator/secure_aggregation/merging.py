@@ -49,6 +49,7 @@ def merge_masked(
         global_rank=manifest.adapter.global_rank,
         previous=blobs.open(command.previous_digest),
         options=manifest.aggregation.options,
+        balances=manifest.balances_slices,
         levels=levels,
         inputs=inputs_of(manifest, closed, blobs, command.head),
         momentum=stored_momentum(command, manifest, blobs),

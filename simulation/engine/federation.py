@@ -598,6 +598,7 @@ class _FederationDriver:
         inputs = [updates[contribution.client_id] for contribution in command.inputs if total is None]
         try:
             options = setup.manifest.aggregation.options
+            balances = setup.manifest.balances_slices
             rule = change_rule(setup.manifest, state)
             run = setup.work.run if isinstance(setup.work, ParallelWork) else map
             previous = self.checkpoint.adapter
@@ -606,10 +607,10 @@ class _FederationDriver:
             if setup.manifest.protection.is_masked:
                 trained = {each.client_id: self._trained[each.client_id] for each in inputs}
                 total = total or secure_sum(setup.manifest, Attempt("", command.number, command.attempt), trained)
-                merged = apply_sum(previous, total, options, state.rank_levels, momentum)
+                merged = apply_sum(previous, total, options, state.rank_levels, momentum, balances=balances)
             else:
                 merged = aggregate_adapters(
-                    previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum
+                    previous, inputs, options, state.rank_levels, rule, run=run, momentum=momentum, balances=balances
                 )
             merged = finish_round(merged, command, setup.manifest, state.rank_levels, previous.tensors.__getitem__)
             digest = digest_of(encode(merged.adapter))

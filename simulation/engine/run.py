@@ -194,7 +194,9 @@ def settings_of(
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
         "rounds": _dump(experiment.rounds, newer={"validates"}),
-        "training": _dump(experiment.training, newer={"core_optimizer", "drift_correction", "epoch_parts"}),
+        "training": _dump(
+            experiment.training, newer={"optimizer", "core_optimizer", "drift_correction", "epoch_parts"}
+        ),
         **({"privacy": _dump(experiment.privacy, newer={"shared_noise"})} if experiment.privacy.epsilon else {}),
         **({"home": experiment.home.model_dump(mode="json")} if experiment.home.test else {}),
         "population": {"division": divided.hexdigest(), **(asdict(contents) if contents else {})},

@@ -202,6 +202,7 @@ def _core_steps(
         is_squared_error=task_spec(model.task.name).is_squared_error,
         whitening=whitening if plan.uses_moments else None,
         slows_slice=True,
+        group=group,
     ) as parts:
         yield [*parts, whitening] if whitening else parts
 

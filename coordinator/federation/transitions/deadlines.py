@@ -46,8 +46,11 @@ def may_resume(state: State, opened: OpenRound, assignment: Assignment) -> bool:
     client = state.clients[assignment.client_id]
     if client.membership is not Membership.LOST or not state.known_rules.max_wait_seconds:
         return False
-    is_training = opened.kind is Kind.TRAIN and opened.step is MaskedStep.WORK and assignment.lease_token > 0
-    has_checkpoint = is_training and (client.heard_at or 0.0) >= opened.opened_at + CHECKPOINT_SECONDS
+    rules = state.known_rules
+    is_head = opened.kind is Kind.STATISTICS and not rules.has_data_bases
+    is_resumable = opened.kind is Kind.TRAIN or is_head or bool(rules.epsilon)
+    is_working = opened.step is MaskedStep.WORK and assignment.lease_token > 0
+    has_checkpoint = is_resumable and is_working and (client.heard_at or 0.0) >= opened.opened_at + CHECKPOINT_SECONDS
     is_short = opened.training is not None and bool(opened.training.passes) and opened.training.local_epochs < 1
     return has_checkpoint or (is_short and opened.step is MaskedStep.WORK and not state.finish_at)
 

@@ -90,6 +90,8 @@ class Participant:
         received = {name: value for name, value in asdict(plan).items() if name not in left_out}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
         received |= {} if task.continues_round is None else {"continues": True, "discarded": task.discarded_rounds}
+        if task.kind is TaskKind.TRAIN and task.plan.uses_adapter_muon:  # no earlier release takes part
+            received |= {name: value for name, value in asdict(plan).items() if name != "seed"}
         if (request := task.sum_request) is not None and task.kind is not TaskKind.EVALUATE:
             received |= {"sum": [request.query, sha256(request.whitening).hexdigest(), task.adapter.digest]}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()

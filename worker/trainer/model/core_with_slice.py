@@ -182,6 +182,12 @@ def place_core(layer: Any, rank: int, device: torch.device) -> torch.Tensor:
     return found.weight
 
 
+def core_of(layer: Any) -> torch.Tensor | None:
+    """Return the PEFT layer's parameter for a core matrix, if it has one."""
+    found: _Core | None = getattr(layer, _PLACE, None)
+    return None if found is None else found.weight
+
+
 def named_cores(model: nn.Module) -> dict[str, torch.Tensor]:
     """Return the parameters of the core matrices that are being trained with a slice, by name."""
     return {name: p for name, p in model.named_parameters() if p.requires_grad and name.endswith(f".{_PLACE}.weight")}

@@ -113,7 +113,7 @@ class Muon(torch.optim.Optimizer):
 
 
 def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:
-    """Return a batch of square matrices with their singular values, except for tiny ones, moved close to 1."""
+    """Return a batch of square or wide matrices with their singular values, except for tiny ones, moved close to 1."""
     linear, cubic, quintic = _COEFFICIENTS
     result: torch.Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=1e-20)
     for _ in range(_ITERATIONS):

@@ -16,7 +16,9 @@ from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.step_size import scheduled_factors
 from raflora.worker.trainer.attributes import override_attributes, with_callback
 from raflora.worker.trainer.checkpoints import Resumable
+from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
+from raflora.worker.trainer.optim.adapter_muon import muon_for_adapter
 from raflora.worker.trainer.optim.drift_correction import DriftCorrection
 from raflora.worker.trainer.optim.muon import Damping, Muon
 from raflora.worker.trainer.optim.whitening import InputWhitening
@@ -79,12 +81,18 @@ def muon_for_cores(
     is_squared_error: bool = False,
     whitening: InputWhitening | None = None,
     slows_slice: bool = False,
+    group: Group = SINGLE_PROCESS,
 ) -> Iterator[list[Resumable]]:
     """Within the context, make the Trainer take `CoreStep`s, if the model has core matrices and the plan has Muon.
 
     `full_loss` and `is_squared_error` are those of `Damping`. Without `slows_slice`, the Trainer's learning rate is
-    already that of the slice. Yields the parts that a checkpoint must hold.
+    already that of the slice. Yields the parts that a checkpoint must hold. A plan with `uses_adapter_muon` gets the
+    steps of adapter_muon.py instead.
     """
+    if plan.uses_adapter_muon:
+        with muon_for_adapter(trainer, model, plan, group) as parts:
+            yield parts
+        return
     cores = named_cores(model) if plan.muon_step else {}
     if not cores:
         yield []

@@ -1,0 +1,121 @@
+"""The training step of `training.optimizer = "muon"`: Muon for lora_A, lora_B and the core matrix of every layer.
+
+common/recipe/adapter_steps.py has the sizes of the steps. The only state is one momentum per value, half of AdamW's.
+The Trainer's own optimizer keeps the learning rate's schedule, and trains any other parameters.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from peft.tuners.lora import LoraLayer
+from transformers import TrainerCallback, TrainerState, TrainingArguments
+
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
+from raflora.worker.trainer.attributes import with_callback
+from raflora.worker.trainer.checkpoints import Resumable
+from raflora.worker.trainer.distributed.group import Group
+from raflora.worker.trainer.model.core_with_slice import core_of
+from raflora.worker.trainer.optim.muon import orthogonalized
+from raflora.worker.trainer.optim.weight_scale import WeightScale
+
+_BATCH_VALUES = 1 << 22  # are orthogonalized together, which bounds the temporary memory
+
+
+@dataclass(frozen=True)
+class _Batch:
+    """Parameters of one kind and on one device."""
+
+    kind: MatrixKind
+    parameters: Sequence[torch.Tensor]
+    velocity: torch.Tensor
+
+
+class AdapterMuon(TrainerCallback):
+    """Moves the matrices of these PEFT layers before each step of the Trainer's optimizer."""
+
+    def __init__(self, layers: Sequence[Any], plan: TrainingPlan, scale: WeightScale) -> None:
+        self._plan = plan
+        self._num_layers = len(layers)
+        self._batches = list(_batches_of(layers))
+        self._measurement = scale
+        self._scale = 0.0
+
+    @torch.no_grad()
+    def on_pre_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **given: Any) -> None:  # noqa: ARG002
+        """Take the step, and remove the gradients, so that the Trainer's optimizer skips these parameters."""
+        plan = self._plan
+        self._scale = self._scale or self._measurement.result()
+        rate = float(given["optimizer"].param_groups[0].get("lr", plan.learning_rate) or 0.0)
+        for batch in self._batches:
+            step = matrix_step(plan.recipe, batch.kind, state.max_steps, self._scale, self._num_layers)
+            parameters = list(batch.parameters)
+            if plan.weight_decay:
+                torch._foreach_mul_(parameters, 1 - rate * plan.weight_decay)
+            torch._foreach_sub_(parameters, list(self._directions(batch)), alpha=rate * step)
+            for parameter in parameters:
+                parameter.grad = None
+
+    def snapshot(self) -> dict[str, torch.Tensor]:
+        """See Resumable."""
+        velocities = {f"muon/velocity/{number}": batch.velocity for number, batch in enumerate(self._batches)}
+        return {**velocities, "muon/scale": torch.tensor(self._scale, dtype=torch.float64)}
+
+    def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
+        """See Resumable."""
+        for number, batch in enumerate(self._batches):
+            batch.velocity.copy_(saved[f"muon/velocity/{number}"])
+        self._scale = float(saved["muon/scale"])
+
+    def _directions(self, batch: _Batch) -> torch.Tensor:
+        """Return the orthogonalized Nesterov momentum, or zero where a gradient is missing or has overflowed."""
+        momentum = self._plan.recipe.muon_momentum
+        gradients = torch.stack([torch.zeros_like(p) if p.grad is None else p.grad for p in batch.parameters]).float()
+        norms = torch.linalg.matrix_norm(gradients, keepdim=True)
+        is_usable = norms.isfinite() & (norms > 0)
+        gradients = torch.where(is_usable, gradients / norms, 0.0)
+        batch.velocity.mul_(momentum).add_(gradients)
+        gradients.add_(batch.velocity, alpha=momentum).mul_(is_usable)
+        is_tall = batch.kind.role is Role.LORA_B
+        return orthogonalized(gradients.mT).mT.contiguous() if is_tall else orthogonalized(gradients)
+
+
+@contextmanager
+def muon_for_adapter(
+    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, group: Group
+) -> Iterator[list[Resumable]]:
+    """Within the context, make the Trainer take these steps. Yields the parts that a checkpoint must hold."""
+    layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
+    scale = WeightScale(layers, group)
+    try:
+        muon = AdapterMuon(layers, plan, scale)
+        with with_callback(trainer, muon):
+            yield [muon]
+    finally:
+        scale.remove_hooks()
+
+
+def _batches_of(layers: Sequence[Any]) -> Iterator[_Batch]:
+    alike: dict[tuple[MatrixKind, torch.device], list[torch.Tensor]] = defaultdict(list)
+    for layer in layers:
+        for kind, parameter in _matrices_of(layer):
+            if parameter.requires_grad:
+                alike[kind, parameter.device].append(parameter)
+    for (kind, device), parameters in alike.items():
+        count = max(1, _BATCH_VALUES // parameters[0].numel())
+        for start in range(0, len(parameters), count):
+            batch = parameters[start : start + count]
+            yield _Batch(kind, batch, torch.zeros(len(batch), *batch[0].shape, device=device))
+
+
+def _matrices_of(layer: Any) -> Iterator[tuple[MatrixKind, torch.Tensor]]:
+    for name in (name for name in layer.active_adapters if name in layer.lora_A):
+        rank = len(layer.lora_A[name].weight)
+        yield MatrixKind(Role.LORA_A, rank, layer.in_features), layer.lora_A[name].weight
+        yield MatrixKind(Role.LORA_B, rank, layer.out_features, layer.scaling[name]), layer.lora_B[name].weight
+        if (core := core_of(layer)) is not None:
+            yield MatrixKind(Role.CORE, rank, len(core)), core
