@@ -17,6 +17,7 @@ _TEXT = {"hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "nu
 _TOKENS = {"bos_token_id": 0, "eos_token_id": 1, "pad_token_id": 2, "max_position_embeddings": 512}
 _TOWER = {"hidden_size": 32, "intermediate_size": 32, "patch_size": 4, "initializer_range": 0.2}
 _VIT = {"num_hidden_layers": 2, "num_attention_heads": 2, "image_size": 16}
+_GRID = {"image_grid_pinpoints": [[8, 8], [8, 16], [16, 8], [16, 16]]}
 _TURNS = (
     "{% for m in messages %}{{ '<|' + m.role + '|>\\n' }}{% if m.content is string %}{{ m.content }}{% else %}"
     "{% for p in m.content %}{{ 'IMAGE' if p.type == 'image' else p.text }}{% endfor %}{% endif %}"
@@ -71,6 +72,14 @@ FAMILIES = {
         {"processor_class": "LlavaProcessor", "patch_size": 4, "num_additional_image_tokens": 1}
         | {"vision_feature_select_strategy": "default"},
         _VIT | {"image_size": 8},
+    ),
+    "llava_onevision": Family(
+        _TURNS.replace("IMAGE", "<image>"),
+        {"image_token": "<image>", "video_token": "<video>"},
+        {"image_processor_type": "LlavaOnevisionImageProcessor", "size": {"height": 8, "width": 8}} | _GRID,
+        {"processor_class": "LlavaOnevisionProcessor", "num_image_tokens": 4, "vision_feature_select_strategy": "full"},
+        _VIT | {"image_size": 8, "vision_use_head": False},
+        model=_GRID,
     ),
     "idefics3": Family(
         _TURNS.replace("IMAGE", "<image>"),

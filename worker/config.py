@@ -122,7 +122,7 @@ class DataConfig(Section):
     group_column: str | None = None
     """Column with a group id (a patient, a speaker) for a grouped train/test split: all records of a group end up
     in the same split, and a privacy budget protects the group as a whole. Joining sets it if a column has a usual
-    name. Unset: no grouping by column."""
+    name. Like any column, it may be a nested key, such as `metadata.patient_id`. Unset: no grouping by column."""
     group_by: Literal["path", "dicom", "none"] | None = None
     """Groups of images, recordings or documents without a `group_column`. `path`: the patient that the path names.
     `dicom`: the header's PatientID. `none`: joining looks for no groups, and no warning suggests any. Unset: none."""
@@ -177,7 +177,8 @@ class DataConfig(Section):
     from `label_column`. Each record must mark exactly one class, except in multi-label classification."""
     ignore_columns: tuple[str, ...] = ()
     """Columns that look like model input but are deliberately not read. Any other such column stops
-    a join, and causes a warning when a worker starts."""
+    a join, and causes a warning when a worker starts. `messages.KEY` is a key of the messages, and `<TAG>` a text that
+    only looks like a placeholder."""
     skip_empty: bool = False
     """Skip records whose input, label or response is empty or missing, and log their number. Otherwise such a record
     is an error."""
@@ -200,6 +201,21 @@ class DataConfig(Section):
     context."""
     response_column: str = "response"
     """Column with the target response (completion), for language models and seq2seq. Only it counts in the loss."""
+    reasoning_column: str | None = None
+    """Column with the reasoning that a language model learns to write before its (last) answer. Unset: none."""
+    option_columns: tuple[str, ...] = ()
+    """Columns with a question's options, or one column with a list or an object of them. They follow the prompt, one
+    per line, as in `A. text`. Joining sets it."""
+    json_columns: tuple[str, ...] = ()
+    """Columns of text whose cells are lists or objects, written as JSON or as pandas writes them. Joining sets it.
+    Messages, choices, tools and entities do not need it."""
+    answer_form: Literal["index", "text", "json", "json-without-nulls"] | None = None
+    """What an ambiguous answer is. `index` or `text`: of a choice, if the choices are numbers. `json`: a list of texts
+    is trained as JSON. `json-without-nulls` also drops null fields, which Parquet adds. Joining sets it if the records
+    show it. `text` also unwraps `["yes"]` and `{"text": "yes"}`. Unset: a list of one text is that text."""
+    enable_thinking: bool = False
+    """Turn on the chat template's reasoning mode for all records, and have exports do the same. Joining sets it if
+    nearly all records have reasoning. Otherwise it is on only for the training records that have reasoning."""
     chosen_column: str = "chosen"
     """Column with the preferred response, for preference tuning (DPO): a text or a list of chat messages."""
     rejected_column: str = "rejected"

@@ -78,6 +78,12 @@ _PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
 _FOLLOWING = {"data.train": ("data.one_hot", "data.group_by"), "model.path": ("model.revision",)}  # void after a change
+_CONVENTIONS = {
+    "option_columns": "the options follow the question",
+    "json_columns": "these cells are read as lists or objects",
+    "answer_form": "of the forms index, text and json, the answers have this one",
+    "enable_thinking": "the answers have reasoning, so any reasoning mode of the model is turned on",
+}
 
 Settings: TypeAlias = dict[str, str]  # TOML values by key, such as "data.train"
 
@@ -167,6 +173,7 @@ async def _confirmed(
     draft = _settings_of({"model.path": '"?"', **_without_budget(settings)})
     rows = _sample_rows(draft)
     absent = {f"data.{key}" for key, name in _explicit_columns(draft).items() if name not in column_names(rows)}
+    absent |= set() if {*draft.data.option_columns} <= {*column_names(rows)} else {"data.option_columns"}
     settings = {
         key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
     }
@@ -233,11 +240,17 @@ def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
     task = handshake.model.task
     labels = handshake.model.labels
     rows = _sample_rows(draft, task)
-    found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data)
+    has_trained = has_sent_results(draft.state_dir)
+    try:
+        found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data, has_trained=has_trained)
+    except ConfigError as error:
+        _print_section("not read", map(plain, getattr(error, "__notes__", ())))
+        raise
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
+    added |= _flattened(found.conventions, "data.")
     added |= {"data.one_hot": "true"} if found.one_hot else {}
     added |= {"data.max_length": str(IMAGE_TEXT_TOKENS)} if task == IMAGE_TEXT else {}
-    if task == CAUSAL_LM and not has_sent_results(draft.state_dir):
+    if task == CAUSAL_LM and not has_trained:
         is_plain_text = Table(task, labels, rows, found.applied_to(draft.data)).format == TEXT
         added |= {"data.batch_by_length": "true"} | ({"data.documents": "true"} if is_plain_text else {})
     return _Findings(added, list(_examples(rows, found, labels, task, draft.data)))
@@ -428,6 +441,8 @@ def _examples(
             texts = (plain(str(row.values.get(column) or "")) for column in inputs)
             shortened = (f"{text[:_SHOWN_CHARACTERS]}..." if text[_SHOWN_CHARACTERS:] else text for text in texts)
             yield f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, reader))}"
+    for key, value in found.conventions.items():
+        yield f"            {_CONVENTIONS[key]} (data.{key} = {plain(json.dumps(value, ensure_ascii=False))})"
     if found.unread:
         yield f"            not read: {plain(', '.join(found.unread))}"
 

@@ -34,10 +34,12 @@ from raflora.worker.agent.privacy.units import too_few_to_audit, unit_in
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.egress import has_sent_results
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
+from raflora.worker.trainer.tasks.columns.unread import review
 from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
 from raflora.worker.trainer.tasks.site_data.progress import progress_log, with_progress
@@ -115,9 +117,9 @@ async def data_lines(
 def record_lines(
     site: WorkerConfig, task: str, labels: Sequence[str], *, may_group: bool
 ) -> tuple[Grouping | None, list[str]]:
-    """Return the groups that the test split should follow, and lines about them, the files and any unknown labels.
+    """Return the groups that the test split should follow, and lines about them, the files and all that is unread.
 
-    Raises ConfigError if a file cannot be read.
+    Raises ConfigError if a file cannot be read, or as `_review_lines` does.
     """
     config = site.data
     source, _ = sources_of(config, task)
@@ -141,8 +143,20 @@ def record_lines(
                 f"{len(set(filter(None, found.groups))):,} groups by {plain(found.name)}; a held-out test split "
                 f"keeps each group whole (data.{found.key}; to decline: {setting('group_by', 'none')})"
             )
+        if not site.trainer.script:
+            grouped = config.model_copy(update={found.key: found.value} if found else {})
+            lines += _review_lines(replace(table, config=grouped), is_new=not has_sent_results(site.state_dir))
         return found, lines
     return None, lines
+
+
+def _review_lines(table: Table, *, is_new: bool) -> list[str]:
+    """Show what is not read. Raises ConfigError if a new site's model would lack input or learn a placeholder."""
+    findings = review(table)
+    if is_new and (blocking := [str(one) for one in findings if one.is_blocking]):
+        raise ConfigError(plain(f"data: {'; and '.join(blocking[:_MAX_LISTED])}"))
+    more = [f"! {len(findings) - _MAX_LISTED} more columns or keys are not read"] if findings[_MAX_LISTED:] else []
+    return [*(plain(f"! {one}") for one in findings[:_MAX_LISTED]), *more]
 
 
 def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:

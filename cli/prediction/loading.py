@@ -26,7 +26,7 @@ from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import Row, unsaved_formulas
 from raflora.worker.trainer.tasks.columns.checks import Table, unread_input
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
-from raflora.worker.trainer.tasks.columns.detection import usual_settings
+from raflora.worker.trainer.tasks.columns.detection import usual_conventions, usual_settings, with_answer_column
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.source import source_to_predict
 
@@ -172,10 +172,11 @@ def with_columns_of(file: Path, export: Export) -> Export:
     # The map extends the given one, and the export records only a placeholder for the name of a second text.
     placeholders = {key for key, name in config if (key, name) in _PLACEHOLDERS.items()}
     unset = {key: found[key] for key in found.keys() - (config.model_fields_set - placeholders - {"label_map"})}
+    unset |= usual_conventions(Table(origin.task, origin.labels, rows, config.model_copy(update=unset))) if rows else {}
     notes = [unsaved_formulas(rows)]
     if spec.target is Target.CLASS and "label_column" in unset:
         notes.append(f"the labels are read from column {unset['label_column']!r}; if it holds none, pass --no-metrics")
-    if spec.is_vision_language and rows:  # an image or a question under an unusual name would not be missed
+    if spec.input is Input.PROMPT and rows:  # an image or a context under an unusual name would not be missed
         notes += _unread_notes(Table(origin.task, (), rows, config.model_copy(update=unset)))
     export = replace(export, config=config.model_copy(update=unset), notes=(*export.notes, *filter(None, notes)))
     return _with_only_text(rows, export) if has_text else export
@@ -183,8 +184,10 @@ def with_columns_of(file: Path, export: Export) -> Export:
 
 def _unread_notes(table: Table) -> list[str]:
     config = table.config
-    notes = [unread_input(table).replace("to train without", "to predict without")]
-    if {config.prompt_column, config.messages_column}.isdisjoint(table.names):
+    notes = [unread_input(with_answer_column(table)).replace("to train without", "to predict without")]
+    if config.option_columns and {*config.option_columns}.isdisjoint(table.names):
+        notes.append("the model was trained with options, but no column is read as such; set data.option_columns")
+    if table.spec.is_vision_language and {config.prompt_column, config.messages_column}.isdisjoint(table.names):
         notes.append("no column is read as a question; if there is one, pass --set data.prompt_column=NAME")
     return notes
 
@@ -246,6 +249,8 @@ def _recorded_settings(origin: Origin) -> dict[str, Any]:
             "max_length": used.max_length if used.max_length >= 8 else 0,  # a lower limit is the model's own
             "text_pair_column": used.text_pair and _PLACEHOLDERS["text_pair_column"],
             "context_column": used.has_context and _PLACEHOLDERS["context_column"],
+            "option_columns": used.has_options and ["options"],
+            "enable_thinking": used.enable_thinking,
             "image_size": used.image_size,
             "image_range": used.image_range,
             "keep_windows": bool(used.image_range) and not used.replaces_windows,

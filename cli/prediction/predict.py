@@ -148,8 +148,9 @@ def _columns(inference: "Inference", survey: "Survey") -> OutputColumns:
     task = inference.task
     if inference.spec.input is Input.FEATURES:
         return OutputColumns(task, inference.labels, [name for name in survey.columns if name != config.feature_column])
-    if inference.spec.is_vision_language:
-        return OutputColumns(task, inference.labels, survey.columns)
+    if inference.spec.is_language_model:
+        records: Any = inference.records
+        return OutputColumns(task, (), survey.columns, has_reasoning=records.tokens.read_answer.finds_reasoning)
     bulky = getattr(config, inference.spec.input.value) if inference.spec.reads_files else ""
     return OutputColumns(task, inference.labels, survey.columns, bulky)
 

@@ -35,13 +35,14 @@ class OutputColumns:
     labels: Sequence[str]
     copied: Sequence[str]  # from the input
     bulky: str = ""  # an input column of images or features, which is copied only where it holds a file name
+    has_reasoning: bool = False  # the chat template sets it apart from the answer
 
     @property
     def predicted(self) -> Sequence[str]:
         """The columns of the model's output."""
         target = task_spec(self.task).target
         if target not in (Target.CLASS, Target.LABEL_SET):
-            return ("entities" if target is Target.TAGS else "prediction",)
+            return ("entities" if target is Target.TAGS else "prediction", *["reasoning"] * self.has_reasoning)
         confidence = ("confidence",) if target is Target.CLASS else ()
         return ("prediction", *confidence, *(f"probability_{label}" for label in self.labels))
 
@@ -60,6 +61,8 @@ class OutputColumns:
     def _output(self, prediction: Prediction | None) -> Sequence[Any]:
         if prediction is None:
             return [None] * len(self.predicted)
+        if self.has_reasoning:
+            return [prediction.text, prediction.reasoning]
         target = task_spec(self.task).target
         if target is Target.TAGS:
             return [[asdict(each) | {"confidence": round(each.confidence, _DIGITS)} for each in prediction.entities]]

@@ -482,6 +482,7 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     if form.merged:
         return Usage(load, tuple(serve_merged_lines(str(folder), origin)), (*unknown, *unknown_request(origin)))
     server = Server(plain(here.base_model), details.written_rank, tuple(origin.answer_ends.values()), origin.asked)
+    server = replace(server, variables=origin.template_variables)
     server = replace(server, has_chat_template=bool(origin.chat_template))
     warnings = (*unknown, *warnings_for(origin), *unknown_request(origin))
     return Usage(load, tuple(serve_lines(folder.name, str(folder), server)), warnings)

@@ -145,6 +145,11 @@ class Origin:
                 self, "asked", PromptFormat(used.prompt_format == CHAT, used.prompt_template or "{prompt}")
             )
 
+    @property
+    def template_variables(self) -> dict[str, str | bool]:
+        """The recorded variables of the chat template."""
+        return self.preprocessing.template_variables if self.preprocessing else {}
+
     def metrics_reports(self) -> list[status_pb2.MetricsReport]:
         """Parse `reports`. Raises ParseError."""
         return [ParseDict(report, status_pb2.MetricsReport(), ignore_unknown_fields=True) for report in self.reports]

@@ -29,7 +29,7 @@ def encoding_lines(origin: Origin) -> list[str]:
     options = f"truncation=True, max_length={used.max_length}, return_tensors='pt'"
     if spec.input is Input.PROMPT:
         tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used)
-        return [f"def encode(prompt): return {tokens}{_WITH_CONTEXT if used.has_context else ''}"]
+        return [f"def encode(prompt): return {tokens}{_WITH_CONTEXT if used.has_context else ''}", *_option_lines(used)]
     if spec.target is Target.TAGS:
         return [
             f"def chunks(text): return tokenizer(text, {options}, return_overflowing_tokens=True, padding=True)",
@@ -123,13 +123,14 @@ def _image_text_lines(used: Preprocessing) -> Iterator[str]:
     question = f"prompt or {template!r}" if template else "prompt"
     if "{prompt}" in template:
         question = f"{template!r}.replace('{{prompt}}', prompt)"
-    date = f", date_string={used.chat_date!r}" if used.chat_date else ""
     yield f"def shown(image): return dict(type='image', image={image})"
     yield "def parts(text, images): return [*map(shown, images), *([dict(type='text', text=text)] if text else [])]"
     yield f"def messages(prompt, images): return [dict(role='user', content=parts({question}, images))]"
-    yield f"options = dict(add_generation_prompt=True{date}, tokenize=True, return_dict=True, return_tensors='pt')"
+    options = f"add_generation_prompt=True{_variables(used)}, tokenize=True, return_dict=True, return_tensors='pt'"
+    yield f"options = dict({options})"
     encode = "def encode(prompt, *images): return processor.apply_chat_template(messages(prompt, images), **options)"
     yield encode + (_WITH_CONTEXT if used.has_context else "")
+    yield from _option_lines(used)
     yield "# model.generate(**encode(prompt, image), max_new_tokens=256, do_sample=False, repetition_penalty=1.0)"
 
 
@@ -150,10 +151,17 @@ def _reading_lines(used: Preprocessing) -> Generator[str, None, str]:
 
 def _prompt_tokens(used: Preprocessing, options: str = "return_tensors='pt'") -> str:
     if used.prompt_format == CHAT:
-        date = f", date_string={used.chat_date!r}" if used.chat_date else ""
-        options = f"add_generation_prompt=True{date}, return_dict=True, return_tensors='pt'"
+        options = f"add_generation_prompt=True{_variables(used)}, return_dict=True, return_tensors='pt'"
         return f"tokenizer.apply_chat_template([{{'role': 'user', 'content': prompt}}], {options})"
     is_plain = used.prompt_template in ("", "{prompt}")
     text = "prompt" if is_plain else f"{used.prompt_template!r}.replace('{{prompt}}', prompt)"
     tokens = f"tokenizer({text}, {options})"
     return f"{{name: ids[:, :-1] for name, ids in {tokens}.items()}}" if used.strips_eos else tokens
+
+
+def _variables(used: Preprocessing) -> str:
+    return "".join(f", {name}={value!r}" for name, value in used.template_variables.items())
+
+
+def _option_lines(used: Preprocessing) -> list[str]:
+    return ["# end the prompt with an empty line and one line per option: A. text"] if used.has_options else []

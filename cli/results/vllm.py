@@ -15,6 +15,7 @@ from raflora.cli.results.origin import Origin, PromptFormat
 from raflora.cli.support.errors import Failed
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.reports.preprocessing import fill_template
 from raflora.common.tasks import task_spec
 from raflora.worker.peft_format import CHAT_TEMPLATE_FILE
 
@@ -108,6 +109,7 @@ class Server:
     answer_ends: tuple[int, ...] = ()  # stop token IDs; for a merged model, vLLM reads them from the folder
     asked: PromptFormat | None = None  # the training prompt format; None if unknown
     has_chat_template: bool = False  # the folder has its own
+    variables: Mapping[str, object] | None = None  # of the chat template
 
 
 def serve_lines(name: str, folder: str, server: Server) -> list[str]:
@@ -117,28 +119,34 @@ def serve_lines(name: str, folder: str, server: Server) -> list[str]:
     return [
         f"vllm serve {quote(server.base_model)} --enable-lora --max-lora-rank {server.rank} "
         f"--lora-modules {quote(f'{model}={folder}')}{template}",
-        example_request(model, server.asked, server.answer_ends),
+        example_request(model, server.asked, server.answer_ends, variables=server.variables),
     ]
 
 
 def serve_merged_lines(folder: str, origin: Origin) -> list[str]:
     """Return the command that serves a merged model and, for a language model, an example request."""
-    request = [example_request(folder, origin.asked)] if task_spec(origin.task).is_language_model else []
-    return [f"vllm serve {quote(folder)}", *request]
+    request = example_request(folder, origin.asked, variables=origin.template_variables)
+    return [f"vllm serve {quote(folder)}", *[request] * task_spec(origin.task).is_language_model]
 
 
 def example_request(
-    model: str, asked: PromptFormat | None, answer_ends: Sequence[int] = (), *, port: int = 8000
+    model: str,
+    asked: PromptFormat | None,
+    answer_ends: Sequence[int] = (),
+    *,
+    port: int = 8000,
+    variables: Mapping[str, object] | None = None,
 ) -> str:
     """Return a curl command that sends an example question in the training prompt format."""
-    question: Mapping[str, object]
+    question: dict[str, object]
     if asked is not None and asked.chat:
         path = "chat/completions"
         question = {"messages": [{"role": "user", "content": _QUESTION}]}
+        question |= {"chat_template_kwargs": variables} if variables else {}
     else:
         template = "{prompt}" if asked is None else asked.prompt_template
         path = "completions"
-        question = {"prompt": template.replace("{prompt}", _QUESTION)}
+        question = {"prompt": fill_template(template, _QUESTION)}
     # By default vLLM uses the base model's stop tokens, which may differ from those the adapter was trained with.
     stops = {"stop_token_ids": list(answer_ends)} if answer_ends else {}
     request = json.dumps({"model": model, **question, "max_tokens": 32, **stops})

@@ -27,6 +27,7 @@ CHAT_DEFAULT = "what an unset data.chat may mean (model.prefer_chat)"
 _OPTIONS = {"do_image_splitting", "image_seq_len", "max_pixels", "min_pixels", "size", "max_image_size"}
 _EDGES = {"shortest_edge", "longest_edge"}
 _MAX_OPTIONS_CHARACTERS = 256
+_NEWER_FIELDS = {"processor_options": "", "enable_thinking": False, "has_options": False}  # earlier releases lack them
 _DATE = re.compile(r"([0-9]{2} \w{3,9} [0-9]{4})?")
 
 
@@ -47,6 +48,14 @@ class Preprocessing:
     image_range: tuple[float, ...] = ()  # black and white in images of more than 8 bits; empty if there were none
     replaces_windows: bool = False  # `image_range` also applies to DICOM files that have a window
     processor_options: str = ""  # JSON: the arguments that give a vision-language model's processor `image_size`
+    enable_thinking: bool = False  # the chat template's variable of this name is set
+    has_options: bool = False  # a question's options follow the prompt after an empty line, one per line: "A. text"
+
+    @property
+    def template_variables(self) -> dict[str, str | bool]:
+        """The variables with which the chat template gives the prompts of training."""
+        found: dict[str, str | bool] = {"date_string": self.chat_date, "enable_thinking": self.enable_thinking}
+        return {name: value for name, value in found.items() if value}
 
 
 # The settings in which sites should agree. None means that a site has no value, which differs from no other.
@@ -56,15 +65,21 @@ _COMPARED: Mapping[str, Callable[[Preprocessing], object]] = {
     "data.text_pair_column": lambda each: each.text_pair,
     "data.context_column": lambda each: each.has_context,
     PROMPT_FORMAT: lambda each: (each.prompt_format, each.prompt_template),
+    "data.enable_thinking": lambda each: each.enable_thinking,
     "data.image_size": lambda each: each.image_size,
     "data.image_range": lambda each: each.image_range or None,
 }
 
 
+def fill_template(template: str, prompt: str) -> str:
+    """Apply a `data.prompt_template`. One without {prompt} is the question of a record that has none."""
+    return template.replace("{prompt}", prompt) if "{prompt}" in template else prompt or template
+
+
 def preprocessing_from(source: Any) -> Preprocessing:
     """Build the record from a mapping or a protobuf message with its fields."""
     if isinstance(source, Mapping):
-        source = {"processor_options": "", **source}  # which earlier releases did not store
+        source = {**_NEWER_FIELDS, **source}
     read = source.__getitem__ if isinstance(source, Mapping) else lambda name: getattr(source, name)
     values = {field.name: read(field.name) for field in fields(Preprocessing)}
     return Preprocessing(**{**values, "image_range": tuple(values["image_range"])})
@@ -120,7 +135,7 @@ def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing |
     lengths = Counter[int]()
     ranges = Counter[tuple[float, ...]]()
     for each, num_examples in weighted:
-        weights[replace(each, image_range=(), has_context=False, max_length=0)] += num_examples
+        weights[replace(each, image_range=(), has_context=False, has_options=False, max_length=0)] += num_examples
         lengths[each.max_length] += num_examples
         if each.image_range:
             ranges[each.image_range] += num_examples
@@ -131,4 +146,5 @@ def prevailing(weighted: Sequence[tuple[Preprocessing, int]]) -> Preprocessing |
         max_length=lengths.most_common(1)[0][0],
         image_range=ranges.most_common(1)[0][0] if ranges else (),
         has_context=any(each.has_context for each, _ in weighted),
+        has_options=any(each.has_options for each, _ in weighted),
     )

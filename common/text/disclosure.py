@@ -38,7 +38,8 @@ TECHNICAL = (
     "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"
 )
 _TEXT_PREPROCESSING = (
-    "the preprocessing settings, which exports publish: maximum length, prompt format, the full prompt template"
+    "the preprocessing settings, which exports publish: maximum length, prompt format (with any context, options and "
+    "reasoning mode), the full prompt template"
 )
 PREPROCESSING = (
     f"{_TEXT_PREPROCESSING}, image size, and the intensity range of images of more than 8 bits, which is measured from "

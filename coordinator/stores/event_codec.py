@@ -47,6 +47,8 @@ _OMITTED_DEFAULTS = (
     ',"changed_preprocessing":false',
     ',"replaces_windows":false',
     ',"processor_options":""',
+    ',"enable_thinking":false',
+    ',"has_options":false',
     ',"fallback_metric":""',
     ',"metric_name":""',  # of a gain
     ',"first_round_seconds":0.0,"continues_schedule":false',

@@ -22,7 +22,8 @@ from raflora.cli.support.formatting import plain_lines
 from raflora.v1 import status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.prediction.chat import TextStream, message_content
+from raflora.worker.trainer.prediction.chat import TextStream
+from raflora.worker.trainer.tasks.language.replies import AnswerReader
 
 pytestmark = pytest.mark.torch
 HOSTILE = "=1+1 <script>x</script> [/bold] \x1b[2J"
@@ -112,7 +113,7 @@ def test_template_variables_and_rewrites_apply_as_in_training(chat):
 )
 def test_the_history_holds_an_answer_without_its_channels(family, written):
     tokenizer = FAMILIES[family].tokenizer()
-    assert message_content(tokenizer, tokenizer(written)["input_ids"]) == "Ada"
+    assert AnswerReader(tokenizer)(tokenizer(written)["input_ids"]).text == "Ada"
 
 
 def test_a_full_context_loses_whole_exchanges_but_not_the_system_message(chat):
@@ -144,7 +145,7 @@ def test_a_character_of_several_tokens_is_streamed_whole():
     tokenizer = AutoTokenizer.from_pretrained("base")
     tokens = tokenizer("好👍é")["input_ids"]
     pieces = []
-    stream = TextStream(tokenizer, pieces.append)
+    stream = TextStream(AnswerReader(tokenizer), pieces.append)
     for count in range(len(tokens)):
         stream.update(tokens[: count + 1])
     assert pieces == ["好", "👍", "é"]

@@ -83,13 +83,16 @@ def _listed(column: Any) -> list[Any]:
             column = column.cast("string")
     try:
         cells = column.to_pylist()
-        return [_parsed(cell, column.type) for cell in cells] if _JSON in str(column.type) else list(cells)
+        has_objects = _JSON in str(column.type) or "map<" in str(column.type)
+        return [_parsed(cell, column.type) for cell in cells] if has_objects else list(cells)
     except (pyarrow.ArrowException, ValueError, OverflowError, LookupError) as error:  # LookupError: a time zone
         return [error] * len(column)
 
 
 def _parsed(cell: Any, kind: Any) -> Any:
-    """Parse the values of Arrow's JSON type, in which `datasets` stores objects whose keys vary."""
+    """Parse the values of Arrow's JSON and map types, which store objects whose keys vary."""
+    if isinstance(cell, list) and hasattr(kind, "item_type"):
+        return {str(key): _parsed(each, kind.item_type) for key, each in cell}
     if isinstance(cell, list) and hasattr(kind, "value_type"):
         return [_parsed(each, kind.value_type) for each in cell]
     if isinstance(cell, dict):

@@ -59,7 +59,7 @@ _NAMES = {
 def subject_of(column: str) -> Subject | None:
     """Return what a column's name says that its IDs are of, or None if it does not sound like a column of IDs."""
     # A point separates the words in R's Patient.ID, but the keys in meta.speaker.
-    for name in (column, column.rpartition(".")[2]):
+    for name in (column, ".".join(column.split(".")[-2:]), column.rpartition(".")[2]):
         for subject, pattern in _NAMES.items():
             if re.fullmatch(pattern, bare_name(name)):
                 return subject

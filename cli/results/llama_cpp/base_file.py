@@ -52,13 +52,15 @@ def base_refusal(layout: Layout) -> str:
     return "quantized weights" if config.get("quantization_config") else ""
 
 
-def write_base(path: Path, files: Sequence[Path], layout: Layout, ends: Sequence[int]) -> None:
+def write_base(
+    path: Path, files: Sequence[Path], layout: Layout, ends: Sequence[int], *, adds_start: bool | None = None
+) -> None:
     """Write the model with these weight files in float16, so that it stops at the tokens `ends`. Raises Failed."""
     tensors = list(_tensors_in(files, layout))
     computed = _rope_tensors(layout)
     with closing(GGUFWriter(path, layout.architecture)) as writer:
         add_sizes(writer, layout)
-        add_vocabulary(writer, files[0].parent, layout.size("vocab_size"))
+        add_vocabulary(writer, files[0].parent, layout.size("vocab_size"), adds_start=adds_start)
         writer.add_file_type(LlamaFileType.MOSTLY_F16)
         for add_end, token in zip((writer.add_eot_token_id, writer.add_eom_token_id), ends, strict=False):
             add_end(token)

@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from raflora.cli.results.origin import Origin
@@ -15,6 +16,18 @@ MERGED_FILE = "merged.gguf"
 MODELFILE = "Modelfile"
 _TEMPORARY_FILE = "merging.gguf"
 _PORT = 8080  # llama-server's default
+_ADDS_START = "tokenizer.ggml.add_bos_token"
+_ADDS_END = "tokenizer.ggml.add_eos_token"
+
+
+@dataclass(frozen=True)
+class ServedFormat:
+    """What makes the servers give the model the prompts of training."""
+
+    template: str = ""  # of the Modelfile
+    options: Sequence[str] = ()  # of llama-server
+    adds_start: bool | None = None  # whether a server must put the start token before a prompt; None if unknown
+    corrects_start: bool = False  # a converted base model adds one that training did not have
 
 
 def conversion_lines(folder: Path, base_model: str, *, can_write_base: bool) -> list[str]:
@@ -28,18 +41,20 @@ def conversion_lines(folder: Path, base_model: str, *, can_write_base: bool) -> 
     ]
 
 
-def serving_lines(folder: Path, origin: Origin, server_options: Sequence[str], *, has_template: bool) -> list[str]:
-    """Return the commands that serve the folder, with an example request. `has_template`: the Modelfile has one."""
+def serving_lines(folder: Path, origin: Origin, served: ServedFormat) -> list[str]:
+    """Return the commands that serve the folder, with an example request."""
+    has_template = bool(served.template)
     name = served_name(folder.name)
     files = ["--model", folder / BASE_FILE, "--lora", _list_item(folder / ADAPTER_FILE)]
     template = ["--chat-template-file", folder / CHAT_TEMPLATE_FILE] if origin.chat_template else []
     return [
         "# Serve it with llama.cpp:",
-        _command("llama-server", *files, "--jinja", *template, *server_options),
+        _command("llama-server", *files, "--jinja", *template, *served.options, *_token_overrides(served)),
         example_request(name, origin.asked, port=_PORT),
         "# Or merge the two files for Ollama:",
         _command("llama-export-lora", *files, "--output", folder / (_TEMPORARY_FILE if has_template else MERGED_FILE)),
         *(_template_removal(folder) if has_template else ()),
+        *(_start_removal(folder) if served.corrects_start else ()),
         _command("ollama", "create", name, "--file", folder / MODELFILE),
         _command("ollama", "run", name),
     ]
@@ -53,6 +68,20 @@ def modelfile(origin: Origin, template: str) -> str:
     lines += [f'PARAMETER stop "{end}"' for end in origin.answer_ends if end.isprintable() and '"' not in end]
     lines.append("PARAMETER repeat_penalty 1")
     return "\n".join(lines) + "\n"
+
+
+def _token_overrides(served: ServedFormat) -> list[str]:
+    """Return options that hold for any GGUF file of the base model, whatever its converter assumed."""
+    if served.adds_start is None:
+        return []
+    return ["--override-kv", f"{_ADDS_START}=bool:{str(served.adds_start).lower()},{_ADDS_END}=bool:false"]
+
+
+def _start_removal(folder: Path) -> list[str]:
+    return [
+        "# Training had no start token. This program reads only an empty value as false:",
+        _command("gguf-set-metadata", folder / MERGED_FILE, _ADDS_START, "", "--force"),
+    ]
 
 
 def _template_removal(folder: Path) -> list[str]:

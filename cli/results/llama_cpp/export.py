@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from raflora.cli.results.llama_cpp import commands, ollama_template
 from raflora.cli.results.llama_cpp.adapter_file import write_adapter
 from raflora.cli.results.llama_cpp.base_file import base_refusal, write_base
+from raflora.cli.results.llama_cpp.commands import ServedFormat
 from raflora.cli.results.llama_cpp.layouts import MERGE_INSTEAD, Layout, layout_of
 from raflora.cli.results.llama_cpp.vocabulary import CONVERT_INSTEAD
 from raflora.cli.results.origin import Origin
@@ -43,11 +44,12 @@ class GgufExport:
         kept = {name: each for name, each in adapter.modules.items() if not name.startswith(_VISION_LAYERS)}
         self._check_sizes(Adapter(kept, {}))
         write_adapter(staging / commands.ADAPTER_FILE, Adapter(kept, {}), scaling, self.layout)
-        template, options = self._prompt_format(origin)
+        served = self._prompt_format(origin)
+        template = served.template
         (staging / commands.MODELFILE).write_text(commands.modelfile(origin, template), encoding="utf-8")
-        lines = commands.serving_lines(folder, origin, options, has_template=bool(template))
+        lines = commands.serving_lines(folder, origin, served)
         if self.with_base:
-            self._write_base(staging / commands.BASE_FILE, origin)
+            self._write_base(staging / commands.BASE_FILE, origin, served)
         else:
             can_write = not base_refusal(self.layout)
             lines = commands.conversion_lines(folder, self.checkpoint, can_write_base=can_write) + lines
@@ -63,30 +65,43 @@ class GgufExport:
             if width not in (len(factors.lora_B), factors.lora_A.shape[1]):
                 raise Failed(f"{self.checkpoint}: has the width {width}, which {name} does not fit; check --model")
 
-    def _prompt_format(self, origin: Origin) -> tuple[str, list[str]]:
-        """Return Ollama's template and llama-server's options for the prompts of training."""
+    def _prompt_format(self, origin: Origin) -> ServedFormat:
         if origin.asked is None:
-            return "", []
-        if not origin.asked.chat:
-            return ollama_template.from_prompt_template(origin.asked.prompt_template), []
+            return ServedFormat()
+        plain = "" if origin.asked.chat else ollama_template.from_prompt_template(origin.asked.prompt_template)
         if not (find_spec("torch") and find_spec("transformers")):
-            return "", []
+            return ServedFormat(plain)
         silence_libraries()  # must run before the next import loads them
         from raflora.worker.trainer.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
 
-        renderer = prompt_renderer(Path(self.checkpoint), origin.chat_template)
+        renderer = prompt_renderer(Path(self.checkpoint), origin.chat_template, origin.template_variables)
+        if renderer is None:
+            return ServedFormat(plain)
+        if not origin.asked.chat:
+            return ServedFormat(plain, adds_start=bool(renderer.added_start))
         # By default, llama-server turns reasoning on and prints today's date.
         options = ["--reasoning", "off"] if renderer.is_thinking_off else []
         if renderer.date:
             options += ["--chat-template-kwargs", json.dumps({"date_string": renderer.date})]
-        return ollama_template.from_chat_template(renderer), options
+        return ServedFormat(
+            ollama_template.from_chat_template(renderer),
+            options,
+            adds_start=bool(renderer.added_start) and not renderer.omits_start,
+            corrects_start=renderer.omits_start and not self.with_base,
+        )
 
-    def _write_base(self, path: Path, origin: Origin) -> None:
+    def _write_base(self, path: Path, origin: Origin, served: ServedFormat) -> None:
         from raflora.worker.trainer.model.base_model import weight_files  # noqa: PLC0415 - needs torch
 
         with TemporaryDirectory() as scratch:
             folder = with_chat_template(Path(self.checkpoint), origin.chat_template, Path(scratch))
-            write_base(path, sorted(weight_files(folder)), self.layout, list(origin.answer_ends.values()))
+            write_base(
+                path,
+                sorted(weight_files(folder)),
+                self.layout,
+                list(origin.answer_ends.values()),
+                adds_start=served.adds_start,
+            )
 
 
 def plan_export(origin: Origin, base: ModelConfig, *, with_base: bool) -> GgufExport:

@@ -8,6 +8,8 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 
+from raflora.common.reports.preprocessing import fill_template
+
 # Renders a conversation with the prompt for the next answer; "" if the chat template refuses it.
 Render = Callable[[Sequence[Mapping[str, str]]], str]
 _CONTENT = "MessageContent"
@@ -16,7 +18,7 @@ _EXCHANGE = ("assistant", "user")
 
 def from_prompt_template(prompt_template: str) -> str:
     """Translate a `data.prompt_template`."""
-    return "{{ .Prompt }}".join(map(_literal, prompt_template.split("{prompt}")))
+    return "{{ .Prompt }}".join(map(_literal, fill_template(prompt_template, _CONTENT).split(_CONTENT)))
 
 
 def from_chat_template(render: Render) -> str:

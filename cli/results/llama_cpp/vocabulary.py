@@ -24,7 +24,7 @@ _RULES: Mapping[tuple[str, ...], str] = {
 }
 
 
-def add_vocabulary(writer: GGUFWriter, folder: Path, size: int) -> None:
+def add_vocabulary(writer: GGUFWriter, folder: Path, size: int, *, adds_start: bool | None = None) -> None:
     """Add the tokenizer and chat template of a model with `size` embeddings. Raises Failed for another kind."""
     tokenizer = read_settings(str(folder), "tokenizer.json")
     model = tokenizer.get("model") or {}
@@ -40,7 +40,10 @@ def add_vocabulary(writer: GGUFWriter, folder: Path, size: int) -> None:
     writer.add_tokenizer_pre(_RULES[steps])
     writer.add_token_list([text for text, _ in tokens])
     writer.add_token_types([kind for _, kind in tokens])
-    SpecialVocab(folder, load_merges=True, n_vocab=size).add_to_gguf(writer, quiet=True)
+    special = SpecialVocab(folder, load_merges=True, n_vocab=size)
+    if adds_start is not None:  # whether prompts began with the start token in training
+        special.add_special_token |= {"bos": adds_start, "eos": False}
+    special.add_to_gguf(writer, quiet=True)
 
 
 def _step_name(step: Mapping[str, Any]) -> str:

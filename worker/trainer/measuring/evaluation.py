@@ -81,6 +81,10 @@ class SupportsAnswers(Protocol):
         """Return the tokens before the answer, as in training. Raises DataError."""
         ...
 
+    def answer_header(self, row: Row) -> Sequence[int]:
+        """Return the tokens between the prompt and an answer's text."""
+        ...
+
     def response(self, row: Row) -> str:
         """Return the record's reference answer. Raises DataError."""
         ...
@@ -385,4 +389,6 @@ def _prompted(answering: SupportsAnswers, row: Row, text: str) -> PromptedAnswer
     answer = answering.answer(row, text)
     if not answer:
         raise DataError(f"{row.where}: the choice {text!r:.60} holds nothing that the tokenizer knows")
-    return PromptedAnswer(answering.prompt(row), answer)
+    prompt: Any = answering.prompt(row)
+    prompt += answering.answer_header(row)  # in place, so that the prompt keeps its images
+    return PromptedAnswer(prompt, answer)

@@ -16,6 +16,7 @@ from transformers import GenerationConfig, StoppingCriteria, StoppingCriteriaLis
 
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.tasks.language.replies import Answer, AnswerReader
 from raflora.worker.trainer.tasks.task import longest_input
 from raflora.worker.trainer.tasks.vision.processor import ImagePrompt, image_inputs
 from raflora.worker.trainer.training import Report
@@ -104,7 +105,24 @@ def generate(
     references: Sequence[str] = (),
     cuts: CutTexts | None = None,
 ) -> list[str]:
-    """Generate a text for each prompt by greedy decoding, up to a stop token or `max_new_tokens`.
+    """Return the texts of `generate_answers`, without their reasoning."""
+    found = generate_answers(
+        model, prompts, writer=writer, batch=batch, report=report, references=references, cuts=cuts
+    )
+    return [answer.text for answer in found]
+
+
+def generate_answers(
+    model: LanguageModel,
+    prompts: Sequence[Tokens],
+    *,
+    writer: DecodingOptions,
+    batch: int,
+    report: Report,
+    references: Sequence[str] = (),
+    cuts: CutTexts | None = None,
+) -> list[Answer]:
+    """Generate an answer for each prompt by greedy decoding, up to a stop token or `max_new_tokens`.
 
     A prompt that leaves no room for the answer is truncated on the left. `report` is called after every token and can
     abort generation by raising. Whatever is cut is counted in the log, as are the `references` that are too long.
@@ -125,7 +143,8 @@ def generate(
     for prompt in prompts:
         _check_room(prompt, room)
     _warn_cut_prompts([len(prompt) for prompt in prompts], room)
-    outputs = [""] * len(prompts)
+    read_answer = AnswerReader(tokenizer)
+    outputs = [Answer("")] * len(prompts)
     were_cut = [False] * len(prompts)
     batches = _batches([len(prompt) for prompt in prompts], batch)
     with evaluation_mode(model.live), _default_generation_config(model.base):
@@ -143,7 +162,7 @@ def generate(
                 synced_gpus=False,  # each process of a group has different prompts
             )
             for number, tokens in zip(numbers, out[:, ids.shape[1] :].tolist(), strict=True):
-                outputs[number] = tokenizer.decode(_until(tokens, ends), skip_special_tokens=True)
+                outputs[number] = read_answer(_until(tokens, ends), prompts[number])
                 were_cut[number] = len(_until(tokens, ends)) == max_new_tokens
             report(done + 1, len(batches), 0.0)
     lengths = [len(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]) for text in references]

@@ -11,7 +11,7 @@ from raflora.worker.trainer.measuring.generation import (
     DecodingOptions,
     LanguageModel,
     PromptedAnswer,
-    generate,
+    generate_answers,
 )
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.tally import AnswerTally
@@ -64,6 +64,10 @@ class AnswerRecords:
         """Return the tokens before the answer. Raises DataError."""
         return self.tokens.of_prompt(self._record(row)[0], row.where)
 
+    def question(self, text: str) -> str:
+        """Return what a person typed as the text of a user's turn."""
+        return text
+
     def prompt_text(self, row: Row) -> str:
         """Return the prompt as people read it, without the chat template's markers. Raises DataError."""
         record, _ = self._record(row)
@@ -85,8 +89,9 @@ class AnswerRecords:
     def _format(self, row: Row) -> str:
         if self.config.format != "auto":
             return self.config.format
-        present = (kind for kind in self._formats if row.values.get(getattr(self.config, _INPUTS[kind])) is not None)
-        return next(present, PROMPT_RESPONSE)
+        present = (kind for kind in self._formats if not is_null(row.values.get(getattr(self.config, _INPUTS[kind]))))
+        empty = (kind for kind in self._formats if getattr(self.config, _INPUTS[kind]) in row.values)
+        return next(present, None) or next(empty, PROMPT_RESPONSE)
 
     def _record(self, row: Row) -> tuple[Instruction | Conversation, bool]:
         """Return the record, and whether it has a reference answer."""
@@ -98,7 +103,7 @@ class AnswerRecords:
             asked = read_record(replace(row, values={**values, **added}), config, kind)
             if isinstance(asked, Conversation) and all(turn.role != ASSISTANT for turn in asked.messages[-2:-1]):
                 return asked, False
-        is_choice = values.get(config.choices_column) is not None and not is_null(values.get(config.answer_column))
+        is_choice = not is_null(values.get(config.choices_column)) and not is_null(values.get(config.answer_column))
         is_open = kind == PROMPT_RESPONSE and is_null(values.get(config.response_column)) and not is_choice
         record = read_record(
             replace(row, values={**values, config.response_column: _OPEN}) if is_open else row, config, kind
@@ -129,7 +134,7 @@ class AnswerWriter:
         """See TaskModel."""
         prompts = [self._records.prompt(row) for row in rows]
         known = [text for row in rows if tally is not None and (text := self._records.reference(row))]
-        texts = generate(
+        answers = generate_answers(
             self._model,
             prompts,
             writer=self._options,
@@ -138,9 +143,9 @@ class AnswerWriter:
             references=known,
             cuts=self.cuts,
         )
-        for row, text in zip(rows, texts, strict=True):
+        for row, answer in zip(rows, answers, strict=True):
             if tally is not None and (wanted := self._records.reference(row)) is not None:
                 expected = normalize_answer(tally.match, wanted)
                 tally.num_answers += 1
-                tally.num_right += expected is not None and normalize_answer(tally.match, text) == expected
-        return [Prediction(text=text) for text in texts]
+                tally.num_right += expected is not None and normalize_answer(tally.match, answer.text) == expected
+        return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]

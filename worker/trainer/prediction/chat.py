@@ -3,16 +3,19 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from itertools import groupby
+from functools import partial
+from os.path import commonprefix
 from pathlib import Path
 from typing import Any
 
+from raflora.worker.readers.decoding import Verbatim
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate
+from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate_answers
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.prediction.answers import AnswerRecords
 from raflora.worker.trainer.prediction.model import InferenceModel
+from raflora.worker.trainer.tasks.language.replies import Answer
 from raflora.worker.trainer.tasks.language.side_columns import OPTIONS
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER
 from raflora.worker.trainer.tasks.task import ModelError, longest_input
@@ -30,6 +33,7 @@ class Reply:
     content: str  # the part that later prompts hold
     is_cut: bool  # at the limit of new tokens
     num_left_out: int  # the earliest exchanges, for which the model's context has no room
+    reasoning: str = ""
 
 
 @dataclass(frozen=True)
@@ -47,18 +51,20 @@ class Chat:
     ) -> Reply:
         """Answer greedily, and pass each new piece of the text to `write`. Raises DataError or ModelError."""
         prompt, num_left_out = self._fitting_prompt(history, question)
-        stream = TextStream(self.options.tokenizer, write)
+        stream = TextStream(partial(self.records.tokens.read_answer, prompt=prompt), write)
         options = replace(self.options, on_tokens=stream.update)
         cuts = CutTexts(is_deferred=True)
         try:
             with nullcontext() if uses_adapter else adapters_off(self.model.live, with_saved=True):
-                (text,) = generate(self.model, [prompt], writer=options, batch=1, report=lambda *_: None, cuts=cuts)
+                (answer,) = generate_answers(
+                    self.model, [prompt], writer=options, batch=1, report=lambda *_: None, cuts=cuts
+                )
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
                 raise
             raise ModelError(f"out of memory with a prompt of {len(prompt)} tokens; shorten the conversation") from None
-        stream.extend_to(text)
-        return Reply(text, message_content(options.tokenizer, stream.tokens), cuts.were_cut[0], num_left_out)
+        stream.extend_to(_shown(answer))
+        return Reply(answer.text, answer.text, cuts.were_cut[0], num_left_out, answer.reasoning)
 
     def _fitting_prompt(self, history: Sequence[Exchange], question: Content) -> tuple[Sequence[int], int]:
         """Leave out whole exchanges, so that the system message and the template's markers stay intact."""
@@ -75,45 +81,46 @@ class Chat:
     def _row(self, history: Sequence[Exchange], question: Content) -> Row:
         config = self.records.config
         if not config.chat:
-            return Row("your message", Path(), {config.prompt_column: question})
+            return Row("your message", Path(), {config.prompt_column: Verbatim(question)})
         turns: list[tuple[str, Content]] = [(SYSTEM, self.system)] if self.system else []
         for asked, answered in history:
             if answered.strip():  # no conversation in training has an empty turn
-                turns += [(USER, asked), (ASSISTANT, answered)]
-        messages = [{"role": role, "content": content} for role, content in (*turns, (USER, question))]
+                turns += [(USER, self._as_trained(asked)), (ASSISTANT, answered)]
+        messages = [
+            {"role": role, "content": content} for role, content in (*turns, (USER, self._as_trained(question)))
+        ]
         return CallerRow("your message", Path(), {config.messages_column: messages, OPTIONS: self.variables})
 
-
-def message_content(tokenizer: Any, tokens: Sequence[int]) -> str:
-    """Return the last text between the template's special tokens.
-
-    What precedes it is reasoning or a header, such as gpt-oss's channel, which the template writes itself.
-    """
-    template = str(tokenizer.chat_template)
-    added = tokenizer.added_tokens_decoder
-    markers = {number for number, token in added.items() if token.special and token.content in template}
-    runs = (list(run) for _, run in groupby(tokens, markers.__contains__))
-    texts = [str(tokenizer.decode(run, skip_special_tokens=True)) for run in runs]
-    return next((text for text in reversed(texts) if text.strip()), "")
+    def _as_trained(self, question: Content) -> Content:
+        if isinstance(question, str):
+            return self.records.question(question)
+        *images, last = question
+        text = self.records.question(last["text"])
+        if not images or text.count("<image>") != len(images):
+            return [*images, {**last, "text": text}]
+        for image in images:  # the instruction gives their places
+            text = text.replace("<image>", f"<img>{image['path']}</img>", 1)
+        return text
 
 
 class TextStream:
-    """A writer of growing text. It holds back a character until all of its bytes are there."""
+    """A writer of a growing answer. It holds back a character until all of its bytes are there."""
 
-    def __init__(self, tokenizer: Any, write: Callable[[str], None]) -> None:
-        self._tokenizer = tokenizer
+    def __init__(self, read: Callable[[Sequence[int]], Answer], write: Callable[[str], None]) -> None:
+        self._read = read
         self._write = write
-        self._length = 0
-        self.tokens: Sequence[int] = ()
+        self._written = ""
 
     def update(self, tokens: Sequence[int]) -> None:
         """Write what the newest of these tokens add. Spaces wait, because a decoder may remove them again."""
-        self.tokens = tokens
-        text = self._tokenizer.decode(tokens, skip_special_tokens=True)
-        self.extend_to(text.rstrip("\N{REPLACEMENT CHARACTER} "))
+        self.extend_to(_shown(self._read(tokens)).rstrip("\N{REPLACEMENT CHARACTER} \n"))
 
     def extend_to(self, text: str) -> None:
-        """Write the part of the text that is not written yet."""
-        if len(text) > self._length:
-            self._write(text[self._length :])
-            self._length = len(text)
+        """Write the part of the text that is not written yet. Its start may have turned out to be markup."""
+        if rest := text.removeprefix(commonprefix([text, self._written])):  # noqa: RUF071 - texts, not paths
+            self._write(rest if text.startswith(self._written) else f"\n{rest}")
+            self._written = text
+
+
+def _shown(answer: Answer) -> str:
+    return f"(reasoning) {answer.reasoning}\n\n{answer.text}" if answer.reasoning else answer.text

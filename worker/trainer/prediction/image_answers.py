@@ -2,11 +2,12 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null
 from raflora.worker.trainer.prediction.answers import AnswerRecords
-from raflora.worker.trainer.tasks.language.conversations import MESSAGES, Conversation, Instruction
+from raflora.worker.trainer.tasks.language.conversations import MESSAGES, Conversation, Instruction, prompt_for
 from raflora.worker.trainer.tasks.language.turns import IMAGE_MARK, PART_MARK
 from raflora.worker.trainer.tasks.vision.records import chat_settings, image_columns, mark_images, record_format
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
@@ -28,6 +29,10 @@ class ImageAnswerRecords(AnswerRecords):
             return ("messages_column",)
         columns = (*image_columns(self.config), self.config.prompt_column)
         return ("image_column",) if all(is_null(row.values.get(name)) for name in columns) else ()
+
+    def question(self, text: str) -> str:
+        """Return what a person typed as the question of a table's record, with the instruction of training."""
+        return prompt_for(Row("your message", Path(), {self.config.prompt_column: text}), self._settings, may_lack=True)
 
     def prompt_text(self, row: Row) -> str:
         """Return the prompt as people read it, with the names of its images. Raises DataError."""

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import islice
 from os import PathLike, fspath
@@ -42,9 +43,10 @@ from raflora.worker.trainer.prediction.tally import AnswerTally, ClassTally, Ent
 from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
 from raflora.worker.trainer.tasks.columns.checks import Table
 from raflora.worker.trainer.tasks.columns.contents import is_media
-from raflora.worker.trainer.tasks.columns.detection import usual_settings
+from raflora.worker.trainer.tasks.columns.detection import usual_conventions, usual_settings
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.labels import Labels
+from raflora.worker.trainer.tasks.language.answers import options_in
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
@@ -299,6 +301,10 @@ class Predictor:
         return (found or Prediction() for _, found in self._inference.run(map(self._checked, rows)))
 
     def _checked(self, row: Row) -> Row:
+        config = self._inference.config
+        if len(config.option_columns) == 1:  # an export does not record the names of the options
+            named = usual_conventions(Table(self.task, (), [row], config)).get("option_columns", config.option_columns)
+            row = replace(row, values={config.option_columns[0]: options_in(row, named), **row.values})
         if not is_skipped(row, self._inference.records):
             check_record(row, self._inference.records)
         return row

@@ -36,6 +36,7 @@ from raflora.worker.trainer.tasks.columns.checks import (
 )
 from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import suggested_settings
+from raflora.worker.trainer.tasks.columns.unread import review
 from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_empty_records,
     warn_unknown_values,
@@ -54,6 +55,7 @@ from raflora.worker.trainer.tasks.site_data.independence import check_independen
 from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
 from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently, units_of
 from raflora.worker.trainer.tasks.site_data.progress import with_progress
+from raflora.worker.trainer.tasks.site_data.shared_answers import warn_shared_answers
 from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.trainer.tasks.site_data.summary import Split, TextLengths, summary_of
 from raflora.worker.trainer.tasks.source import Source
@@ -62,6 +64,7 @@ Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
 MAX_PREFETCHED = 64  # examples that are prepared ahead of their use
 _PREFETCH_THREADS = 4
+_REVIEWED = 1000  # records; joining reviews all
 _READ_BESIDE = {
     "answer_column": ("choices_column",),
     "label_column": ("text_column", "image_column", "feature_column"),
@@ -319,6 +322,7 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
     if rows:
         warn_overlap(rows, test, config, given, has_classes=table.has_classes or not table.task)
     rows, test, opt_outs = without_opt_outs(rows, test, config, has_budget=has_budget)
+    shared = () if split.is_same_file else warn_shared_answers(replace(table, rows=rows), test)
     train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
     tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
     return LocalData(
@@ -333,7 +337,7 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
         test_units=units_of(test, tested.sources, config),
         opt_outs=opt_outs,
         split=split.only([*rows, *test]),
-        notes=train.notes + tested.notes,
+        notes=train.notes + tested.notes + shared,
         shown=train.shown or tested.shown,
     )
 
@@ -366,9 +370,11 @@ def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
         raise DataError(
             f"{source}: the columns are {', '.join(table.names)}, not those that [data] names; use: {flags}"
         )
-    for key in ("text_pair_column", "context_column") if source == config.train else ():
+    for key in ("text_pair_column", "context_column", "reasoning_column") if source == config.train else ():
         if (column := getattr(config, key)) is not None and column not in table.names:
             raise DataError(f"{source}: data.{key}: column {column!r} {table.rows[0].why_missing(column)}")
+    if missing := [name for name in config.option_columns if name not in table.names and source == config.train]:
+        raise DataError(f"{source}: data.option_columns: column {missing[0]!r} {table.rows[0].why_missing(missing[0])}")
     if table.spec.is_vision_language:
         check_one_group_each(table.rows, config)
     table = mapped_table(table)
@@ -376,12 +382,18 @@ def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
     warn_unknown_values(source, unknown)
     table = replace(table, rows=known)
     check_class_order(table)
-    warn_unread_input(source, unread_input(table))
+    warn_unread_input(source, unread_input(table) or _missing_input(table))
     if not config.skip_empty:  # an empty record outside the sample does no harm
         return filled_records(replace(table, rows=_sample(list(table.rows), config.max_examples, seed)))
     kept = filled_records(table)
     warn_empty_records(source, num_skipped=len(table.rows) - len(kept), num_records=len(table.rows))
     return _sample(kept, config.max_examples, seed)
+
+
+def _missing_input(table: Table) -> str:
+    """Return what would stop a new site from joining with a sample of these records, without quoting any."""
+    findings = review(replace(table, rows=table.rows[:: len(table.rows) // _REVIEWED + 1]))
+    return "; ".join(str(replace(one, sample="")) for one in findings if one.is_blocking)
 
 
 def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter) -> Split:
@@ -400,7 +412,10 @@ def sources_of(config: DataConfig, task: str = "", rule: SplitRule | None = None
     by_line = not (rule is None or rule.reads_documents if config.documents is None else config.documents)
     named = (config.train, config.train_split), (config.test, config.test_split)
     others = tuple(file_of(Path(name).expanduser()).resolve() for name in (config.test, config.opt_out) if name)
-    return [Source(name, config.subset, split, task, by_line, others) if name else None for name, split in named]
+    return [
+        Source(name, config.subset, split, task, by_line, others, config.json_columns) if name else None
+        for name, split in named
+    ]
 
 
 def _check_splits(train: Source | None, test: Source | None) -> None:
@@ -416,7 +431,9 @@ def _check_splits(train: Source | None, test: Source | None) -> None:
 
 def columns_of(config: DataConfig) -> frozenset[str]:
     """Return the columns that any task type may read with these settings."""
-    return frozenset(str(value) for key, value in config if key.endswith("_column") and value)
+    return frozenset(str(value) for key, value in config if key.endswith("_column") and value).union(
+        config.option_columns
+    )
 
 
 def read_source(

@@ -40,6 +40,7 @@ class Prediction:
         text: A generated answer, summary or transcript.
         labels: The labels of a multi-label classifier whose probability is above 0.5.
         value: A regression's prediction, in the target's own units.
+        reasoning: What a language model wrote before `text`, if its chat template sets reasoning apart.
 
     Examples:
         >>> prediction = raflora.load("adapter").predict("a good film")
@@ -53,3 +54,4 @@ class Prediction:
     text: str = ""
     labels: tuple[str, ...] = ()
     value: float | None = None
+    reasoning: str = ""

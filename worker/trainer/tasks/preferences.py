@@ -28,10 +28,10 @@ from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.tasks.classification import ScoredTask
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
-from raflora.worker.trainer.tasks.language.conversations import prompt_in, response_in
+from raflora.worker.trainer.tasks.language.conversations import prompt_turns, response_in
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
 from raflora.worker.trainer.tasks.language.side_columns import TOOLS, side_columns
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, parse_turns, turns_in
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, parse_turns, turns_in
 from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records
 from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint
@@ -158,7 +158,15 @@ class _Pairs:
 
     def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
         empty = {self._config.prompt_column: None, self._config.response_column: None}  # which has no fingerprint
-        return self._texts.given([(self._sides(row) or [replace(row, values=empty)])[0] for row in rows])
+        sides = ((self._sides(row) or [replace(row, values=empty)])[0] for row in rows)
+        return self._texts.given(list(map(self._with_system_in_prompt, sides)))
+
+    def _with_system_in_prompt(self, side: Row) -> Row:
+        """The split of 0.5.0 tells equal questions apart by their system prompts."""
+        column = self._config.prompt_column
+        if not (side.values.get(SYSTEM) and side.values.get(column)):
+            return side
+        return replace(side, values={**side.values, column: f"{side[SYSTEM]} {side.text(column)}"})
 
     def preprocessing(self) -> Preprocessing:
         return (self._trained or self._texts).preprocessing()
@@ -206,17 +214,17 @@ class _Pairs:
         for column in (config.chosen_column, config.rejected_column):
             before = turns_in(asked)
             after = turns_in(row[column])
-            if not (before or after or (system and config.chat)):
-                prompt = prompt_in(row, config)
-                response = response_in(row, column)
-                prompt = f"{system}\n\n{prompt}" if system else prompt
-                values: dict[str, Any] = {config.prompt_column: prompt, config.response_column: response}
+            if not (before or after):
+                read = filter(None, (config.context_column, *config.option_columns))
+                values = {name: row.values.get(name) for name in read}
+                values[config.prompt_column] = row[config.prompt_column]
+                values[config.response_column] = response_in(row, column, config.answer_form)
             else:
-                after = after or [{"role": ASSISTANT, "content": row.text(column)}]
+                after = after or [{"role": ASSISTANT, "content": response_in(row, column, config.answer_form)}]
                 if len(after) == 1 or (before and after[0] != before[0]):  # else the response repeats the conversation
-                    after = [*(before or [{"role": USER, "content": prompt_in(row, config)}]), *after]
-                values = {config.messages_column: after, SYSTEM: system}
-            sides.append(values | {name: None for name in (config.context_column,) if name})
+                    after = [*prompt_turns(row, config), *after]
+                values = {config.messages_column: after}
+            sides.append({SYSTEM: system, **values})
         return sides
 
     def _split(self, row: Row) -> list[dict[str, Any]]:

@@ -14,7 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoModelForSeq2SeqLM, DataCollatorWithPadding
 
 from raflora.common.lora.head_statistics import Numbers
-from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing
+from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing, fill_template
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.tasks.data import Example, PreparedExamples
@@ -112,7 +112,7 @@ class Seq2Seq(TokenMetrics):
 
     def reference(self, row: Row, config: DataConfig) -> str:
         """Return the record's target text. Raises DataError."""
-        return response_in(row, config.response_column)
+        return response_in(row, config.response_column, config.answer_form)
 
     def compare(self, references: Sequence[str], outputs: Sequence[str]) -> Numbers:
         """Return the terms of the metrics, [records, terms]: whether the texts are equal, and their ROUGE-L."""
@@ -172,7 +172,9 @@ class _SourceTexts:
 
     def preprocessing(self) -> Preprocessing:
         used = Preprocessing(self._max_length, has_context=self._config.context_column is not None)
-        return replace(used, prompt_format=TEMPLATE, prompt_template=self._template)
+        return replace(
+            used, prompt_format=TEMPLATE, prompt_template=self._template, has_options=bool(self._config.option_columns)
+        )
 
     def longest_example(self, tokens: list[int]) -> Example:
         return {"input_ids": tokens, "labels": tokens}
@@ -180,7 +182,7 @@ class _SourceTexts:
     def _source(self, row: Row) -> str:
         prompt = prompt_in(in_language(row, self._config, self._languages, is_source=True), self._config)
         has_prefix = bool(self._selection.prefix) and prompt.startswith(">>")
-        return (self._config.prompt_template if has_prefix else self._template).replace("{prompt}", prompt)
+        return fill_template(self._config.prompt_template if has_prefix else self._template, prompt)
 
     @property
     def _template(self) -> str:

@@ -15,6 +15,7 @@ from typing import Any
 
 from raflora.common.tasks import TASKS, task_spec
 from raflora.worker.config import DataConfig, not_found_hint
+from raflora.worker.readers.decoding import decoded_rows
 from raflora.worker.readers.documents import DOCUMENT_KINDS, document_rows, line_rows
 from raflora.worker.readers.folder_splits import ALL_SPLITS, below_split
 from raflora.worker.readers.folders import OTHER_FORMAT, Listing, is_pattern, list_files
@@ -55,6 +56,7 @@ class Source:
     task: str = ""  # empty if unknown
     by_line: bool = False  # each line of a document is a record
     others: tuple[Path, ...] = ()  # resolved paths that are not part of it, even if its folder holds them
+    json_columns: tuple[str, ...] = ()  # as in [data]
     _blank: set[Path] = field(default_factory=set, init=False, compare=False)  # the files that held no record
 
     @property
@@ -103,7 +105,10 @@ class Source:
         return replace(first, skipped={**skipped, "without records": sorted(self._blank)}).notes
 
     def rows(self, asked: Collection[str] = (), *, offline: bool = True) -> Iterator[Row]:
-        """Yield the records in order. `asked` lists the requested columns, as in `read_rows`."""
+        """Yield the decoded records in order. `asked` lists the requested columns, as in `read_rows`."""
+        return decoded_rows(self._stored_rows(asked, offline=offline), asked, self.json_columns)
+
+    def _stored_rows(self, asked: Collection[str], *, offline: bool) -> Iterator[Row]:
         if self.layout is Layout.FILE:
             yield from read_rows(self.path, asked)
         elif self.layout is Layout.HUB:
@@ -185,7 +190,9 @@ class Source:
 def source_to_predict(path: Path, config: DataConfig) -> Source:
     """Return the tables or documents to predict: all of a folder's, unless `data.test_split` is set."""
     split = config.test_split if "test_split" in config.model_fields_set else ALL_SPLITS
-    return Source(str(path), config.subset, split, CAUSAL_LM, by_line=config.documents is False)
+    return Source(
+        str(path), config.subset, split, CAUSAL_LM, by_line=config.documents is False, json_columns=config.json_columns
+    )
 
 
 def _media_folder(row: Row, root: Path) -> Path:

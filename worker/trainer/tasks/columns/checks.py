@@ -13,6 +13,7 @@ from functools import cached_property
 
 from raflora.common.tasks import Input, Target, TaskSpec, task_spec
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 from raflora.worker.trainer.tasks.columns.contents import (
@@ -22,6 +23,7 @@ from raflora.worker.trainer.tasks.columns.contents import (
     holds_media,
     holds_strings,
     name_words,
+    names_reasoning,
     strings_in,
 )
 from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
@@ -88,6 +90,20 @@ class Table:
         """Whether each record has one class."""
         return self.spec.target is Target.CLASS
 
+    @property
+    def has_known_columns(self) -> bool:
+        """Whether `unread` is known. Features stand for the other columns, and a custom script reads its own."""
+        return bool(self.spec.processor and (self.spec.has_head or self.spec.columns or self.format))
+
+    @cached_property
+    def answers(self) -> tuple[str, ...]:
+        """The columns with the texts that a model learns to write after a prompt."""
+        config = self.config
+        if self.spec.input is not Input.PROMPT or self.format in (MESSAGES, TEXT):
+            return ()
+        is_pair = self.spec.target is Target.PREFERENCE
+        return (config.chosen_column, config.rejected_column) if is_pair else (config.response_column,)
+
     @cached_property
     def required(self) -> tuple[str, ...]:
         """The columns that every record must fill."""
@@ -132,6 +148,7 @@ class Table:
             read |= {config.text_column, config.tokens_column, config.tags_column, config.spans_column}
         elif self.spec.input is Input.PROMPT:
             read |= {config.context_column, "system" if self.spec.target is Target.PREFERENCE else None}
+            read |= {*config.option_columns}
         elif config.one_hot:
             read |= class_columns(self.names, tuple(self.labels)).keys()
         if self.format in (MESSAGES, PROMPT_RESPONSE) or self.spec.target is Target.PREFERENCE:
@@ -139,18 +156,24 @@ class Table:
         return tuple(name for name in self.names if name not in read)
 
 
-def unread_input(table: Table) -> str:
-    """Return a message with advice about the unread columns that look like model input, or "" if there are none."""
-    config = table.config
+def unread_columns(table: Table) -> tuple[list[str], list[str]]:
+    """Return the unread columns that look like model input: those of text, and those of media."""
+    if not table.has_known_columns:
+        return [], []
     rows = table.rows
-    # Features stand for the other columns, a custom script reads its own, and records without a format are rejected.
-    if not (table.spec.processor and (table.spec.has_head or table.spec.columns or table.format)):
-        return ""
-    ignored = set(map(normalize_name, config.ignore_columns))
-    unread = [name for name in table.unread if normalize_name(name) not in ignored]
+    ignored = set(map(normalize_name, table.config.ignore_columns))
+    opened = {name.partition(".")[0] for name in table.names if name not in table.unread}  # a nested key is read
+    unread = [name for name in table.unread if normalize_name(name) not in ignored and name not in opened]
     media = [name for name in unread if holds_media(rows, name) and not _names_the_image(table, name)]
     inputs = [name for name in unread if holds_input(rows, name, has_classes=table.spec.has_head)]
-    texts = [name for name in inputs if name not in media and not _repeats(table, name)]
+    inputs = [name for name in inputs if name not in media and not _is_reasoning(table, name)]
+    return [name for name in inputs if not repeats(table, name, filled_rows(rows, name))], media
+
+
+def unread_input(table: Table) -> str:
+    """Return a message with advice about the `unread_columns`, or "" if there are none."""
+    config = table.config
+    texts, media = unread_columns(table)
     if not (media or texts):
         return ""
     found = [f"{_columns(texts)} text that the model would not see"] if texts else []
@@ -160,7 +183,7 @@ def unread_input(table: Table) -> str:
             takes = f"only the images in {config.image_column!r} (data.image_column), which may be a list"
         found.append(f"{_columns(media)} images, sound or video, but the task {table.task} reads {takes}")
     ignore = setting("ignore_columns", [*config.ignore_columns, *texts, *media])
-    use = "" if media else _advice_to_read(table, texts)
+    use = "" if media or not holds_strings(table.rows, texts[0]) else advice_to_read(table, texts[0])
     return f"{', and '.join(found)}; {use}to train without {'them' if len(texts + media) > 1 else 'it'}: {ignore}"
 
 
@@ -280,7 +303,7 @@ def _names_the_image(table: Table, name: str) -> bool:
     return table.spec.reads_files and is_name and not isinstance(first.get(table.required[0]), str)
 
 
-def _repeats(table: Table, name: str) -> bool:
+def repeats(table: Table, name: str, rows: Sequence[Row]) -> bool:
     """Return whether a column adds nothing: it is a part of the columns that are read, or is put together from them."""
     read = [each for each in table.names if each not in table.unread and each != table.config.group_column]
     classes = Labels(table.labels)
@@ -288,23 +311,46 @@ def _repeats(table: Table, name: str) -> bool:
     def is_repeated(row: Row) -> bool:
         if any(row.values[name] == row.values.get(each) for each in read):
             return True
-        own = " ".join([*strings_in(row.values[name])] or [str(row.values[name])]).strip()
-        others = [text.strip() for each in read for text in strings_in(row.values.get(each)) if text.strip()]
+        own = " ".join([*strings_in(decoded(row.values[name]))] or [str(row.values[name])]).strip()
+        others = [text.strip() for each in read for text in strings_in(decoded(row.values.get(each))) if text.strip()]
         is_rendering = table.spec.is_language_model and len(others) > 1 and all(text in own for text in others[-2:])
         is_part = table.format in (MESSAGES, TEXT) and any(own in text for text in others)
         return own in others or is_rendering or is_part or classes.named_by(own, may_be_place=False) is not None
 
-    return all(map(is_repeated, filled_rows(table.rows, name)))
+    return all(map(is_repeated, rows))
 
 
-def _advice_to_read(table: Table, texts: Sequence[str]) -> str:
+def _is_reasoning(table: Table, name: str) -> bool:
+    return table.spec.input is Input.PROMPT and table.format != TEXT and names_reasoning(name)
+
+
+def _concludes_with_answer(table: Table, name: str) -> bool:
+    rows = filled_rows(table.rows, name)
+    pairs = [(str(row.values[name]), str(row.values.get(table.config.response_column))) for row in rows]
+    return 2 * sum(text.rstrip(" .!$}\n").endswith(answer.rstrip(".")) for text, answer in pairs) > len(pairs)
+
+
+def advice_to_read(table: Table, name: str) -> str:
+    """Return the roles that an unread column of text can have, the likeliest first, each followed by "; "."""
+    may_reason = table.format in (MESSAGES, PROMPT_RESPONSE) and table.config.reasoning_column is None
+    as_reasoning = f"to train {name!r} as the reasoning before the answer: {setting('reasoning_column', name)}; "
+    as_answer = f"to train it as the answer: {setting('response_column', name)}; " if len(table.answers) == 1 else ""
+    if _is_reasoning(table, name):
+        return as_reasoning * may_reason + as_answer
+    if may_reason and _concludes_with_answer(table, name):
+        return as_reasoning + as_answer + _advice_as_input(table, name)
+    return _advice_as_input(table, name) + as_reasoning * (
+        may_reason and holds_input(table.rows, name, has_classes=False)
+    )
+
+
+def _advice_as_input(table: Table, first: str) -> str:
     config = table.config
-    first = texts[0]
-    if not holds_strings(table.rows, first):
-        return ""
     if table.spec.input is Input.TEXT and table.task != ENTITIES and config.text_pair_column is None:
         flags = f"{setting('text_column', config.text_column)} {setting('text_pair_column', first)}"
         use = f"to read {first!r} after {config.text_column!r}: {flags}"
+    elif table.format in (MESSAGES, PROMPT_RESPONSE) and "system" in name_words(first):
+        use = "to read it as the system prompt, rename it to `system`"
     elif table.spec.is_vision_language and table.format != MESSAGES and config.prompt_column not in table.names:
         use = f"to read {first!r} as the question: {setting('prompt_column', first)}"
     elif (table.format == PROMPT_RESPONSE or "prompt_column" in table.spec.columns) and config.context_column is None:

@@ -5,7 +5,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
+from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.person_ids import subject_of
 from raflora.worker.readers.review_status import is_review_status
 from raflora.worker.readers.rows import Row, is_null, unwrapped
 
@@ -35,6 +37,10 @@ _MEDIA_FILE = re.compile(
     re.IGNORECASE,
 )
 _WORD = re.compile(r"(?<!\S)\W?[^\W\d_]{2,}|[\u0e00-\u0e7f\u3040-\u9fff]{2}")  # two characters in unspaced scripts
+_DATE_OR_URL = re.compile(r"[0-9]{1,4}([-./])[0-9]{1,2}\1[0-9]{1,4}([ T][0-9:.+Z -]+)?|https?://\S+")
+_REASONING_WORDS = frozenset(
+    {"reasoning", "rationale", "explanation", "solution", "cot", "thought", "thoughts", "thinking", "think", "exp"}
+)
 _MIN_WORDS = 3  # the mean per cell from which a column is free text
 _SAMPLE = 200  # filled cells per column
 _LOOKED_AT = 400  # characters per cell
@@ -53,14 +59,16 @@ def name_words(name: str) -> frozenset[str]:
 
 def filled_rows(rows: Sequence[Row], name: str) -> list[Row]:
     """Return the first records that have a value in the column."""
-    return list(islice((row for row in rows if _is_filled(row.values.get(name))), _SAMPLE))
+    return list(islice((row for row in rows if is_filled(row.values.get(name))), _SAMPLE))
 
 
 def holds_media(rows: Sequence[Row], name: str) -> bool:
     """Return whether a column holds images, sound or video, or the names of such files."""
     is_named = normalize_name(name) in _MEDIA_WORDS
     cells = [row.values[name] for row in filled_rows(rows, name)]
-    return 2 * sum(is_media(cell) or (is_named and not isinstance(cell, int | float)) for cell in cells) > len(cells)
+    return 2 * sum(is_media(decoded(cell)) or (is_named and not isinstance(cell, int | float)) for cell in cells) > len(
+        cells
+    )
 
 
 def holds_input(rows: Sequence[Row], name: str, *, has_classes: bool) -> bool:
@@ -73,7 +81,7 @@ def holds_input(rows: Sequence[Row], name: str, *, has_classes: bool) -> bool:
 def holds_text(rows: Sequence[Row], name: str, *, has_classes: bool = True) -> bool:
     """Return whether a column holds free text, as opposed to identifiers, dates, categories or numbers."""
     filled = [row for row in filled_rows(rows, name) if not is_review_status(row, name)]
-    texts = [" ".join(strings_in(row.values[name]))[:_LOOKED_AT] for row in filled]
+    texts = [" ".join(strings_in(decoded(row.values[name])))[:_LOOKED_AT] for row in filled]
     num_words = sum(len(_WORD.findall(text)) for text in texts)
     if normalize_name(name) in _INPUT_NAMES:
         return num_words > 0
@@ -82,6 +90,24 @@ def holds_text(rows: Sequence[Row], name: str, *, has_classes: bool = True) -> b
         return False
     is_constant = len(texts) > 1 and len(set(texts)) == 1
     return bool(texts) and not is_constant and num_words >= _MIN_WORDS * len(texts)
+
+
+def is_metadata(name: str, cells: Sequence[Any]) -> bool:
+    """Return whether the cells are dates, links, row numbers or identifiers. No name makes a phrase metadata."""
+    if any(isinstance(cell, list | bytes) for cell in cells):
+        return False
+    texts = [str(cell).strip() for cell in cells]
+    if all(_DATE_OR_URL.fullmatch(text) and not is_media(text) for text in texts):
+        return True
+    if any(texts == [str(first + n) for n in range(len(texts))] for first in (0, 1)) and texts[2:]:
+        return True
+    are_codes = all(re.fullmatch(r"[!-~]*", text) and re.search("[0-9]", text) for text in texts)
+    return are_codes and (_names_metadata(name) or subject_of(name) is not None)
+
+
+def names_reasoning(name: str) -> bool:
+    """Return whether a column's name says that it leads to the answer, so that a prompt with it would give that away."""
+    return not name_words(name).isdisjoint(_REASONING_WORDS)
 
 
 def holds_strings(rows: Sequence[Row], name: str) -> bool:
@@ -112,7 +138,8 @@ def _names_metadata(name: str) -> bool:
     return bool(words) and words[-1] in _METADATA_WORDS
 
 
-def _is_filled(cell: Any) -> bool:
+def is_filled(cell: Any) -> bool:
+    """Return whether a cell has a value other than an empty list or object."""
     if isinstance(cell, list | tuple | Mapping):
         return bool(cell)
     return not is_null(cell, may_lack=True) and not (isinstance(cell, str) and cell in _EMPTY_LISTS)

@@ -6,6 +6,7 @@ All functions are pure. An ambiguous table raises an error that asks the user to
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from types import MappingProxyType
 from typing import Any
 
@@ -25,10 +26,13 @@ from raflora.worker.trainer.tasks.columns.checks import (
     known_records,
     mapped_table,
     setting,
+    unread_columns,
     unread_input,
 )
+from raflora.worker.trainer.tasks.columns.conventions import check_null_fields, conventions_of, named_options
 from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
 from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, class_columns, indicator_columns
+from raflora.worker.trainer.tasks.columns.unread import sample_of
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 from raflora.worker.trainer.tasks.site_data.groups import likely_grouping
 from raflora.worker.trainer.tasks.site_data.hold_out import row_fingerprints
@@ -40,7 +44,7 @@ TEXTS = checks.TEXTS
 IMAGES = checks.IMAGES
 _SAMPLE = 1000  # records from which settings are suggested
 _NEEDED = {"text_column", "text_pair_column", "label_column", "prompt_column", "context_column", "response_column"}
-_NEEDED |= {"audio_column", "chosen_column", "rejected_column"}
+_NEEDED |= {"audio_column", "chosen_column", "rejected_column", "reasoning_column"}
 
 
 @dataclass(frozen=True)
@@ -52,10 +56,11 @@ class DetectedColumns:
     target: str = ""  # the target column; empty with `one_hot`
     one_hot: bool = False  # the class is marked in columns that are named after the classes
     unread: tuple[str, ...] = field(default=(), compare=False)
+    conventions: Mapping[str, Any] = field(default_factory=dict)  # other keys of [data] that the records call for
 
     def applied_to(self, config: DataConfig) -> DataConfig:
         """Return the settings with these columns."""
-        return config.model_copy(update={**self.columns, "one_hot": self.one_hot})
+        return config.model_copy(update={**self.columns, **self.conventions, "one_hot": self.one_hot})
 
 
 def detect_columns(
@@ -64,9 +69,12 @@ def detect_columns(
     rows: Sequence[Row],
     chosen: Mapping[str, str] = MappingProxyType({}),
     config: DataConfig = DataConfig(),
+    *,
+    has_trained: bool = False,
 ) -> DetectedColumns:
     """Detect the input and target columns. `chosen` holds the columns that the user set, and `config` all of [data].
 
+    A site that `has_trained` gets no new conventions, which could move its records to the other split.
     Raises ConfigError, with advice, if detection fails, is ambiguous, or would leave model input unread.
     """
     if not rows:
@@ -75,6 +83,10 @@ def detect_columns(
     _check_chosen(chosen, table.names)
     try:
         found = _detect(table, chosen)
+        if not has_trained:
+            detected = replace(table, config=found.applied_to(table.config))
+            check_null_fields(detected)
+            found = replace(found, conventions=conventions_of(detected))
         table = mapped_table(replace(table, config=found.applied_to(table.config)))
         if len(rows) < _SAMPLE:  # in a longer file, later records may have known labels
             known_records(table)
@@ -93,7 +105,10 @@ def detect_columns(
     if grouping := likely_grouping(table.rows, table.config, has_classes=table.has_classes):
         table = replace(table, config=table.config.model_copy(update={grouping.key: grouping.value}))
     if problem := unread_input(table):
-        raise ConfigError(f"data: {problem}")
+        refusal = ConfigError(f"data: {problem}")
+        for name in chain(*unread_columns(table)):
+            refusal.add_note(f"{name}, such as {sample_of(contents.filled_rows(table.rows, name)[0].values[name])}")
+        raise refusal
     return replace(found, unread=table.unread if table.required else ())
 
 
@@ -147,6 +162,26 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
     return {key: value for key, value in found.items() if value and value != getattr(config, key)}
 
 
+def usual_conventions(table: Table) -> dict[str, Any]:
+    """Return the conventions of records to predict. The export decides whether prompts have options and reasoning."""
+    config = table.config
+    table = with_answer_column(table)
+    found = {key: value for key, value in conventions_of(table).items() if key in ("json_columns", "answer_form")}
+    if config.option_columns and {*config.option_columns}.isdisjoint(table.names):
+        found["option_columns"] = named_options(table) or config.option_columns
+    return found
+
+
+def with_answer_column(table: Table) -> Table:
+    """Return records to predict with the column of answers that their format is recognized by, if they lack it."""
+    config = table.config
+    if table.task != CAUSAL_LM or table.format or config.prompt_column not in table.names:
+        return table
+    return replace(
+        table, rows=[replace(row, values={config.response_column: None, **row.values}) for row in table.rows]
+    )
+
+
 def _usual_inputs(table: Table, free: Sequence[str]) -> Mapping[str, str]:
     """Return the input columns that joining would choose by their names, if those of the settings do not exist."""
     config = table.config
@@ -161,8 +196,17 @@ def _usual_inputs(table: Table, free: Sequence[str]) -> Mapping[str, str]:
         return dict(zip(("text_column", "text_pair_column"), next(filter(all, pairs), ()), strict=False))
     if table.task == CAUSAL_LM and {config.prompt_column, config.messages_column}.isdisjoint(names):
         with suppress(ConfigError):
-            return _language_columns(table, {}, free).columns
+            if "text_column" not in (found := _language_columns(table, {}, free).columns):
+                return found
+        return _open_questions(table, free)
     return {}
+
+
+def _open_questions(table: Table, free: Sequence[str]) -> Mapping[str, str]:
+    """Return the columns of questions without answers, or else the only column of text."""
+    found = _prompt_and_response(table, {"response_column": table.config.response_column}, free).columns
+    texts = [name for name in free if contents.holds_text(table.rows, name, has_classes=False)]
+    return found or ({"text_column": texts[0]} if len(texts) == len(free) == 1 else {})
 
 
 def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
@@ -174,7 +218,7 @@ def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
 
 
 def _free_columns(table: Table, chosen: Mapping[str, str]) -> list[str]:
-    taken = {*map(normalize_name, (*table.config.ignore_columns, *chosen.values()))}
+    taken = {*map(normalize_name, (*table.config.ignore_columns, *table.config.option_columns, *chosen.values()))}
     return [name for name in table.names if normalize_name(name) not in taken]
 
 

@@ -8,10 +8,12 @@ import string
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
+from os.path import commonprefix
 from typing import Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, parse_literal
+from raflora.worker.readers.decoding import decoded
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, replace_surrogates
 from raflora.worker.trainer_protocol import LAST_NUMBER
 
 _MARK = "####"  # precedes the final answer in GSM8K
@@ -51,12 +53,27 @@ def choices_of(row: Row, config: DataConfig) -> Choices:
     The choices are a list of texts (as JSON in a CSV cell), or `{"text": [...], "label": [...]}` as in ARC. The
     correct choice is given by its text, its label, its letter or its zero-based index.
     """
+    if config.option_columns and not is_null(row.values.get(config.response_column)):
+        return _listed_choices(row, config)
     where = f"{row.where}: column {config.choices_column!r}"
     texts, labels = _texts_and_labels(row[config.choices_column], where)
     if len(texts) < _FEWEST_CHOICES or not all(isinstance(text, str) and text.strip() for text in texts):
         raise DataError(f"{where} holds {texts!r:.80}; a list of two or more texts is expected")
     answer = row[config.answer_column]
-    right = _index_of(answer, texts, labels)
+    named = _named_choice(answer, texts, labels)
+    indexed = _indexed_choice(answer, texts)
+    is_typed = not isinstance(row[config.choices_column], str)  # unlike CSV, the file tells 2 from "2"
+    if config.answer_form in ("index", "text"):
+        right = indexed if config.answer_form == "index" else named
+    elif isinstance(answer, int | float) and not isinstance(answer, bool) and not labels:
+        right = indexed  # as in MMLU
+    elif named is None or indexed in (None, named) or labels or is_typed:
+        right = indexed if named is None else named
+    else:
+        raise DataError(
+            f"{row.where}: column {config.answer_column!r} holds {answer!r}, which is the text of one choice and the "
+            "index of another; say which with --set data.answer_form=index or --set data.answer_form=text"
+        )
     if right is None:
         shown = ", ".join(map(repr, texts[:_SHOWN])) + (", ..." if len(texts) > _SHOWN else "")
         raise DataError(
@@ -64,6 +81,54 @@ def choices_of(row: Row, config: DataConfig) -> Choices:
             f"choices ({shown}); its text, its letter (A is the first) or its number (0 is the first) is expected"
         )
     return Choices(tuple(texts), right)
+
+
+def options_in(row: Row, columns: Sequence[str]) -> dict[str, str]:
+    """Return a question's options by label: the last character of names like `option_1`, or else A, B and so on."""
+    cells = {name: row.values.get(name) for name in columns}
+    match [decoded(cell) for cell in cells.values()]:
+        case [{"text": list(texts), "label": list(labels)}]:
+            cells = dict(zip(map(str, labels), texts, strict=False))
+        case [dict(named)]:
+            cells = {str(name): cell for name, cell in named.items()}
+        case [list(listed)]:
+            cells = dict(_labeled(place, option) for place, option in enumerate(listed))
+    shared = commonprefix(list(cells))  # noqa: RUF071 - names, not paths
+    ends = [name.removeprefix(shared).upper() for name in cells]
+    labels = ends if all(len(end) == 1 for end in ends) else list(map(_letter, range(len(ends))))
+    pairs = zip(labels, cells.values(), strict=True)
+    return {label: replace_surrogates(_written(cell)) for label, cell in pairs if not is_null(cell)}
+
+
+def _labeled(place: int, option: Any) -> tuple[str, Any]:
+    match option:
+        case {"key": label, "value": text} | {"label": label, "text": text}:
+            return str(label), text
+        case str():
+            return _letter(place), re.sub(rf"^\(?{_letter(place)}(\)\s*|[.:]\s+)(?=\S)", "", option)
+    return _letter(place), option
+
+
+def _letter(place: int) -> str:
+    return string.ascii_uppercase[place : place + 1] or str(place + 1)
+
+
+def _written(cell: Any) -> str:
+    """Parquet and pandas turn 4 into 4.0 if the column has a fraction or an empty cell."""
+    return str(int(cell) if isinstance(cell, float) and cell.is_integer() else cell).strip()
+
+
+def _listed_choices(row: Row, config: DataConfig) -> Choices:
+    """Return the answers that the model could give to the options in its prompt, in the form of the right one."""
+    options = options_in(row, config.option_columns)
+    answer = _written(row[config.response_column])
+    for texts in (tuple(options), tuple(map(str.lower, options)), tuple(options.values())):
+        if answer in texts:
+            return Choices(texts, texts.index(answer))
+    raise DataError(
+        f"{row.where}: column {config.response_column!r} holds {answer!r:.80}; to rank the options, write the text or "
+        f"the label of one ({', '.join(options)})"
+    )
 
 
 def _decimal(found: str) -> Decimal:
@@ -80,22 +145,15 @@ def _texts_and_labels(value: Any, where: str) -> tuple[Sequence[Any], Sequence[A
     return value, labels
 
 
-def _index_of(answer: Any, texts: Sequence[str], labels: Sequence[Any]) -> int | None:
-    """Return the index of the choice that `answer` refers to, trying texts, labels, letters and indices in that order.
-
-    A value stored as a number is an index, as in MMLU, unless the choices have labels, which may be numbers themselves.
-    """
-    if isinstance(answer, int | float) and not isinstance(answer, bool) and not labels:
-        return int(answer) if answer in range(len(texts)) else None
-    named = str(answer).strip()
+def _named_choice(answer: Any, texts: Sequence[str], labels: Sequence[Any]) -> int | None:
+    """Return the index of the choice that has this text, or else this label or letter."""
     for names in (texts, labels, string.ascii_uppercase[: len(texts)]):
-        for number, name in enumerate(names):
-            if str(name).strip() == named and number < len(texts):
+        for number, name in enumerate(names[: len(texts)]):
+            if str(name).strip() == _written(answer):
                 return number
-    if isinstance(answer, bool):
-        return None
-    try:
-        number = int(named)
-    except ValueError:
-        return None
-    return number if 0 <= number < len(texts) else None
+    return None
+
+
+def _indexed_choice(answer: Any, texts: Sequence[str]) -> int | None:
+    found = re.fullmatch(r"\+?([0-9]{1,9})(\.0)?", _written(answer))
+    return int(found[1]) if found and int(found[1]) < len(texts) else None

@@ -38,7 +38,6 @@ from raflora.worker.trainer.tasks.language.conversations import (
     columns_not_read,
     format_of,
     is_chat,
-    read_main_columns,
     read_record,
     side_columns_dropped,
 )
@@ -54,16 +53,16 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 )
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.language.turns import THINKING
 from raflora.worker.trainer.tasks.site_data.arrow_files import batched
 from raflora.worker.trainer.tasks.site_data.data_warnings import OWN_LIMIT, warn_changed_records, warn_truncated
 from raflora.worker.trainer.tasks.site_data.hold_out import (
     Fingerprint,
     answer_fingerprints,
     row_fingerprints,
-    text_fingerprint,
 )
 from raflora.worker.trainer.tasks.site_data.progress import with_progress
+from raflora.worker.trainer.tasks.site_data.record_keys import text_digests
 from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     ModelError,
@@ -152,6 +151,7 @@ class LanguagePreparation:
         self._config = config
         self._limits = limits
         self._kind = ""  # the format of the training records, or of an evaluator's test records
+        self._has_turns = False  # whether the first of them is a conversation, as a prompt of messages makes it
 
     def without_chat(self) -> "LanguagePreparation":
         """Return a preparation that takes prompts as they are."""
@@ -223,7 +223,9 @@ class LanguagePreparation:
     def _fit_each(self, rows: Sequence[Row], tally: _Tally, *, is_training: bool) -> Iterator[list[Example]]:
         """Yield each record's examples, once it is counted."""
         kind = format_of(rows[0], self._config)
-        self._kind = self._kind or kind
+        if not self._kind:
+            self._kind = kind
+            self._has_turns = isinstance(read_record(rows[0], self._config, kind), Conversation)
         if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
             check_columns(rows, self._config, kind)
         log.info(
@@ -260,8 +262,9 @@ class LanguagePreparation:
         config = self._config
         has_prompts = self._kind == PROMPT_RESPONSE
         used = Preprocessing(self._limits.max_length, has_context=has_prompts and config.context_column is not None)
-        if is_chat(self._kind, config):
-            return replace(used, prompt_format=CHAT, chat_date=printed_date(self.tokenizer.get_chat_template()))
+        used = replace(used, has_options=has_prompts and bool(config.option_columns))
+        if is_chat(self._kind, config) or self._has_turns:
+            return self._with_chat(used)
         return replace(
             used,
             prompt_format=TEMPLATE if has_prompts else PLAIN_TEXT,
@@ -269,12 +272,21 @@ class LanguagePreparation:
             strips_eos=self._tokens.appends_eos,
         )
 
+    def _with_chat(self, used: Preprocessing) -> Preprocessing:
+        template = self.tokenizer.get_chat_template()
+        thinks = self._config.enable_thinking and THINKING in template
+        return replace(used, prompt_format=CHAT, chat_date=printed_date(template), enable_thinking=thinks)
+
+    def answer_header(self, row: Row) -> Sequence[int]:
+        """Return the tokens that the model learns to write before an answer's text, such as a channel's name."""
+        return self._tokens.of_header(self._prompted_record(row), row.where)
+
     def prompt(self, row: Row) -> Sequence[int]:
         """Return the tokens before the (last) answer, as in training. Raises DataError."""
         return self._tokens.of_prompt(self._prompted_record(row), row.where)
 
     def response(self, row: Row) -> str:
-        """Return the record's (last) answer as the model is trained to write it. Raises DataError."""
+        """Return the record's (last) answer, read like a generated one. Raises DataError."""
         return self._tokens.reference_text(self._prompted_record(row), row.where)
 
     def answer(self, row: Row, text: str) -> Sequence[int]:  # noqa: ARG002 # another format may need it
@@ -293,17 +305,7 @@ class LanguagePreparation:
         return replace(found, notes=(*found.notes, *unread))
 
     def _pair_fingerprints(self, row: Row) -> tuple[bytes, bytes]:
-        match read_main_columns(row, self._config, format_of(row, self._config)):
-            case Instruction(prompt, response):
-                return text_fingerprint(prompt), text_fingerprint(response)
-            case PlainText(text):
-                return text_fingerprint(text), b""
-            case Conversation(messages):
-                texts = [
-                    [turn.content for turn in messages if (turn.role == ASSISTANT) is is_answer]
-                    for is_answer in (False, True)
-                ]
-                return text_fingerprint(*texts[0]), text_fingerprint(*texts[1])
+        return text_digests(row, self._config)
 
     def _truncate(self, record: TokenizedRecord) -> list[Example]:
         most = self._limits.max_length

@@ -42,7 +42,6 @@ _CALLED = Message(ASSISTANT, "").with_calls(
 )
 _GENERATION_MARKER = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _PIECE = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]|\w+|.", re.DOTALL)  # a tag, a word or a character
-THINKING = "enable_thinking"  # the variable that turns reasoning on
 REFUSALS = (TemplateError, TypeError, ValueError)  # the errors that rendering can raise
 
 

@@ -1,23 +1,28 @@
 """Parsing of a record into the text for a language model: an instruction, a conversation or plain text.
 
+Training, evaluation and inference all call `read_record`, and `prompt_for` alone puts a prompt together.
 This module is pure and uses no tokenizer, torch or file. Every error names the file, line and column, and the fix.
 """
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypeAlias
 
+from raflora.common.reports.preprocessing import fill_template
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
-from raflora.worker.trainer.tasks.language.answers import choices_of
+from raflora.worker.readers.decoding import as_json, decoded, without_nulls
+from raflora.worker.readers.rows import DataError, Row, is_null, replace_surrogates
+from raflora.worker.trainer.tasks.language.answers import choices_of, options_in
 from raflora.worker.trainer.tasks.language.side_columns import HISTORY, OPTIONS, TOOLS, side_columns, side_values
 from raflora.worker.trainer.tasks.language.turns import (
     ASSISTANT,
     SYSTEM,
+    THINKING,
     USER,
     Message,
     check_weight,
+    in_standard_form,
+    parse_turns,
     read_tools,
     read_turns,
     turns_in,
@@ -25,8 +30,8 @@ from raflora.worker.trainer.tasks.language.turns import (
 
 PROMPT_RESPONSE, MESSAGES, TEXT = FORMATS = ("prompt-response", "messages", "text")
 _COLUMNS = {  # the columns of each format, as named in the settings
-    PROMPT_RESPONSE: ("prompt", "context", "response", "choices", "answer"),
-    MESSAGES: ("messages",),
+    PROMPT_RESPONSE: ("prompt", "context", "response", "choices", "answer", "reasoning"),
+    MESSAGES: ("messages", "reasoning"),
     TEXT: ("text",),
 }
 _AUTO = "auto"
@@ -55,6 +60,7 @@ class Conversation:
     tools: tuple[Mapping[str, Any], ...] = ()  # JSON schemas of the tools that the assistant may call
     options: Mapping[str, Any] = field(default_factory=dict)  # variables of the chat template, such as enable_thinking
     images: tuple[Any, ...] = ()  # an ImageCell for each IMAGE_MARK in the messages
+    needs_reasoning: bool = False  # if the template has no place for reasoning, it goes into the answer's text
 
     @property
     def answers(self) -> list[int]:
@@ -108,7 +114,7 @@ def format_of(row: Row, config: DataConfig) -> str:
     """Return one of FORMATS, as configured or inferred from the columns. Raises DataError if no format fits."""
     if config.format != _AUTO:
         return config.format
-    filled = {column for column, value in row.values.items() if value is not None}
+    filled = {column for column, value in row.values.items() if not is_null(value)}
     for present in (filled, set(row.values)):  # a column may be empty in only this record
         if config.messages_column in present:
             return MESSAGES
@@ -136,6 +142,8 @@ def columns_not_read(row: Row, config: DataConfig, kind: str) -> tuple[str, ...]
     read = {str(getattr(config, f"{what}_column")) for what in _COLUMNS[kind]}
     if kind == MESSAGES:
         read |= {*TOOLS, _WEIGHT, SYSTEM}
+    if kind == PROMPT_RESPONSE:
+        read |= {*config.option_columns}
     if kind != TEXT:
         read |= side_columns_read([row], config)
     return tuple(column for column in row.values if column not in read)
@@ -164,7 +172,27 @@ def is_chat(kind: str, config: DataConfig) -> bool:
 def read_record(row: Row, config: DataConfig, kind: str) -> Record:
     """Parse the record in the format `kind`, one of FORMATS. Raises DataError."""
     record = read_main_columns(row, config, kind)
-    if isinstance(record, PlainText) or not (beside := side_values(row, config)):
+    if isinstance(record, PlainText):
+        return record
+    return _with_reasoning(_with_side_columns(record, row, config), row, config)
+
+
+def _with_reasoning(record: Instruction | Conversation, row: Row, config: DataConfig) -> Record:
+    reasoning = _optional_text(row, config.reasoning_column)
+    if isinstance(record, Instruction):
+        answer = Message(ASSISTANT, record.response).with_reasoning(reasoning)
+        return Instruction(record.prompt, answer.with_inline_reasoning().content)
+    if config.enable_thinking:
+        record = replace(record, options={THINKING: True, **record.options})
+    if not reasoning:
+        return record
+    messages = list(record.messages)
+    messages[record.last_answer] = messages[record.last_answer].with_reasoning(reasoning)
+    return replace(record, messages=tuple(messages), needs_reasoning=True)
+
+
+def _with_side_columns(record: Instruction | Conversation, row: Row, config: DataConfig) -> Instruction | Conversation:
+    if not (beside := side_values(row, config)):
         return record
     system = [Message(SYSTEM, beside[SYSTEM])] if beside.get(SYSTEM) else []
     history: tuple[Message, ...] = beside.get(HISTORY) or ()
@@ -193,17 +221,17 @@ def read_main_columns(row: Row, config: DataConfig, kind: str) -> Record:
         return Conversation(turns, tuple(tools))
     if kind == TEXT:
         return PlainText(row.text(config.text_column))
-    if isinstance(row.values.get(config.prompt_column), list) and (asked := turns_in(row[config.prompt_column])):
+    asked = turns_in(row.values.get(config.prompt_column))
+    completion = turns_in(row.values.get(config.response_column))
+    if asked or (completion and not _only_text(completion, row, config.response_column)):
         # trl's conversational prompt and completion, of which only the completion is a training target.
-        completion = turns_in(row.values.get(config.response_column))
         answer = completion or [{"role": ASSISTANT, "content": _response(row, config)}]
-        turns = read_turns([*({**turn, "masked": True} for turn in asked), *answer], f"{row.where}: the conversation")
-        return Conversation(turns)
-    prompt = prompt_in(row, config)
+        return Conversation(read_turns([*prompt_turns(row, config), *answer], f"{row.where}: the conversation"))
+    prompt = prompt_for(row, config)
     response = _response(row, config)
     if config.chat:
-        return Conversation((Message("user", prompt), Message(ASSISTANT, response)))
-    return Instruction(config.prompt_template.replace(_PLACE, prompt), response)
+        return Conversation((Message(USER, prompt), Message(ASSISTANT, response)))
+    return Instruction(prompt, response)
 
 
 def render(conversation: Conversation, template: ChatTemplate, where: str) -> RenderedConversation:
@@ -230,33 +258,84 @@ def render(conversation: Conversation, template: ChatTemplate, where: str) -> Re
     return RenderedConversation(full, tuple(target_spans))
 
 
+def prompt_for(row: Row, config: DataConfig, *, may_lack: bool = False) -> str:
+    """Return the question, its context and its options in the prompt template. `may_lack`: an image can stand alone."""
+    question = _optional_text(row, config.prompt_column) if may_lack else row.text(config.prompt_column)
+    options = options_in(row, config.option_columns) if config.option_columns else {}
+    listed = "\n".join(f"{label}. {text}" for label, text in options.items())
+    template = config.prompt_template
+    if _PLACE not in template:  # the context follows such a question
+        question = fill_template(template, question)
+        template = _PLACE
+    parts = (question, _optional_text(row, config.context_column), listed)
+    return fill_template(template, "\n\n".join(filter(None, parts)))
+
+
 def prompt_in(row: Row, config: DataConfig) -> str:
-    """Return the prompt, followed by the record's context if it has one."""
-    prompt = row.text(config.prompt_column)
-    column = config.context_column
-    if column is None or is_null(row.values.get(column), may_lack=True):  # many records have no context
-        return prompt
-    return f"{prompt}\n\n{row.text(column)}"
+    """Return `prompt_for` without the prompt template."""
+    return prompt_for(row, config.model_copy(update={"prompt_template": _PLACE}))
+
+
+def prompt_turns(row: Row, config: DataConfig) -> list[dict[str, Any]]:
+    """Return a prompt that is a text or a list of messages as unparsed turns, none of which is trained."""
+    turns = turns_in(row.values.get(config.prompt_column))
+    if not turns:
+        return [{"role": USER, "content": prompt_in(row, config)}]
+    *earlier, last = ({**in_standard_form(turn), "masked": True} for turn in turns)
+    if (config.context_column or config.option_columns) and isinstance(question := last.get("content"), str):
+        last["content"] = prompt_in(replace(row, values={**row.values, config.prompt_column: question}), config)
+    return [*earlier, last]
+
+
+def _optional_text(row: Row, column: str | None) -> str:
+    return "" if column is None or is_null(row.values.get(column), may_lack=True) else row.text(column)
 
 
 def _as_text(messages: Sequence[Message], config: DataConfig) -> str:
     """Write the turns before a prompt that has no chat template."""
     is_bare = config.prompt_template == _PLACE
     return "".join(
-        f"{turn.content}\n\n" if is_bare or turn.role != USER else config.prompt_template.replace(_PLACE, turn.content)
+        f"{turn.content}\n\n" if is_bare or turn.role != USER else fill_template(config.prompt_template, turn.content)
         for turn in messages
     )
 
 
 def _response(row: Row, config: DataConfig) -> str:
     """Return the response column, or the correct choice of a multiple-choice question."""
-    if row.values.get(config.response_column) is None and row.values.get(config.choices_column) is not None:
+    if is_null(row.values.get(config.response_column)) and not is_null(row.values.get(config.choices_column)):
         choices = choices_of(row, config)
         return choices.texts[choices.right]
-    return response_in(row, config.response_column)
+    return response_in(row, config.response_column, config.answer_form)
 
 
-def response_in(row: Row, column: str) -> str:
-    """Return the response as it is trained on, with an object serialized as JSON. Raises DataError."""
-    response = unwrapped(row.values.get(column))
-    return json.dumps(response, ensure_ascii=False) if isinstance(response, Mapping) else row.text(column)
+def response_in(row: Row, column: str, form: str | None = None) -> str:
+    """Return the response as it is trained on, under this `data.answer_form`. Raises DataError."""
+    cell = row[column]
+    if turns := turns_in(cell):
+        if text := _only_text(turns, row, column):
+            return text
+        raise DataError(f"{row.where}: column {column!r} holds messages; a text or one plain answer is expected")
+    if form == "text" and isinstance(cell, list | Mapping):
+        return row.text(column)
+    if isinstance(cell, str) and "\\u" in cell and cell == as_json(decoded(cell), is_ascii=True):
+        return replace_surrogates(as_json(decoded(cell)))  # the escapes are those of the program that wrote the table
+    if isinstance(cell, list) and not form and all(isinstance(each, str) for each in cell):
+        if len(cell) == 1:  # as annotation tools write a text
+            return row.text(column)
+        raise DataError(
+            f"{row.where}: column {column!r} holds {cell!r:.{_SHOWN}}; a text is expected, or to train such lists as "
+            "JSON: --set data.answer_form=json"
+        )
+    if isinstance(cell, list | Mapping):
+        return replace_surrogates(as_json(without_nulls(cell) if form == "json-without-nulls" else cell))
+    # True and 4.0 are refused, because each file format spells them differently.
+    is_number = type(cell) is int or (type(cell) is float and not cell.is_integer())
+    return str(cell) if is_number else row.text(column)
+
+
+def _only_text(turns: Sequence[Any], row: Row, column: str) -> str:
+    """Return the text of a completion that is a single plain answer, and otherwise ""."""
+    match parse_turns(turns, f"{row.where}: column {column!r}", may_greet=False):
+        case [only] if only.role == ASSISTANT and only.is_target and not (only.calls or only.reasoning):
+            return only.content
+    return ""

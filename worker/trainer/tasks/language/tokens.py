@@ -15,7 +15,6 @@ from transformers import TokenizersBackend
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.language.chat_templates import (
     REFUSALS,
-    THINKING,
     Template,
     answer_ends,
     conversation_end,
@@ -26,13 +25,15 @@ from raflora.worker.trainer.tasks.language.conversations import Conversation, In
 from raflora.worker.trainer.tasks.language.coverage import Part, PlainConversations, best_coverage
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.rendering import RenderedAnswer, render_answers
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, USER, Message
+from raflora.worker.trainer.tasks.language.replies import AnswerReader
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, THINKING, USER, Message
 from raflora.worker.trainer.tasks.language.untrained_tokens import untrained_tokens
 from raflora.worker.trainer.tasks.task import ModelError
 
 Labeled: TypeAlias = tuple[list[int], list[int]]  # token IDs, and labels of equal length
 
 _MAX_REMEMBERED = 64
+_ANSWER = "RafloraAnswer"
 
 log = structlog.get_logger()
 
@@ -67,6 +68,7 @@ class Tokens:
         self._written_beginning = tokenizer.bos_token
         self.ends = answer_ends(tokenizer)  # the stop tokens; every training answer ends with one of them
         self._written_ends = tuple(map(str, tokenizer.convert_ids_to_tokens(list(self.ends))))
+        self.read_answer = AnswerReader(tokenizer)
         self._marks = turn_marks(tokenizer)
         self._conversation_end = conversation_end(tokenizer, self._written_ends)
         self._templates: dict[bool, Template] = {}  # by whether a record has tools
@@ -92,18 +94,30 @@ class Tokens:
         """Return the tokens before the (last) answer."""
         if isinstance(record, Instruction):
             return self._start_tokens(record.prompt)
-        return self.of_answer(self._render(record, where).answers[-1].prompt)
+        return self.of_answer(self.prompt_text(record, where))
+
+    def prompt_text(self, conversation: Conversation, where: str) -> str:
+        """Return the text before the last answer. Raises DataError."""
+        return self._render(conversation, where).answers[-1].prompt
+
+    def of_header(self, record: Instruction | Conversation, where: str) -> list[int]:
+        """Return the tokens between the prompt and the text of an answer without reasoning."""
+        if isinstance(record, Instruction):
+            return []
+        messages = (*record.messages[: record.last_answer], Message(ASSISTANT, _ANSWER))
+        answer = self._render(replace(record, messages=messages), where).answers[-1]
+        return self._tokens_after("\n", (answer.given + answer.text).partition(_ANSWER)[0].rstrip(" "))
 
     def as_prompt(self, ids: list[int], record: Instruction | Conversation, where: str) -> list[int]:  # noqa: ARG002
         """Return the first tokens of a record as a prompt. A vision-language model's also carries its images."""
         return ids
 
     def reference_text(self, record: Instruction | Conversation, where: str) -> str:
-        """Return the (last) answer as trained, including tool calls and reasoning but not the stop token."""
+        """Return the (last) answer as it is read if the model writes exactly what it was trained to."""
         text = record.response if isinstance(record, Instruction) else self._render(record, where).answers[-1].text
         ids = self.of_answer(text)
         end = next((place for place, token in enumerate(ids) if token in self.ends), len(ids))
-        return str(self.tokenizer.decode(ids[:end], skip_special_tokens=True))
+        return self.read_answer(ids[:end]).text
 
     def of_answer(self, text: str) -> list[int]:
         """Tokenize a text without adding special tokens."""
@@ -195,6 +209,9 @@ class Tokens:
         template = replace(usual, variables={THINKING: True, **usual.variables}) if has_reasoning else usual
         try:
             found = best_coverage(conversation, template)
+            if conversation.needs_reasoning and any(part.name == "reasoning" for part in found.dropped):
+                inline = tuple(turn.with_inline_reasoning() for turn in conversation.messages)
+                found = best_coverage(replace(conversation, messages=inline), template)
             answers = render_answers(found.conversation, template)
             notes = list(found.rewrites)
             context = found.conversation.messages[:-1]

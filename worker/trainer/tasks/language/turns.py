@@ -9,12 +9,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from raflora.worker.readers.decoding import decoded, without_nulls
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, is_null, parse_literal, replace_surrogates
 
 ROLES = ("system", "user", "assistant", "tool")
 SYSTEM, USER, ASSISTANT, TOOL = ROLES
 THOUGHTS = ("reasoning_content", "thinking", "reasoning")  # synonyms; each template uses one of them
+THINKING = "enable_thinking"  # the variable of a chat template that turns reasoning on
 TOOL_CALLS = "tool_calls"
 # Unicode noncharacters that stand in a turn's content for an image, and for the border between two content parts.
 IMAGE_MARK = "\ufdd0"
@@ -23,6 +25,8 @@ PART_MARK = "\ufdd1"
 REASONING_TAGS = (("<think>", "\n</think>\n\n"), ("<|channel>thought", "\n<channel|>"))
 # Keys used by OpenAI, Mistral, axolotl, ms-swift and torchtune, each with the value that marks a training target.
 _IS_TARGET = {"weight": True, "train": True, "training": True, "loss": True, "masked": False}
+# Keys of verl, slime and others. A value that is neither yes nor no, such as a mask per token, is not read.
+_MASK_KEY = re.compile(r"(step_)?loss_?(mask|weight|scale)|(is_)?trainable|(compute|calculate)_loss", re.IGNORECASE)
 _YES_OR_NO = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True}
 # Role names used by OpenAI (current and legacy), ShareGPT, LangChain and Gemini.
 _OTHER_ROLES = {
@@ -32,6 +36,8 @@ _OTHER_ROLES = {
 }
 _CALL = "function_call"  # the legacy key for a turn's single tool call
 _CALLING_ROLES = (_CALL, "tool_call")  # in LLaMA-Factory and ms-swift, an assistant turn whose content is its calls
+_ARGUMENTS = ("arguments", "args", "parameters", "input")
+_FOR_TEMPLATES = frozenset({"role", "content", "name", "tool_call_id", TOOL_CALLS, _CALL, *THOUGHTS})
 _PARTLY = "train_detail"  # axolotl's key for training on parts of a turn
 _SHOWN = 60  # characters of a value shown in a message
 
@@ -67,6 +73,12 @@ class Message:
         """Return the turn without the reasoning in its content or beside it."""
         more = {key: value for key, value in self.more.items() if key not in THOUGHTS}
         return replace(self, content=self.split_content()[1], more=more)
+
+    def with_inline_reasoning(self) -> "Message":
+        """Return the turn with its reasoning at the start of its content."""
+        opening, closing = REASONING_TAGS[0]
+        content = f"{opening}\n{self.reasoning}{closing}{self.content}"
+        return replace(self.without_reasoning(), content=content) if self.reasoning else self
 
     def closing_tag(self) -> str:
         """Return the tag that closes a reasoning block inside an answer's content, or "" if there is none."""
@@ -117,22 +129,32 @@ def read_turns(value: Any, where: str) -> tuple[Message, ...]:
     return messages
 
 
-def parse_turns(turns: Sequence[Any], where: str) -> tuple[Message, ...]:
+def parse_turns(turns: Sequence[Any], where: str, *, may_greet: bool = True) -> tuple[Message, ...]:
     """Parse turns that need not hold a training target. Raises DataError."""
     parsed = [_turn(turn, f"{where}, message {number}") for number, turn in enumerate(turns, start=1)]
     # Many datasets give every conversation a system turn and leave it empty if there is no system prompt.
     messages = [message for message in parsed if message.content or message.role != SYSTEM]
-    if messages and messages[0].role == ASSISTANT:  # a greeting, which follows no prompt
+    if may_greet and messages and messages[0].role == ASSISTANT:  # a greeting, which follows no prompt
         messages[0] = replace(messages[0], is_target=False)
     return tuple(messages)
 
 
 def turns_in(cell: Any) -> list[Any]:
     """Return the unparsed turns in a cell, which may be one turn or {"messages": [...]}, or else an empty list."""
-    found = parse_literal(cell) if isinstance(cell, str) and cell.lstrip()[:1] in ("[", "{") else cell
+    found = decoded(cell)
     found = found.get("messages", found) if isinstance(found, Mapping) else found
     turns = found if isinstance(found, list) else [found]
-    return turns if all(isinstance(turn, Mapping) and turn.keys() & {"role", "from"} for turn in turns) else []
+    have_roles = all(isinstance(turn, Mapping) and turn.keys() & {"role", "from"} for turn in turns)
+    return turns if have_roles and any(map(_is_message, turns)) else []
+
+
+def unread_keys(turn: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of an unparsed turn that have no meaning here. Only a chat template could read them."""
+    return {
+        str(key): value
+        for key, value in in_standard_form(turn).items()
+        if key not in _FOR_TEMPLATES and key not in _IS_TARGET and _mask_in(key, value) is None
+    }
 
 
 def content_parts(content: str) -> list[dict[str, str]]:
@@ -154,7 +176,7 @@ def read_tools(value: Any, where: str) -> tuple[Mapping[str, Any], ...]:
     """Return the JSON schemas of the tools that the model may call, if there are any. Raises DataError."""
     tools = () if is_null(value) else parse_literal(value)
     if isinstance(tools, list | tuple):
-        found = [_without_nulls(parse_literal(tool)) for tool in tools]
+        found = [without_nulls(parse_literal(tool)) for tool in tools]
         if all(isinstance(tool, Mapping) for tool in found):
             # Some datasets omit the wrapper around a function, but it is present when the model is served.
             return tuple({"type": "function", "function": tool} if "name" in tool else tool for tool in found)
@@ -162,6 +184,12 @@ def read_tools(value: Any, where: str) -> tuple[Mapping[str, Any], ...]:
         f"{where} holds {value!r:.{_SHOWN}}; in conversations this column is for the tools that may be called, a list "
         "of JSON schemas; rename it if it is something else"
     )
+
+
+def _is_message(turn: Mapping[str, Any]) -> bool:
+    """An answer such as {"role": "nurse"} or {"from": "Oslo", "value": 3} is none."""
+    turn = in_standard_form(turn)
+    return turn.get("role") in ROLES and not turn.keys().isdisjoint(("content", "parts", TOOL_CALLS, _CALL))
 
 
 def _turn(turn: Any, where: str) -> Message:
@@ -203,10 +231,38 @@ def in_standard_form(turn: Mapping[str, Any]) -> Mapping[str, Any]:
         return turn
     role = normalize_name(turn["role"])
     if role not in _CALLING_ROLES:
-        return {**turn, "role": _OTHER_ROLES.get(role, role)}
+        return _with_found_calls({**turn, "role": _OTHER_ROLES.get(role, role)})
     if isinstance(calls := parse_literal(turn.get("content")), Mapping | list):
         return {**turn, "role": ASSISTANT, "content": None, TOOL_CALLS: calls}
     return {**turn, "role": ASSISTANT}  # the calls are already written in the model's format
+
+
+def _with_found_calls(turn: dict[str, Any]) -> dict[str, Any]:
+    """Recognize an answer's tool calls by their form, under any key or directly inside it."""
+    if turn["role"] != ASSISTANT or turn.get(TOOL_CALLS) or turn.get(_CALL):
+        return turn
+    for key in (key for key in turn if key not in _FOR_TEMPLATES and key not in ("tools", "functions")):
+        whole = decoded(turn[key])
+        inner = whole.values() if isinstance(whole, Mapping) else ()
+        for value in (whole, *inner):
+            calls = value if isinstance(value, list) else [value]
+            if calls and all(_is_call(call, key) for call in calls):
+                return {**turn, key: None, TOOL_CALLS: calls}
+    return turn
+
+
+def _is_call(value: Any, key: str) -> bool:
+    """A tool's schema has a description, and a failed call an error. A model has a name and `parameters` too."""
+    call = without_nulls(decoded(value))
+    function = call.get("function", call) if isinstance(call, Mapping) else None
+    if not isinstance(function, Mapping) or function.keys() & {"description", "error"}:
+        return False
+    names = _ARGUMENTS if re.search("call|tool|function|action", str(key).lower()) else ("arguments", "args")
+    return "name" in function and not function.keys().isdisjoint(names)
+
+
+def _mask_in(key: str, value: Any) -> bool | None:
+    return _YES_OR_NO.get(str(value).strip().lower()) if _MASK_KEY.fullmatch(str(key)) else None
 
 
 def _text_of(content: Any) -> Any:
@@ -221,7 +277,7 @@ def _text_of(content: Any) -> Any:
 
 
 def _is_target(turn: Mapping[str, Any], where: str) -> bool:
-    found = True
+    found = all(_mask_in(key, value) is not False for key, value in turn.items())
     for key, means_target in _IS_TARGET.items():
         if key in turn:
             flag = _YES_OR_NO.get(str(turn[key]).strip().lower())
@@ -241,7 +297,7 @@ def _for_template(turn: Mapping[str, Any], where: str) -> dict[str, Any]:
         more |= dict.fromkeys(THOUGHTS, thoughts[0])
     if calls := parse_literal(more.pop(TOOL_CALLS, None)):
         listed = calls if isinstance(calls, list | tuple) else [calls]
-        more[TOOL_CALLS] = [_call(_without_nulls(parse_literal(call)), where) for call in listed]
+        more[TOOL_CALLS] = [_call(without_nulls(parse_literal(call)), where) for call in listed]
     return more
 
 
@@ -250,14 +306,7 @@ def _call(call: Any, where: str) -> dict[str, Any]:
     function = call.get("function", call) if isinstance(call, Mapping) else None
     if not isinstance(function, Mapping):
         raise DataError(f'{where}: a tool call is {call!r:.{_SHOWN}}; {{"name": ..., "arguments": ...}} is expected')
-    written: Any = next((function[key] for key in ("arguments", "args", "parameters") if function.get(key)), {})
+    written: Any = next((function[key] for key in _ARGUMENTS if function.get(key)), {})
     arguments = parse_literal(written)
     function = {**function, "arguments": Arguments(arguments) if isinstance(arguments, Mapping) else written}
     return {"type": "function", **(call if "function" in call else function), "function": function}
-
-
-def _without_nulls(value: Any) -> Any:
-    """Drop null fields recursively. Tabular formats give every object the keys of all the others."""
-    if isinstance(value, Mapping):
-        return {key: _without_nulls(each) for key, each in value.items() if each is not None}
-    return [_without_nulls(each) for each in value] if isinstance(value, list | tuple) else value

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import PureWindowsPath
 
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.decoding import leaves_of, value_at
 from raflora.worker.readers.documents import FILE_COLUMN, is_document
 from raflora.worker.readers.person_ids import Subject, canonical_id, distinct_ids, subject_of, written_id
 from raflora.worker.readers.rows import ClassName, DataError, Row, is_null
@@ -22,8 +23,11 @@ _IN_PATH = re.compile(
 )
 _ID_FOLDER = re.compile(r"(?<![^/])(?!(19|20)[0-9]{2}[^0-9]|images?|batch|part)[^/]*[0-9]{3}[^/]*(?=/)")  # not a year
 _PREFERRED = re.compile("^(pat|pt|p?mrn|sp)|subj")  # among columns of the same kind
+_PART = re.compile(r"^(shard|chunk|fold)[-_]?[0-9]|(train|val|test)[-_]?(19|20)[0-9]{2}$|[0-9]k(?![a-z0-9])")
+_SAMPLE = 1000  # records in which nested keys are looked for
 _LONGEST_PATH = 1024  # a longer cell holds the file itself
 _FEWEST_PEOPLE = 3
+_FEWEST_NAMES = 8  # of folders without a common pattern
 _FEWEST_OTHERS = 5  # a value that covers over a fifth of the records is more likely a category than a subject
 
 
@@ -56,7 +60,7 @@ def persons_of(rows: Sequence[Row], config: DataConfig) -> list[str | None]:
 def written_groups_of(rows: Sequence[Row], config: DataConfig) -> list[str | None]:
     """Return each record's ID as it is written."""
     if config.group_column is not None:
-        return [written_id(row.values.get(config.group_column)) for row in rows]
+        return [written_id(value_at(row.values, config.group_column)) for row in rows]
     if config.group_by == "dicom":
         return [written_id(patient_in(row.file(name))) if (name := _file_name(row, config)) else None for row in rows]
     return [_in_path(row, config) if config.group_by == "path" else None for row in rows]
@@ -99,6 +103,8 @@ def likely_grouping(rows: Sequence[Row], config: DataConfig, *, has_classes: boo
         is_patient_column = key == "group_column" and subject is Subject.PATIENT
         if len(sizes) < _FEWEST_PEOPLE or (max(sizes.values()) == 1 and not is_patient_column):
             continue
+        if (key, value) == ("group_by", "path") and _are_sources(sizes):
+            continue
         is_class = has_classes and len(set(zip(groups, labels, strict=True))) == len(set(labels)) < len(rows)
         is_id = max(sizes.values()) * _FEWEST_OTHERS <= len(rows) and all(re.search("[0-9]", name) for name in sizes)
         if not is_class and (subject is not Subject.OTHER or is_id):
@@ -106,10 +112,26 @@ def likely_grouping(rows: Sequence[Row], config: DataConfig, *, has_classes: boo
     return None
 
 
+def _are_sources(sizes: Counter[str]) -> bool:
+    """Return whether folders name datasets or their parts. The IDs of persons follow one pattern, or are many."""
+    num_parts = sum(bool(_PART.search(name)) for name in sizes)
+    patterns = Counter(re.split("[0-9a-f]{6}|[0-9]", name)[0] for name in sizes)
+    is_uniform = 2 * max(patterns.values()) > len(sizes)
+    if all(map(_IN_PATH.search, sizes)):
+        return False
+    if is_uniform:
+        return 2 * num_parts > len(sizes)
+    return num_parts * _FEWEST_OTHERS >= len(sizes) or len(sizes) < _FEWEST_NAMES
+
+
 def _candidates(rows: Sequence[Row], config: DataConfig) -> Iterator[tuple[str, str, Subject]]:
     """Yield each setting that may group the records and what its groups are, the most reliable first."""
     read = {value for key, value in config if key.endswith("_column")}
     names = dict.fromkeys(name for row in rows for name in row.values if name not in read)
+    sample = rows[:: len(rows) // _SAMPLE + 1]
+    nested = (each for row in sample for name in names for each in leaves_of(name, row.values.get(name)))
+    leaves = dict.fromkeys(name for name, cell in nested if not isinstance(cell, list))
+    names = leaves | names  # `patient.id` is better than all of `patient`
     subjects = {name: subject_of(name) for name in names}
 
     def columns(subject: Subject) -> Iterator[tuple[str, str, Subject]]:

@@ -11,16 +11,18 @@ import numpy as np
 
 from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
+from raflora.worker.readers.decoding import Verbatim, as_json
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unwrapped
 from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, ENTITIES, Table
 from raflora.worker.trainer.tasks.language.conversations import (
+    PROMPT_RESPONSE,
     Conversation,
     Instruction,
     PlainText,
     format_of,
     read_main_columns,
 )
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT
+from raflora.worker.trainer.tasks.language.turns import ASSISTANT, turns_in
 from raflora.worker.trainer.tasks.site_data.groups import persons_of
 from raflora.worker.trainer.tasks.site_data.hold_out import text_fingerprint
 from raflora.worker.trainer.tasks.site_data.progress import with_progress
@@ -63,7 +65,7 @@ def image_text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes, byte
     marked = mark_images(row, config)
     images = [image_fingerprint(*cell) for cell in marked.images]
     settings = config.model_copy(update={"format": record_format(row, config)})
-    asked, answered = _text_digests(marked.row, settings)
+    asked, answered = text_digests(marked.row, settings)
     return blake2b(b"".join(images) + asked, digest_size=16).digest(), answered, b"".join(sorted(set(images)))
 
 
@@ -86,7 +88,7 @@ def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, ...]:
     if spec.is_vision_language:
         return image_text_digests(row, config)
     if task == CAUSAL_LM:
-        return _text_digests(row, config)
+        return text_digests(row, config)
     if spec.input is Input.TEXT:
         has_words = task == ENTITIES and not is_null(row.values.get(config.tokens_column))
         return _digest_of(row, config.tokens_column if has_words else config.text_column, config.text_pair_column), b""
@@ -96,11 +98,13 @@ def _digests(row: Row, task: str, config: DataConfig) -> tuple[bytes, ...]:
     answer = _digest_of(row, *((config.chosen_column, config.rejected_column) if is_pair else [config.response_column]))
     if is_null(row.values.get(config.prompt_column)):  # each answer is a whole conversation
         return answer, b""
-    return _digest_of(row, config.prompt_column, config.context_column), answer
+    return _digest_of(row, config.prompt_column, config.context_column, *config.option_columns), answer
 
 
-def _text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes]:
-    match read_main_columns(row, config, format_of(row, config)):
+def text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes]:
+    """Return the digests of a language model's input and of its answers. Raises DataError."""
+    kind = format_of(row, config)
+    match read_main_columns(_identifying_cells(row, config) if kind == PROMPT_RESPONSE else row, config, kind):
         case Instruction(prompt, response):
             return text_fingerprint(prompt), text_fingerprint(response)
         case PlainText(text):
@@ -109,6 +113,21 @@ def _text_digests(row: Row, config: DataConfig) -> tuple[bytes, bytes]:
             asked = [turn.content for turn in messages if turn.role != ASSISTANT]
             answered = [turn.content for turn in messages if turn.role == ASSISTANT]
             return text_fingerprint(*asked), text_fingerprint(*answered)
+
+
+def _identifying_cells(row: Row, config: DataConfig) -> Row:
+    """Return the cells as release 0.6.0 read them. Stored digests and splits must outlast any better reading."""
+    cells = dict(row.values.items())
+    prompt = cells.get(config.prompt_column)
+    if isinstance(prompt, str):
+        cells[config.prompt_column] = Verbatim(prompt)
+    elif turns_in(prompt):
+        cells.pop(config.context_column or "", None)
+        if turns_in(cells.get(config.response_column)):
+            return Row(row.where, row.folder, cells)
+    if isinstance(response := unwrapped(cells.get(config.response_column)), str | Mapping) or type(response) is int:
+        cells[config.response_column] = Verbatim(response if isinstance(response, str) else as_json(response))
+    return Row(row.where, row.folder, cells)
 
 
 def _media_digest(row: Row, kind: Input, column: str) -> bytes:

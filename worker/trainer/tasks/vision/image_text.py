@@ -14,7 +14,7 @@ import structlog
 from PIL import Image
 from transformers import AutoModelForImageTextToText
 
-from raflora.common.reports.preprocessing import CHAT, Preprocessing
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
@@ -25,7 +25,6 @@ from raflora.worker.trainer.tasks.language.causal import (
     Limits,
     checked_limits,
 )
-from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, Conversation, check_columns
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, LanguageCollator, LanguageTrainer
 from raflora.worker.trainer.tasks.language.turns import IMAGE_MARK, PART_MARK, USER
@@ -109,6 +108,7 @@ class ImageTextPreparation(LanguagePreparation):
         needed = [number for number, own in enumerate(cells) if own and is_training] or range(len(rows))
         if not any(fitted[number] for number in needed):
             raise DataError(f"{self._too_long(rows[needed[0]], lengths[needed[0]])}; no other record with images fits")
+        self._try_most_demanding(fitted, list(map(len, cells)))
         kept = [example for own in fitted for example in own]
         most = self._limits.max_length
         return PreparedExamples(
@@ -126,12 +126,11 @@ class ImageTextPreparation(LanguagePreparation):
         options = self.tokens.processor.options
         has_prompts = self._kind == PROMPT_RESPONSE
         return replace(
-            self.tokens.images.preprocessing("RGB"),
+            self._with_chat(self.tokens.images.preprocessing("RGB")),
             max_length=self._limits.max_length,
-            prompt_format=CHAT,
             prompt_template=config.prompt_template if has_prompts and config.prompt_template != "{prompt}" else "",
             has_context=has_prompts and config.context_column is not None,
-            chat_date=printed_date(self.tokenizer.get_chat_template()),
+            has_options=has_prompts and bool(config.option_columns),
             processor_options=json.dumps(options) if options else "",
         )
 
@@ -148,11 +147,21 @@ class ImageTextPreparation(LanguagePreparation):
         for side in _PROBE_SIDES:
             image = [*processor.tokens_of((side, side)), plain]
             if count := min(_MAX_PROBE_IMAGES, (len(text) - 1) // len(image)):
+                image = [*processor.tokens_of((side, side), is_alone=count == 1), plain]
                 prompt = image * count
                 answer = text[len(prompt) :]
                 pixels = processor.pixels([Image.new("RGB", (side, side), "white")] * count)
                 return {"input_ids": prompt + answer, "labels": [IGNORE_INDEX] * len(prompt) + answer, **pixels}
         raise ModelError(f"one image takes {len(image) - 1} of an example's {len(text)} tokens; {_ADVICE}")
+
+    def _try_most_demanding(self, fitted: Sequence[Sequence[Example]], num_images: Sequence[int]) -> None:
+        """Give the stock processor the longest record with each number of images. Raises DataError."""
+        longest: dict[int, Any] = {}
+        for own, count in zip(fitted, num_images, strict=True):
+            for example in own if count else ():
+                longest[count] = max(longest.get(count, ()), example["input_ids"], key=len)
+        for prompt in longest.values():
+            self.tokens.check_images(prompt)
 
     def _resolution_note(self, is_training: bool) -> tuple[str, ...]:
         tile = self.tokens.processor.tile

@@ -57,9 +57,13 @@ class VisionProcessor:
         owners = (self.stock, self.stock.tokenizer)
         return {str(token) for owner in owners for name in names if (token := getattr(owner, name, None))}
 
-    def tokens_of(self, size: tuple[int, int]) -> list[int]:
+    def tokens_of(self, size: tuple[int, int], *, is_alone: bool = True) -> list[int]:
         """Return the tokens of an image of this width and height."""
-        return list(self.stock.tokenizer(self.expansion(size), add_special_tokens=False, verbose=False)["input_ids"])
+        return list(
+            self.stock.tokenizer(self.expansion(size, is_alone=is_alone), add_special_tokens=False, verbose=False)[
+                "input_ids"
+            ]
+        )
 
     def pixels(self, images: Sequence[Image.Image]) -> dict[str, torch.Tensor]:
         """Return the model's inputs for one example's images."""
@@ -74,9 +78,15 @@ class VisionProcessor:
             found[name] = sum((kind * input_ids.eq(token) for token, kind in kinds.items()), input_ids * 0)
         return {name: value.to(input_ids.device) for name, value in found.items()}
 
-    def _expansion(self, size: tuple[int, int]) -> str:
-        """Return the text that replaces the placeholder of an image of this width and height."""
-        found = self._process([Image.new("RGB", size)], return_text_replacement_offsets=True, **_SIZES_ONLY)
+    def num_placeholders(self, images: Sequence[Image.Image]) -> int:
+        """Return how often the stock processor writes the placeholder for these images in one prompt."""
+        ids = self._process(images, **_SIZES_ONLY)["input_ids"][0]
+        return list(ids).count(self.stock.tokenizer.convert_tokens_to_ids(self.placeholder))
+
+    def _expansion(self, size: tuple[int, int], *, is_alone: bool = True) -> str:
+        """Return the text that replaces an image's placeholder. LLaVA-OneVision divides only a lone image into tiles."""
+        images = [Image.new("RGB", each) for each in ([size] if is_alone else [size, _PROBE_SIZE])]
+        found = self._process(images, return_text_replacement_offsets=True, **_SIZES_ONLY)
         return str(found["text_replacement_offsets"][0][0]["replacement"])
 
     def _process(self, images: Sequence[Image.Image], **options: Any) -> Any:

@@ -14,8 +14,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unwrapped
-from raflora.worker.trainer.tasks.language.conversations import MESSAGES, PROMPT_RESPONSE, Conversation, read_record
+from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
+from raflora.worker.trainer.tasks.language.conversations import (
+    MESSAGES,
+    PROMPT_RESPONSE,
+    Conversation,
+    prompt_for,
+    read_record,
+)
 from raflora.worker.trainer.tasks.language.side_columns import HISTORY, history_turns, side_columns
 from raflora.worker.trainer.tasks.language.turns import (
     ASSISTANT,
@@ -96,12 +102,14 @@ def mark_images(row: Row, config: DataConfig) -> MarkedRecord:
                 f"{row.where}: has neither an image nor a question; fill it, or set data.image_column and "
                 f"data.prompt_column (the columns are {', '.join(row.values)})"
             )
-        asked = turns_in(row.values.get(config.prompt_column)) or [{"role": USER, "content": _question(row, config)}]
+        if not (asked := turns_in(row.values.get(config.prompt_column))):
+            asked = [{"role": USER, "content": prompt_for(row, config, may_lack=True)}]
+            changed |= dict.fromkeys(filter(None, (config.context_column, *config.option_columns)))  # now in the text
         changed[config.prompt_column] = places.in_turns(asked)
-    first = next((turn for turns in changed.values() for turn in turns if turn.get("role") == USER), None)
+    first = next((turn for turns in changed.values() for turn in turns or () if turn.get("role") == USER), None)
     if listed and not places.found and first is not None:
         first["content"] = places.in_text("<image>" * len(listed)) + str(first.get("content") or "")
-    if isinstance(answer := unwrapped(row.values.get(config.response_column)), int | float) and not is_null(answer):
+    if isinstance(answer := row.values.get(config.response_column), int | float) and not is_null(answer):
         changed[config.response_column] = str(answer)  # such as a count
     images = enumerate(places.filled_from(listed), start=1)
     cells = tuple((image, f"{row.where}: image {number}", partial(image_file, row)) for number, image in images)
@@ -210,25 +218,6 @@ def _turns(row: Row, column: str) -> list[Any]:
             f'{row.where}: column {column!r} holds {cell!r:.60}; a list of {{"role": ..., "content": ...}} is expected'
         )
     return turns
-
-
-def _question(row: Row, config: DataConfig) -> str:
-    """Return a table's question and its context. A template without {prompt} is the question of those without one."""
-    read = (config.image_column, config.prompt_column, config.response_column, config.context_column)
-    if {"A", "B"} <= row.values.keys() - {*read, *config.ignore_columns}:  # as in MMBench
-        raise DataError(
-            f"{row.where}: the model would not see the options in the columns A and B; write all options into the "
-            "question, and add their columns to data.ignore_columns"
-        )
-    question, context = (
-        "" if column is None or is_null(row.values.get(column), may_lack=True) else row.text(column)
-        for column in (config.prompt_column, config.context_column)
-    )
-    template = config.prompt_template
-    if _PLACE not in template:
-        question = question or template
-        template = _PLACE
-    return template.replace(_PLACE, "\n\n".join(filter(None, (question, context))))
 
 
 def _listed_images(row: Row, config: DataConfig) -> list[Any]:

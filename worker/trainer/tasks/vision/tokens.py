@@ -37,7 +37,7 @@ class ImageTokens(Tokens):
         super().__init__(tokenizer, folder)
         self._reserved = self.processor.reserved
         self._adds_beginning = tokenizer("a")["input_ids"][0] == self._beginning
-        self._last: tuple[Sequence[ImageCell], list[str]] = ((), [])
+        self._last: tuple[Sequence[ImageCell], list[tuple[int, int]]] = ((), [])
         self._check_against_processor()
 
     def tokenize(self, record: Record, where: str) -> TokenizedRecord:
@@ -56,10 +56,32 @@ class ImageTokens(Tokens):
         """Return the first tokens of a record together with the images among them."""
         cells = record.images if isinstance(record, Conversation) else ()
         placeholder = self.processor.placeholder
-        present = ids.count(self.tokenizer.convert_tokens_to_ids(placeholder))
-        totals = accumulate(text.count(placeholder) for text in self._expansions(cells))
-        kept = [cell for cell, total in zip(cells, totals, strict=True) if total <= present]
-        return ImagePrompt(ids, where, self.processor, partial(self._read, kept))
+        token = self.tokenizer.convert_tokens_to_ids(placeholder)
+        places = [place for place, each in enumerate(ids) if each == token]
+        turns = record.messages if isinstance(record, Conversation) else ()
+        # The tokens hold the images of whole turns. One image in tiles may have as many tokens as several without.
+        count = 0
+        for count in accumulate(turn.content.count(IMAGE_MARK) for turn in turns):
+            text = "".join(self._expansions(cells, count))
+            if text.count(placeholder) == len(places) and (
+                count != 1 or places[-1] - places[0] < len(self._of_markup(text))
+            ):
+                break
+        return ImagePrompt(ids, where, self.processor, partial(self._read, cells[:count]))
+
+    def check_images(self, prompt: ImagePrompt) -> None:
+        """Raise DataError unless the model's own processor makes as much room for the prompt's images."""
+        images = prompt.read()
+        ours = prompt.count(self.tokenizer.convert_tokens_to_ids(self.processor.placeholder))
+        try:
+            stock = self.processor.num_placeholders(images) if images else 0
+        except PROCESSOR_ERRORS as error:
+            raise DataError(f"{prompt.where}: this model refuses its images ({error}); remove the record") from None
+        if ours != stock:
+            raise DataError(
+                f"{prompt.where}: this model's processor gives these {len(images)} images {stock} tokens together, but "
+                f"{ours} one by one, which is not supported; use fewer images per record, or another model"
+            )
 
     def _missing_start(self, ids: Sequence[int]) -> list[int]:
         """A processor adds the beginning-of-sequence token that a template such as LLaVA's lacks."""
@@ -68,16 +90,15 @@ class ImageTokens(Tokens):
     def _read(self, cells: Sequence[ImageCell]) -> list[Image.Image]:
         return [read_image(*cell, mode="RGB", scale=self.images.range) for cell in cells]
 
-    def _expansions(self, cells: Sequence[ImageCell]) -> list[str]:
-        """Return the text of each image. The last record's are kept, so that its images are decoded once."""
-        if cells is not self._last[0]:
-            self._last = (cells, [self._expansion(cell) for cell in cells])
-        return self._last[1]
+    def _expansions(self, cells: Sequence[ImageCell], count: int) -> list[str]:
+        """Return the texts of a prompt's `count` images. The last record's sizes are kept, so it is decoded once."""
+        if cells is not self._last[0]:  # decoding also finds a damaged file before training does
+            self._last = (cells, [self._read([cell])[0].size for cell in cells])
+        return [self._expansion(*each, is_alone=count == 1) for each in zip(cells[:count], self._last[1], strict=False)]
 
-    def _expansion(self, cell: ImageCell) -> str:
-        size = self._read([cell])[0].size  # decoding also finds a damaged file before training does
+    def _expansion(self, cell: ImageCell, size: tuple[int, int], *, is_alone: bool) -> str:
         try:
-            return self.processor.expansion(size)
+            return self.processor.expansion(size, is_alone=is_alone)
         except PROCESSOR_ERRORS as error:
             raise DataError(
                 f"{cell[1]} has {size[0]} x {size[1]} pixels, which this model refuses ({error}); crop or remove it"
@@ -90,7 +111,7 @@ class ImageTokens(Tokens):
         found = super()._render(conversation, where)
         placeholder = self.processor.placeholder
         wanted = sum(turn.content.count(IMAGE_MARK) for turn in conversation.messages[: conversation.last_answer])
-        expansions = self._expansions(conversation.images)[:wanted]
+        expansions = self._expansions(conversation.images, wanted)
         if (rendered := found.answers[-1].prompt.count(placeholder)) != len(expansions):
             raise DataError(
                 f"{where}: the chat template renders {rendered} of {len(expansions)} image(s); put images only in user "
@@ -99,6 +120,7 @@ class ImageTokens(Tokens):
         answers = []
         for answer in found.answers:
             first, *rest = answer.prompt.split(placeholder)
+            expansions = self._expansions(conversation.images, len(rest))
             pieces = (image + text for image, text in zip(expansions, rest, strict=False))
             answers.append(replace(answer, prompt=first + "".join(pieces)))
         return replace(found, answers=answers)
