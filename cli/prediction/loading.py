@@ -24,8 +24,9 @@ from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import Row, unsaved_formulas
-from raflora.worker.trainer.tasks.columns.checks import Table, unread_input
+from raflora.worker.trainer.tasks.columns.checks import Table, setting, unread_input
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
+from raflora.worker.trainer.tasks.columns.conventions import named_options
 from raflora.worker.trainer.tasks.columns.detection import usual_conventions, usual_settings, with_answer_column
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.source import source_to_predict
@@ -187,6 +188,8 @@ def _unread_notes(table: Table) -> list[str]:
     notes = [unread_input(with_answer_column(table)).replace("to train without", "to predict without")]
     if config.option_columns and {*config.option_columns}.isdisjoint(table.names):
         notes.append("the model was trained with options, but no column is read as such; set data.option_columns")
+    elif not config.option_columns and (options := named_options(with_answer_column(table))):
+        notes.append(f"the model was trained without options; to show it these: {setting('option_columns', options)}")
     if table.spec.is_vision_language and {config.prompt_column, config.messages_column}.isdisjoint(table.names):
         notes.append("no column is read as a question; if there is one, pass --set data.prompt_column=NAME")
     return notes

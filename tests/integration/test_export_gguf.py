@@ -17,11 +17,13 @@ from peft import PeftModel
 from published_models import save_export, save_published
 from tiny_models import CHAT_TEMPLATE
 from tokenizers import Regex, Tokenizer, pre_tokenizers
+from tokenizers.processors import TemplateProcessing
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.convert_slow_tokenizer import TikTokenConverter
 from transformers.models.qwen2.tokenization_qwen2 import PRETOKENIZE_REGEX
 
 from raflora.cli.main import main
+from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import ModelConfig
 from raflora.worker.peft_format import read_peft_folder
 from raflora.worker.trainer.model.base_model import resolve_folder
@@ -210,6 +212,51 @@ def test_the_printed_command_renders_the_prompts_of_training(family, capsys):
         served = request(port, "/apply-template", {"messages": messages})["prompt"]
     beginning = AutoTokenizer.from_pretrained("base").bos_token
     assert served.removeprefix(beginning) == tokenizer.decode(trained).removeprefix(tokenizer.bos_token)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("tokenizer_adds", "template_writes"), [(True, False), (True, True), (False, True), (False, False)]
+)
+def test_llama_cpp_has_the_tokens_of_training_whoever_writes_the_start_token(tokenizer_adds, template_writes, capsys):
+    tokenizer = AutoTokenizer.from_pretrained(save_published(Path("base"), "llama"))
+    start = (tokenizer.bos_token, tokenizer.bos_token_id)
+    if tokenizer_adds:
+        tokenizer.backend_tokenizer.post_processor = TemplateProcessing(f"{start[0]} $A", special_tokens=[start])
+    turns = "{% for m in messages %}{{ m.role + ':\\n' + m.content + eos_token }}{% endfor %}"
+    tokenizer.chat_template = (
+        "{{ bos_token }}" * template_writes + turns + "{{ 'assistant:\\n' if add_generation_prompt }}"
+    )
+    tokenizer.save_pretrained("base")
+    save_export(Path("base"), Path("adapter"))
+    messages = [RULE, ASK, TELL, ASK_AGAIN]
+    trained = Tokens(tokenizer, Path("base")).of_prompt(Conversation(read_turns([*messages, TELL], "")), "")
+    command = printed(export(capsys, "out", "--with-base"), "llama-server")
+    field = GGUFReader("out/base.gguf", "r+").fields["tokenizer.ggml.add_bos_token"]
+    assert field.contents() == (tokenizer_adds and template_writes)
+    field.parts[-1][0] = True  # as in a file from another converter
+    with llama_server(command) as port:
+        prompt = request(port, "/apply-template", {"messages": messages})["prompt"]
+        assert request(port, "/tokenize", {"content": prompt, "add_special": True})["tokens"] == trained
+        answer = request(
+            port, "/v1/chat/completions", {"messages": messages, "max_tokens": 1, "grammar": 'root ::= "a"'}
+        )
+        assert answer["usage"]["prompt_tokens"] == len(trained)
+    if tokenizer_adds and not template_writes:
+        program, *arguments = printed(export(capsys, "other"), "gguf-set-metadata")
+        os.link("out/base.gguf", "other/merged.gguf")
+        subprocess.run([Path(sys.executable).with_name(program), *arguments], check=True)
+        assert not GGUFReader("other/merged.gguf").fields[field.name].contents()
+
+
+def test_the_recorded_reasoning_mode_reaches_the_servers(capsys):
+    template = FAMILIES["Qwen3.5"].tokenizer().chat_template
+    used = Preprocessing(prompt_format="chat", enable_thinking=True)
+    save_export(save_published(Path("base"), "llama"), Path("adapter"), chat_template=template, preprocessing=used)
+    assert "--reasoning" not in printed(export(capsys, "out"), "llama-server")
+    assert r'<think>\n" }}"""' in Path("out/Modelfile").read_text()
+    assert main(["export", "other", "--from", "adapter", "--for", "vllm"]) == 0
+    assert '"enable_thinking": true' in capsys.readouterr().out
 
 
 @pytest.mark.nightly

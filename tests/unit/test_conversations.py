@@ -129,9 +129,9 @@ def test_a_missing_column_error_lists_the_existing_columns() -> None:
         read_record(row(prompt="a", answer="b"), config(), "prompt-response")
 
 
-def test_a_number_is_not_accepted_as_text() -> None:
-    with pytest.raises(DataError, match="column 'response' holds 5; a text is expected"):
-        read_record(row(prompt="a", response=5), config(), "prompt-response")
+def test_a_number_whose_spelling_depends_on_the_file_is_not_accepted_as_text() -> None:
+    with pytest.raises(DataError, match=r"column 'response' holds 5\.0; a text is expected"):
+        read_record(row(prompt="a", response=5.0), config(), "prompt-response")
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,7 @@ def test_a_template_that_reorders_turns_is_rejected() -> None:
 
 @pytest.mark.parametrize(
     ("response", "said"),
-    [({"city": "Łódź", "days": 2}, '{"city": "Łódź", "days": 2}'), ({}, "{}"), ({"text": "a"}, "a")],
+    [({"city": "Łódź", "days": 2}, '{"city": "Łódź", "days": 2}'), ({}, "{}"), ({"text": "a"}, '{"text": "a"}')],
 )
 def test_a_response_that_is_an_object_is_written_as_json(response: object, said: str) -> None:
     record = read_record(row(prompt="q", response=response), config(), "prompt-response")

@@ -1,5 +1,6 @@
 """The subjects of records, as joining finds them in columns, paths and DICOM headers."""
 
+import json
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -37,6 +38,24 @@ def test_categories_classes_and_unique_ids_are_no_groups():
     assert found_in(label=lambda n: n // 4, speaker=lambda n: f"s{n // 4}") is None
     assert found_in(image=lambda n: f"train/class{n // 4}/{n}.png") is None
     assert found_in(image=lambda n: f"images_00{n // 4}/201{n // 4}/{n}.png") is None
+
+
+@pytest.mark.parametrize("stored", [dict, json.dumps])
+def test_a_nested_key_names_the_person(stored):
+    assert found_in(metadata=lambda n: stored({"page": n, "patient_id": n // 4})) == ("metadata.patient_id", 10)
+    assert found_in(meta=lambda n: stored({"patient": {"id": n // 4, "age": n}})) == ("meta.patient.id", 10)
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "coco/train2017 vg/VG_100K vg/VG_100K_2 gqa/images",
+        "flickr300 sa_000020 laion400m",
+        "shard001 shard002 shard003",
+    ],
+)
+def test_the_folders_of_source_datasets_are_no_patients(folders):
+    assert found_in(image=lambda n: f"{(folders.split() * 20)[n // 2]}/{n}.jpg") is None
 
 
 def test_patients_rank_above_authors_visits_and_slides():

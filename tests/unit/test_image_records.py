@@ -69,6 +69,11 @@ def test_all_formats_give_the_same_conversation(values: dict[str, Any]) -> None:
     assert read(values) == (["@What?", "2"], ["a.png"])
 
 
+def test_options_follow_the_question() -> None:
+    found = read({"image": "a.png", "question": "What?", "A": "1", "B": "2", "answer": "B"})
+    assert found[0] == ["@What?\n\nA. 1\nB. 2", "B"]
+
+
 def test_images_keep_their_places() -> None:
     both = {"images": ["a.png", "b.png"]}
     expected = (["Old @", "2", "New @?", "2"], ["a.png", "b.png"])
@@ -90,7 +95,6 @@ def test_the_question_and_the_image_are_each_optional() -> None:
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({"image": "a.png", "question": "What?", "A": "1", "B": "2", "answer": "B"}, "would not see the options"),
         ({"images": [], "messages": chat("<image>What?")}, "1 place.* 0 image"),
         ({"images": ["a.png", "b.png"], "messages": chat("<image>What?")}, "1 place.* 2 image"),
         ({"images": ["b.png"], "messages": chat([{**IMAGE, "path": "a.png"}])}, "0 place.* 1 image"),

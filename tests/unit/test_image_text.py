@@ -1,4 +1,4 @@
-"""Vision-language models of four families, against their own processors in stock transformers."""
+"""Vision-language models of five families, against their own processors in stock transformers."""
 
 import io
 import json
@@ -111,7 +111,7 @@ def test_an_example_is_the_stock_prompt_and_only_its_answer_is_trained(site: Sit
         batch = found.preparation.collator([example])
         assert batch.keys() == {*expected, "labels"}
         for name, value in expected.items():
-            assert torch.equal(batch[name][:, : value.shape[1]], value), name
+            assert torch.equal(batch[name][..., : value.shape[-1]], value), name
         length = expected["input_ids"].shape[1]
         assert set(example["labels"][:length]) == {-100}
         assert stock.decode(example["labels"][length:]).strip() == record["response"] + "</s>"
@@ -143,7 +143,10 @@ def test_the_language_model_and_the_projector_learn_and_the_tower_is_frozen(site
     else:
         train(model, examples, replace(PLAN, batch_size=4, local_steps=1), **options)
     learned = [name for name, factors in read_adapter(model).modules.items() if factors.lora_B.any()]
-    assert len(learned) == 2 * 7 + {"gemma3": 0, "qwen3_vl": 4, "llava": 2, "idefics3": 1}[site.family]
+    assert (
+        len(learned)
+        == 2 * 7 + {"gemma3": 0, "qwen3_vl": 4, "llava": 2, "llava_onevision": 2, "idefics3": 1}[site.family]
+    )
     assert has_gradient == {False}
     assert type(tower) is torch.nn.Linear
 
@@ -180,6 +183,20 @@ def test_a_plan_caches_no_index_that_would_pass_for_downloaded_weights(monkeypat
     assert fetched == ["config.json"]
 
 
+@only("llava_onevision")
+def test_an_image_has_tiles_only_until_a_later_turn_adds_another(site: Site) -> None:
+    turns = [{"role": "user", "content": "<image>"}, {"role": "assistant", "content": "books"}]
+    found = site.read([{"images": ["a.png", "b.png"], "messages": turns * 2}])
+    batch = found.preparation.collator(list(found.data.train))
+    assert batch["batch_num_images"].tolist() == [1, 2]
+    assert site.model.task.example_losses(site.model.live, batch).isfinite().all()
+    prompt = found.preparation.prompt(found.data.test_rows[0])
+    prompt.append(site.model.base.config.image_token_id)
+    with pytest.raises(DataError, match=r"line 1: .* these 2 images 10 tokens together, but 11"):
+        found.preparation.tokens.check_images(prompt)
+
+
+@only("gemma3", "qwen3_vl", "llava", "idefics3")
 def test_truncation_never_divides_an_image(site: Site) -> None:
     turns = [{"role": "user", "content": "<image>"}, {"role": "assistant", "content": "books"}]
     single = {"images": ["a.png"], "messages": turns}
@@ -272,7 +289,7 @@ def test_an_export_answers_in_stock_transformers_as_in_predict(
     capsys.readouterr()
     assert main(["export", "out", "--from", source, "--model", "model", *flags]) == 0
     code = "\n".join(printed_lines(capsys.readouterr().out))
-    if site.family == "qwen3_vl":  # its AutoProcessor needs torchvision, for videos
+    if site.family in ("qwen3_vl", "llava_onevision"):  # their AutoProcessor needs torchvision, for videos
         code = code.replace("AutoProcessor.from_pretrained", "without_video")
     stock: dict[str, Any] = {"without_video": lambda folder, **options: _without_video(folder, options)}
     config = Path("out/config.json" if flags else "model/config.json")  # published checkpoints have half precision
@@ -294,10 +311,11 @@ def test_an_export_answers_in_stock_transformers_as_in_predict(
 
 
 @only("gemma3")
+@pytest.mark.parametrize("template", ["{prompt}", "Describe.", "{prompt} Be brief."])
 def test_chat_and_python_and_a_comparison_take_images(
-    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    site: Site, template: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    export = site.export()
+    export = site.export(prompt_template=template)
     model = load(export, max_new_tokens=6)
     asked = model.predict({"image": site.images(RECORDS[0])[0], "question": "How many?"}).text
     assert model.predict({"image": "a.png", "text": "How many?"}).text == asked

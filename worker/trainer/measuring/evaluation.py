@@ -81,10 +81,6 @@ class SupportsAnswers(Protocol):
         """Return the tokens before the answer, as in training. Raises DataError."""
         ...
 
-    def answer_header(self, row: Row) -> Sequence[int]:
-        """Return the tokens between the prompt and an answer's text."""
-        ...
-
     def response(self, row: Row) -> str:
         """Return the record's reference answer. Raises DataError."""
         ...
@@ -390,5 +386,6 @@ def _prompted(answering: SupportsAnswers, row: Row, text: str) -> PromptedAnswer
     if not answer:
         raise DataError(f"{row.where}: the choice {text!r:.60} holds nothing that the tokenizer knows")
     prompt: Any = answering.prompt(row)
-    prompt += answering.answer_header(row)  # in place, so that the prompt keeps its images
+    if hasattr(answering, "answer_header"):  # which the preparations of earlier releases lack
+        prompt += answering.answer_header(row)  # in place, so that the prompt keeps its images
     return PromptedAnswer(prompt, answer)

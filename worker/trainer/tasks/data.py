@@ -32,9 +32,11 @@ from raflora.worker.trainer.tasks.columns.checks import (
     filled_records,
     known_records,
     mapped_table,
+    setting,
     unread_input,
 )
 from raflora.worker.trainer.tasks.columns.contents import column_names
+from raflora.worker.trainer.tasks.columns.conventions import named_options
 from raflora.worker.trainer.tasks.columns.detection import suggested_settings
 from raflora.worker.trainer.tasks.columns.unread import review
 from raflora.worker.trainer.tasks.site_data.data_warnings import (
@@ -377,6 +379,8 @@ def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
         raise DataError(f"{source}: data.option_columns: column {missing[0]!r} {table.rows[0].why_missing(missing[0])}")
     if table.spec.is_vision_language:
         check_one_group_each(table.rows, config)
+        if not config.option_columns and {"A", "B"} <= {*(options := named_options(table))}:  # as in MMBench
+            raise DataError(f"{source}: the model would not see the options; use: {setting('option_columns', options)}")
     table = mapped_table(table)
     known, unknown = known_records(table)
     warn_unknown_values(source, unknown)

@@ -22,6 +22,7 @@ from raflora.worker.trainer.tasks.columns.contents import (
     holds_input,
     holds_media,
     holds_strings,
+    lists_option,
     name_words,
     names_reasoning,
     strings_in,
@@ -315,6 +316,7 @@ def repeats(table: Table, name: str, rows: Sequence[Row]) -> bool:
         others = [text.strip() for each in read for text in strings_in(decoded(row.values.get(each))) if text.strip()]
         is_rendering = table.spec.is_language_model and len(others) > 1 and all(text in own for text in others[-2:])
         is_part = table.format in (MESSAGES, TEXT) and any(own in text for text in others)
+        is_part = is_part or any(lists_option(text, own) for text in others)
         return own in others or is_rendering or is_part or classes.named_by(own, may_be_place=False) is not None
 
     return all(map(is_repeated, rows))

@@ -105,8 +105,13 @@ def is_metadata(name: str, cells: Sequence[Any]) -> bool:
     return are_codes and (_names_metadata(name) or subject_of(name) is not None)
 
 
+def lists_option(question: str, option: str) -> bool:
+    """Return whether a question has the option behind a label, as in "B) rash"."""
+    return option in question and re.search(rf"\b\w[).:\]-]+\s*{re.escape(option)}", question) is not None
+
+
 def names_reasoning(name: str) -> bool:
-    """Return whether a column's name says that it leads to the answer, so that a prompt with it would give that away."""
+    """Return whether a column's name says that it leads to the answer, so that it belongs in no prompt."""
     return not name_words(name).isdisjoint(_REASONING_WORDS)
 
 

@@ -15,13 +15,14 @@ from raflora.worker.readers.person_ids import bare_name
 from raflora.worker.readers.reading import kind_of
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 from raflora.worker.trainer.tasks.columns.checks import Table, setting
-from raflora.worker.trainer.tasks.columns.contents import filled_rows, strings_in
+from raflora.worker.trainer.tasks.columns.contents import filled_rows, lists_option, strings_in
 from raflora.worker.trainer.tasks.language.answers import choices_of, options_in
 from raflora.worker.trainer.tasks.language.conversations import MESSAGES, TEXT
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, THOUGHTS, Message, turns_in
 from raflora.worker.trainer.tasks.site_data.hold_out import row_fingerprints
 
 _OPTION = re.compile(r"(answer)?(op|opt|option|choice|ending|alternative)s?")
+_SAMPLE = 1000
 _NEARLY_ALL = 0.9
 
 
@@ -40,7 +41,7 @@ def named_options(table: Table) -> tuple[str, ...]:
     """Return the unread columns that are named as options, unless the question lists them already."""
     config = table.config
     names = [name for name in table.unread if name not in config.ignore_columns]
-    answers = {str(row.values.get(config.response_column)) for row in table.rows}
+    answers = {str(row.values.get(config.response_column)) for row in table.rows[:_SAMPLE]}
     if config.choices_column in table.names and (config.option_columns or answers <= {*ascii_lowercase.upper()}):
         names.append(config.choices_column)
     candidates = [*_series_in(names), *((name,) for name in names if _OPTION.fullmatch(bare_name(name)))]
@@ -83,19 +84,23 @@ def _series_in(names: Sequence[str]) -> list[tuple[str, ...]]:
 
 def _are_listed(row: Row, options: Mapping[str, str], column: str) -> bool:
     question = " ".join(strings_in(decoded(row.values.get(column))))
-    return all(re.search(rf"\b\w[).:\]-]+\s*{re.escape(text)}", question) for text in options.values())
+    return all(lists_option(question, text) for text in options.values())
 
 
 def _json_columns(table: Table) -> tuple[str, ...]:
     """Return the columns of text that a program has serialized. JSON in a layout of its own is trained as written."""
     config = table.config
     inputs = (config.text_column, config.text_pair_column, config.prompt_column, config.context_column)
+    numbers = (config.image_column, config.feature_column) if table.spec.has_head else ()
     found = []
-    for name in (name for name in table.names if name in (*inputs, *table.answers) and name not in table.unread):
+    for name in table.names:
+        if name in table.unread or name not in (*inputs, *numbers, *table.answers):
+            continue
         cells = [cell for row in table.rows if not is_null(cell := row.values.get(name))]
-        is_answer = name in table.answers and name not in inputs
-        if cells and all(map(is_serialized, cells)) and not any(map(turns_in, cells)):
-            found += [name] if is_answer or all(isinstance(unwrapped(decoded(each)), str) for each in cells) else []
+        takes_turns = name == config.prompt_column and table.spec.is_language_model
+        are_readable = (isinstance(unwrapped(decoded(each)), str) or (takes_turns and turns_in(each)) for each in cells)
+        if cells and all(map(is_serialized, cells)) and (name not in inputs or all(are_readable)):
+            found.append(name)
     return tuple(found)
 
 
@@ -119,10 +124,11 @@ def _form_of_choices(table: Table) -> str:
 
 
 def _form_of_lists(table: Table, serialized: Sequence[str]) -> str:
+    """Lists of texts are JSON, unless each only wraps one text."""
     for name in table.answers:
         for row in table.rows:
             cell = decoded(row.values.get(name)) if name in serialized else row.values.get(name)
-            if isinstance(cell, list) and all(isinstance(each, str) for each in cell):
+            if isinstance(cell, list) and len(cell) != 1 and all(isinstance(each, str) for each in cell):
                 return "json"
     return ""
 

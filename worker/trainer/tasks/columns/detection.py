@@ -104,12 +104,17 @@ def detect_columns(
     # A column `subject` may hold IDs and not input.
     if grouping := likely_grouping(table.rows, table.config, has_classes=table.has_classes):
         table = replace(table, config=table.config.model_copy(update={grouping.key: grouping.value}))
+    _check_unread(table)
+    return replace(found, unread=table.unread if table.required else ())
+
+
+def _check_unread(table: Table) -> None:
+    """Raise ConfigError for unread input. Its notes hold a sample of each column, for the screen."""
     if problem := unread_input(table):
         refusal = ConfigError(f"data: {problem}")
         for name in chain(*unread_columns(table)):
             refusal.add_note(f"{name}, such as {sample_of(contents.filled_rows(table.rows, name)[0].values[name])}")
         raise refusal
-    return replace(found, unread=table.unread if table.required else ())
 
 
 def suggested_settings(table: Table) -> str:
@@ -167,6 +172,10 @@ def usual_conventions(table: Table) -> dict[str, Any]:
     config = table.config
     table = with_answer_column(table)
     found = {key: value for key, value in conventions_of(table).items() if key in ("json_columns", "answer_form")}
+    if "json_columns" in found:  # objects in JSON are read alike either way, and the output copies the cells
+        first = {name: contents.filled_rows(table.rows, name)[:1] for name in table.answers}
+        plain = {name for name, rows in first.items() for row in rows if str(row[name]).startswith(('{"', '[{"'))}
+        found["json_columns"] = tuple(name for name in found["json_columns"] if name not in plain)
     if config.option_columns and {*config.option_columns}.isdisjoint(table.names):
         found["option_columns"] = named_options(table) or config.option_columns
     return found

@@ -11,6 +11,7 @@ from typing import Any
 
 from raflora.common.tasks import Input
 from raflora.worker.readers.decoding import decoded, leaves_of
+from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.review_status import is_review_status
 from raflora.worker.readers.rows import Row
@@ -57,7 +58,7 @@ class _Field:
 
 def review(table: Table) -> list[Finding]:
     """Return the findings about a table, after one pass over its records."""
-    if not table.rows or not table.has_known_columns:
+    if not table.rows or not table.has_known_columns or is_document(table.rows[0]):
         return []
     fields, counts, tags = _survey(table)
     found = list(_placeholders(table, counts, tags))

@@ -172,6 +172,16 @@ def turn_marks(tokenizer: Any) -> TurnMarks:
     return TurnMarks(before.removeprefix(tokenizer.bos_token or ""), after, prompted[len(plain) :])
 
 
+def text_before_space(tokenizer: Any) -> str:
+    """Return the end of a prompt if the template writes a space between it and the answer, and otherwise ""."""
+    with suppress(*REFUSALS):
+        template = template_of(tokenizer)
+        prompt = template([_ASKED], add_generation_prompt=True)
+        if _probe(template, _ANSWERED).startswith(f"{prompt} {_ANSWER}"):
+            return prompt.rpartition(_ASKED.content)[2].strip()
+    return ""
+
+
 def _with_json_arguments(turn: Message) -> Message:
     calls = [
         {**call, "function": {**call["function"], "arguments": str(call["function"]["arguments"])}}

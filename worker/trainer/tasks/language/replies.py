@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raflora.worker.trainer.tasks.language.chat_templates import text_before_space
 from raflora.worker.trainer.tasks.language.turns import REASONING_TAGS
 
 _BODY = "<|message|>"  # ends the header of each message in a template with channels, such as gpt-oss's
@@ -13,7 +14,7 @@ _HEADER = re.compile(r"<\|channel\|>| to=")
 _REASONING_HEADER = re.compile(r"<\|channel\|>analysis|to=self\b")
 _CALLED_TOOL = re.compile(r"to=(?!(?:user|self)\b)([^\s<]+)")
 _COORDINATES = re.compile(r"(?<![a-z])(b?box|quad|ref|point|loc)(?![a-z])")  # in the special tokens of grounding
-_PROMPT_END = 16  # tokens, among which a prompt may open a reasoning block
+_PROMPT_END = 64  # tokens, among which a prompt may open a reasoning block
 
 
 @dataclass(frozen=True)
@@ -32,6 +33,8 @@ class AnswerReader:
         added = (token.content for token in tokenizer.added_tokens_decoder.values() if token.special)
         hidden = [token for token in {*added, *tokenizer.all_special_tokens} if not _COORDINATES.search(token)]
         self._special = re.compile("|".join(map(re.escape, sorted(hidden, key=len, reverse=True))))
+        self._special_ids = frozenset(tokenizer.convert_tokens_to_ids(hidden))
+        self._before_space = text_before_space(tokenizer)
         self._tokenizer = tokenizer
         self._has_channels = _BODY in template
         self._tags = [(opening, closing.strip()) for opening, closing in REASONING_TAGS if closing.strip() in template]
@@ -46,12 +49,14 @@ class AnswerReader:
         written = str(self._tokenizer.decode(tokens))
         if self._has_channels and (_BODY in written or _HEADER.match(written)):
             return self._in_channels(written)
+        asked = self._tokenizer.decode(prompt[-_PROMPT_END:]).rstrip()
         for opening, closing in self._tags:
-            is_open = self._tokenizer.decode(prompt[-_PROMPT_END:]).rstrip().endswith(opening)
-            if is_open or closing in written or written.lstrip().startswith(opening):
+            if asked.endswith(opening) or closing in written or written.lstrip().startswith(opening):
                 reasoning, _, text = written.lstrip().removeprefix(opening).partition(closing)
                 return Answer(self._plain(text).lstrip(), self._plain(reasoning).strip())
-        return Answer(self._plain(written))
+        text = self._tokenizer.decode([token for token in tokens if token not in self._special_ids])
+        is_turn = asked.endswith(self._before_space) or not self._special_ids.isdisjoint(prompt[-1:])
+        return Answer(text.removeprefix(" ") if self._before_space and is_turn else text)
 
     def _in_channels(self, written: str) -> Answer:
         texts = list[str]()

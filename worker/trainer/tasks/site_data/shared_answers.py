@@ -44,9 +44,8 @@ def warn_shared_answers(train: Table, test: Sequence[Row]) -> tuple[str, ...]:
     why = f"the scores may measure memorization; unless these are standard answers, {advice}"
     first = f"{pairs[0][0].where} and {pairs[0][1].where}"
     log.warning("test answers are also trained on", records=len(pairs), of=len(test), first=first, why=why)
-    return (
-        f"{len(pairs):,} of {len(test):,} test records have an answer that is also trained on (first: {first}), so {why}",
-    )
+    counted = f"{len(pairs):,} of {len(test):,} test records"
+    return (f"{counted} have an answer that is also trained on (first: {first}), so {why}",)
 
 
 def _answer_keys(row: Row, table: Table) -> Iterator[int]:

@@ -84,7 +84,7 @@ class VisionProcessor:
         return list(ids).count(self.stock.tokenizer.convert_tokens_to_ids(self.placeholder))
 
     def _expansion(self, size: tuple[int, int], *, is_alone: bool = True) -> str:
-        """Return the text that replaces an image's placeholder. LLaVA-OneVision divides only a lone image into tiles."""
+        """Return the text that replaces an image's placeholder. LLaVA-OneVision tiles only a lone image."""
         images = [Image.new("RGB", each) for each in ([size] if is_alone else [size, _PROBE_SIZE])]
         found = self._process(images, return_text_replacement_offsets=True, **_SIZES_ONLY)
         return str(found["text_replacement_offsets"][0][0]["replacement"])
