@@ -113,6 +113,7 @@ def _unread_cells(row: Row, unread: Sequence[str], read: Mapping[str, Any]) -> I
 
 
 def _placeholders(table: Table, counts: Mapping[str, int], tags: Mapping[str, int]) -> Iterator[Finding]:
+    found: dict[str, str] = {}
     for tag, count in tags.items():
         word = tag.strip("<>{} ").lower()
         named = (name for name in counts if normalize_name(name).rpartition(".")[2] in (word, f"{word}s", f"{word}es"))
@@ -123,12 +124,14 @@ def _placeholders(table: Table, counts: Mapping[str, int], tags: Mapping[str, in
             continue
         if sources or is_medium or tag in _GROUNDING_TAGS or _is_every_answer(table, tag):
             source = f" for {' or '.join(map(repr, sources))}" if sources else ""
-            keep = setting("ignore_columns", [*table.config.ignore_columns, tag])
-            yield Finding(
-                f"{count:,} record(s) hold the placeholder {tag}{source}, which the model would learn as a word",
-                f"write what it stands for into the text, in the model's notation; if it is meant literally: {keep}",
-                is_blocking=True,
-            )
+            found[tag] = f"{count:,} record(s) hold the placeholder {tag}{source}"
+    if found:
+        keep = setting("ignore_columns", [*table.config.ignore_columns, *found])
+        yield Finding(
+            f"{', and '.join(found.values())}, which the model would learn as written",
+            f"write the values into the text, in the model's notation; if the text is meant literally: {keep}",
+            is_blocking=True,
+        )
 
 
 def _ignores_media(table: Table, word: str) -> bool:
