@@ -4,7 +4,7 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from chat_families import turn
+from chat_families import TOOLS, turn
 from structlog.testing import capture_logs
 
 from raflora.cli.joining.preview import record_lines
@@ -69,6 +69,7 @@ def loaded(config):
             ("{sign}", "sign"),
         ),
         (lambda n: pair(n, prompt=f"<audio> And {n}?"), "placeholder <audio>", ("<audio>",)),
+        (lambda n: chat(n) | {"metadata": {"tools": TOOLS}}, "tools in 'metadata.tools'", ("metadata",)),
         (lambda n: chat(n, attached=f"a cough for {n} days"), "'messages.attached'", ("messages.attached",)),
     ],
 )

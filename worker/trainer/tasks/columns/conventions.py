@@ -99,7 +99,9 @@ def _json_columns(table: Table) -> tuple[str, ...]:
         cells = [cell for row in table.rows if not is_null(cell := row.values.get(name))]
         takes_turns = name == config.prompt_column and table.spec.is_language_model
         are_readable = (isinstance(unwrapped(decoded(each)), str) or (takes_turns and turns_in(each)) for each in cells)
-        if cells and all(map(is_serialized, cells)) and (name not in inputs or all(are_readable)):
+        structured = [each for each in cells if decoded(each) is not each]  # others may be a text such as "none"
+        is_written = 2 * len(structured) >= len(cells) > 0 and all(map(is_serialized, structured))
+        if is_written and (name not in inputs or all(are_readable)):
             found.append(name)
     return tuple(found)
 

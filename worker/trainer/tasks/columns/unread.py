@@ -95,7 +95,7 @@ def _survey(table: Table) -> tuple[list[_Field], Counter[str], Counter[str]]:
                     one.cells.append(cell)
                     one.roles.update([role] if role else ())
         text = "\n".join(strings_in(cells, depth=5))
-        for tag in set(_TAG.findall(text)) if "<" in text or "{" in text else ():
+        for tag in dict.fromkeys(_TAG.findall(text)) if "<" in text or "{" in text else ():
             if f"</{tag[1:]}" not in text and (tag in tags or len(tags) < _MAX_FIELDS or tag in _GROUNDING_TAGS):
                 tags[tag] += 1
     return list(fields.values()), counts, tags
@@ -185,6 +185,9 @@ def _options_among(table: Table, fields: Sequence[_Field]) -> list[_Field]:
 def _finding(table: Table, field: _Field) -> Finding:
     name = field.name
     sample = sample_of(field.cells[0])
+    if table.spec.is_language_model and all(map(_lists_tools, field.cells)):
+        advice = f"move them into a column `tools`; {_to_ignore(table, name)}"
+        return Finding(f"the tools in {name!r} are not read", advice, "tools" not in table.names, sample)
     if field.roles:
         texts = {" ".join(strings_in(cell)) for cell in field.cells}
         is_input = (
@@ -199,6 +202,13 @@ def _finding(table: Table, field: _Field) -> Finding:
         ", although the answers to one input differ with it" if is_input else ""
     )
     return Finding(problem, use + _to_ignore(table, name), is_input, sample)
+
+
+def _lists_tools(cell: Any) -> bool:
+    match cell:
+        case [{"function": {"name": _, "description": _}} | {"name": _, "description": _, "parameters": _}, *_]:
+            return True
+    return False
 
 
 def _has_words(text: str) -> bool:
