@@ -385,4 +385,7 @@ def _prompted(answering: SupportsAnswers, row: Row, text: str) -> PromptedAnswer
     answer = answering.answer(row, text)
     if not answer:
         raise DataError(f"{row.where}: the choice {text!r:.60} holds nothing that the tokenizer knows")
-    return PromptedAnswer(answering.prompt(row), answer)
+    prompt: Any = answering.prompt(row)
+    if hasattr(answering, "answer_header"):  # which the preparations of earlier releases lack
+        prompt += answering.answer_header(row)  # in place, so that the prompt keeps its images
+    return PromptedAnswer(prompt, answer)

@@ -42,7 +42,6 @@ _CALLED = Message(ASSISTANT, "").with_calls(
 )
 _GENERATION_MARKER = re.compile(r"\{%-?\s*generation\s*-?%\}")
 _PIECE = re.compile(r"<[^<>\s]+>|\[/?[A-Z_]+\]|\w+|.", re.DOTALL)  # a tag, a word or a character
-THINKING = "enable_thinking"  # the variable that turns reasoning on
 REFUSALS = (TemplateError, TypeError, ValueError)  # the errors that rendering can raise
 
 
@@ -171,6 +170,16 @@ def turn_marks(tokenizer: Any) -> TurnMarks:
     if not prompted.startswith(plain) or question not in plain:
         return TurnMarks()
     return TurnMarks(before.removeprefix(tokenizer.bos_token or ""), after, prompted[len(plain) :])
+
+
+def text_before_space(tokenizer: Any) -> str:
+    """Return the end of a prompt if the template writes a space between it and the answer, and otherwise ""."""
+    with suppress(*REFUSALS):
+        template = template_of(tokenizer)
+        prompt = template([_ASKED], add_generation_prompt=True)
+        if _probe(template, _ANSWERED).startswith(f"{prompt} {_ANSWER}"):
+            return prompt.rpartition(_ASKED.content)[2].strip()
+    return ""
 
 
 def _with_json_arguments(turn: Message) -> Message:
