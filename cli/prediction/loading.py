@@ -23,7 +23,7 @@ from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
-from raflora.worker.readers.rows import Row, unsaved_formulas
+from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.split_rule import read_rule
 from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, setting, unread_input
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
