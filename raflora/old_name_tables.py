@@ -1067,4 +1067,5 @@ SPLIT = {
     "worker.trainer.tasks.classification": ("worker.trainer.tasks.registry",),
     "worker.trainer.tasks.data": ("worker.readers.csv_rows", "worker.readers.reading", "common.text.text_files"),
     "worker.trainer.tasks.language.conversations": ("worker.trainer.tasks.language.turns",),
+    "worker.trainer.tasks.columns.checks": ("worker.trainer.tasks.columns.unread",),
 }

@@ -1,5 +1,6 @@
 """How a site chooses its test split, as stored in its state folder. The rule is fixed once a record has been used."""
 
+import fcntl
 import json
 import secrets
 import shutil
@@ -49,6 +50,7 @@ class SplitRule:
     changed_digest: str = ""  # the same for the data that was loaded last, if that is other data
     key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)  # of the used records' digests
     reads_documents: bool = True  # the default of data.documents; releases up to 0.6.0 read a .txt file by line
+    has_topics: bool = True  # "training" in a part's name may be a topic; at an older site it always names the split
 
     @property
     def is_legacy(self) -> bool:
@@ -57,16 +59,17 @@ class SplitRule:
 
 
 _RULE = TypeAdapter(SplitRule)
+_OLDER_SITE = {"reads_documents": False, "has_topics": False}
 
 
 def read_rule(state_dir: Path) -> SplitRule:
     """Return the stored rule, or else the rule that this site starts with. Raises DataError if it is lost."""
     try:
-        return _RULE.validate_python({"reads_documents": False, **json.loads((state_dir / FILE).read_bytes())})
+        return _RULE.validate_python({**_OLDER_SITE, **json.loads((state_dir / FILE).read_bytes())})
     except FileNotFoundError:
         if not (state_dir / USED_FILE).exists():
             has_joined = any(entry["kind"] == "join" for entry in egress.read_entries(state_dir)[0])
-            return SplitRule(SplitMethod.LEGACY if has_joined else SplitMethod.STABLE, reads_documents=not has_joined)
+            return _RULE.validate_python({"method": SplitMethod.LEGACY, **_OLDER_SITE}) if has_joined else SplitRule()
     except (OSError, ValueError, TypeError):
         pass
     raise DataError(
@@ -83,6 +86,14 @@ def write_rule(state_dir: Path, rule: SplitRule) -> None:
 def discard_prepared(state_dir: Path, folder: str = PREPARED_FOLDER) -> None:
     """Delete a prepared copy of both splits, if there is one."""
     shutil.rmtree(state_dir / folder, ignore_errors=True)
+
+
+def discard_pending(state_dir: Path) -> None:
+    """Delete the pending copy, unless another process is preparing one."""
+    if (state_dir / PENDING_FOLDER).exists():
+        with suppress(OSError), (state_dir / PREPARED_LOCK).open("ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            discard_prepared(state_dir, PENDING_FOLDER)
 
 
 def adopt_pending(state_dir: Path) -> None:

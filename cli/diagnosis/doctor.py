@@ -97,6 +97,7 @@ async def doctor(
     Checks versions, settings, address, proxy, DNS, TCP, TLS, identity, clock, disk, model, data and GPU, without
     changing anything. With --config, it checks that worker or coordinator on this machine. Otherwise, it checks the
     connection to the coordinator given by the flags. Failed checks include advice, and make the exit code 1.
+    Data that joining would refuse makes it 2.
 
     --self-test needs no coordinator and downloads nothing. Paste its report into a bug report about a GPU.
     """

@@ -29,9 +29,7 @@ from raflora.worker.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l
 from raflora.worker.readers.folders import is_pattern
 from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import (
-    read_rule,
-)
+from raflora.worker.split_rule import read_rule
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.source import Layout, Source

@@ -8,7 +8,7 @@ import sys
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -59,6 +59,7 @@ from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import DataConfig, SitePolicy, WorkerConfig
 from raflora.worker.egress import has_sent_results
 from raflora.worker.hardware import has_gpu_device
+from raflora.worker.readers.decoding import as_json
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError, Row
@@ -66,8 +67,9 @@ from raflora.worker.split_rule import (
     PENDING_FOLDER,
     PREPARED_LOCK,
     adopt_pending,
+    read_rule,
 )
-from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, mapped_table
+from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, mapped_table, setting
 from raflora.worker.trainer.tasks.columns.contents import column_names
 from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
 from raflora.worker.trainer.tasks.data import columns_of, sources_of
@@ -180,11 +182,8 @@ async def _confirmed(
     # These settings suffice to query the coordinator, whose reply names the base model.
     draft = _settings_of({"model.path": '"?"', **_without_budget(settings)})
     rows = _sample_rows(draft)
-    absent = {f"data.{key}" for key, name in _explicit_columns(draft).items() if name not in column_names(rows)}
-    absent |= set() if {*draft.data.option_columns} <= {*column_names(rows)} else {"data.option_columns"}
-    settings = {
-        key: value for key, value in settings.items() if not (is_new_data and key in absent and key in inherited)
-    }
+    outdated = _outdated_by(rows, draft, inherited) if is_new_data else set()
+    settings = {key: value for key, value in settings.items() if key not in outdated}
     await asyncio.to_thread(_check_proxy, draft, token)
     handshake = await _fetch_handshake(
         with_policy_file(_settings_of({"model.path": '"?"', **_without_budget(settings)}))
@@ -209,7 +208,8 @@ async def _confirmed(
     settings = _of_other_worker(effective, handshake) | settings
     # A site that has trained on these records keeps its test split, and its worker warns about any overlap.
     may_group = is_new_data and (bool(inherited) or not has_sent_results(draft.state_dir))
-    chooses_again = _MAX_LENGTH in inherited and was_chosen(draft)
+    may_change = is_new_data or not has_sent_results(draft.state_dir)
+    chooses_again = may_change and _MAX_LENGTH in inherited and was_chosen(draft)
     with _temporary_copy(draft.state_dir, PENDING_FOLDER):
         counted = await _counted(settings, effective.policy, handshake, may_group=may_group, again=chooses_again)
         settings |= counted.settings
@@ -222,6 +222,21 @@ async def _confirmed(
     if _MAX_LENGTH in counted.settings:
         record_choice(chosen)
     return settings, not chosen.rank and has_gpu_device()
+
+
+def _outdated_by(rows: Sequence[Row], draft: WorkerConfig, inherited: Collection[str]) -> set[str]:
+    """Return the inherited settings that do not hold for new data. Raises ConfigError if only the site can tell."""
+    names = column_names(rows)
+    found = {key for key, name in _explicit_columns(draft).items() if name not in names}
+    found |= set() if {*draft.data.option_columns} <= {*names} else {"option_columns"}
+    if not has_sent_results(draft.state_dir):  # afterwards, other conventions could move records to the other split
+        found |= _CONVENTIONS.keys() - {"option_columns"}
+    elif "data.answer_form" in inherited and draft.data.choices_column in names:
+        raise ConfigError(
+            f"data.answer_form = {draft.data.answer_form!r} describes the earlier data; say what the new answers are "
+            f"with {setting('answer_form', 'index')} or {setting('answer_form', 'text')}"
+        )
+    return {f"data.{key}" for key in found}.intersection(inherited)
 
 
 async def show_data(data: Path, model: ModelRequest, set_: Sequence[str]) -> None:
@@ -259,6 +274,14 @@ def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
     except ConfigError as error:
         _print_section("not read", map(plain, getattr(error, "__notes__", ())))
         raise
+    advice = []
+    if with_policy_file(draft).policy.privacy:  # no record may decide how others are read, or what the site reports
+        advice = [
+            f"            ! with a privacy budget, only you can set this: {plain(setting(key, value))} "
+            f"({_CONVENTIONS[key]})"
+            for key, value in found.conventions.items()
+        ]
+        found = replace(found, conventions={})
     added = {f"data.{key}": _toml_string(column) for key, column in found.columns.items()}
     added |= _flattened(found.conventions, "data.")
     added |= {"data.one_hot": "true"} if found.one_hot else {}
@@ -266,7 +289,7 @@ def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
     if task == CAUSAL_LM and not has_trained:
         is_plain_text = Table(task, labels, rows, found.applied_to(draft.data)).format == TEXT
         added |= {"data.batch_by_length": "true"} | ({"data.documents": "true"} if is_plain_text else {})
-    return _Findings(added, list(_examples(rows, found, labels, task, draft.data)))
+    return _Findings(added, [*_examples(rows, found, labels, task, draft.data), *advice])
 
 
 async def _counted(
@@ -374,7 +397,7 @@ def _token_in(given: str) -> tuple[JoinToken, Path | None]:
 def _sample_rows(config: WorkerConfig, task: str = "") -> list[Row]:
     """Return the first records of tables or documents, for column detection. Raises ConfigError."""
     data = config.data.train
-    source, _ = sources_of(config.data, task)
+    source, _ = sources_of(config.data, task, read_rule(config.state_dir))
     try:
         if source is None or (config.trainer.script and kind_of(data) not in FILE_KINDS) or not source.files:
             return []
@@ -470,7 +493,8 @@ def _target_of(row: Row, found: DetectedColumns, reader: TargetReader | None) ->
     with suppress(DataError):
         if reader is not None:
             return reader.shown(row)
-    return str(row.values.get(found.target, ""))
+    cell = row.values.get(found.target, "")
+    return as_json(cell) if isinstance(cell, list | dict) else str(cell)
 
 
 def _confirm(joining: JoinOptions) -> None:

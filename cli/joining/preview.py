@@ -38,6 +38,7 @@ from raflora.worker.egress import has_sent_results
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.spool import spooled
+from raflora.worker.split_rule import read_rule
 from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
 from raflora.worker.trainer.tasks.columns.unread import review
 from raflora.worker.trainer.tasks.data import columns_of, sources_of
@@ -122,7 +123,7 @@ def record_lines(
     Raises ConfigError if a file cannot be read, or as `_review_lines` does.
     """
     config = site.data
-    source, _ = sources_of(config, task)
+    source, _ = sources_of(config, task, read_rule(site.state_dir))
     try:
         if source is None or source.layout is Layout.HUB:
             return None, []

@@ -25,10 +25,11 @@ from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.split_rule import read_rule
-from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, setting, unread_input
+from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, setting
 from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
 from raflora.worker.trainer.tasks.columns.conventions import named_options
 from raflora.worker.trainer.tasks.columns.detection import usual_conventions, usual_settings, with_answer_column
+from raflora.worker.trainer.tasks.columns.unread import review
 from raflora.worker.trainer.tasks.data import columns_of
 from raflora.worker.trainer.tasks.source import source_to_predict
 
@@ -186,7 +187,8 @@ def with_columns_of(file: Path, export: Export) -> Export:
 
 def _unread_notes(table: Table) -> list[str]:
     config = table.config
-    notes = [unread_input(with_answer_column(table)).replace("to train without", "to predict without")]
+    unread = (replace(one, sample="") for one in review(with_answer_column(table)) if one.is_content)
+    notes = [str(one).replace("to train without", "to predict without") for one in unread]
     if config.option_columns and {*config.option_columns}.isdisjoint(table.names):
         notes.append("the model was trained with options, but no column is read as such; set data.option_columns")
     elif not config.option_columns and (options := named_options(with_answer_column(table))):

@@ -10,6 +10,7 @@ from masking_sites import stored
 from own_sites import Tiny, beside, custom_federation, site_file, take_part
 from own_trainer import HEAD, examples, trainer_of
 from tiny_models import save_bert
+from torch.utils.data import Dataset
 from transformers import TrainerCallback
 
 import raflora
@@ -85,6 +86,45 @@ async def test_dp_sgd_goes_on_under_its_ledger_entry(tmp_path, base):
     steps, _ = await federate(tmp_path / "crashed", base, crash_after=6, more=budget)
     assert steps == [3, 4]
     assert [each.round for each in trainings_in(tmp_path / "crashed/ada")] == [1, 2]
+
+
+async def test_a_dataset_that_is_read_only_in_batches_trains_without_checkpoints(tmp_path, base):
+    records = examples(25, 1)
+
+    class Batched(Dataset):
+        def __len__(self):
+            return len(records)
+
+        def __getitems__(self, numbers):
+            return [records[number] for number in numbers]
+
+    config = custom_federation(tmp_path, adapter=HEAD, rounds__min_clients=1, rounds__num_rounds=1)
+    trainer = trainer_of(base, tmp_path / "out", train_dataset=Batched())
+    async with serving(config) as address:
+        await beside(partial(raflora.federate, trainer, settings_file(tmp_path, address)))
+    assert len(stored(config).history) == 1
+
+
+class Divergence(TrainerCallback):
+    has_diverged = False
+
+    def on_train_end(self, *_, model, **__):
+        if not self.has_diverged:
+            next(each for each in model.parameters() if each.requires_grad).data.fill_(float("nan"))
+        self.has_diverged = True
+
+
+@pytest.mark.filterwarnings("ignore:round 1 was not submitted")
+async def test_dp_sgd_that_failed_is_charged_again(tmp_path, base):
+    config = custom_federation(
+        tmp_path, adapter=HEAD, rounds__min_clients=1, rounds__num_rounds=2, training__local_steps=4
+    )
+    budget = '[policy.privacy]\nepsilon = 1\nnum_examples = "exact"'
+    trainer = trainer_of(base, tmp_path / "out", callbacks=[Divergence(), Crash(after=5)])
+    async with serving(config) as address:
+        with pytest.raises(InterruptedError):
+            await beside(partial(raflora.federate, trainer, settings_file(tmp_path, address, budget)))
+    assert [each.round for each in trainings_in(tmp_path / "ada")] == [1, 1]
 
 
 async def test_a_custom_loop_warns_once_of_a_long_round(tmp_path, caplog):

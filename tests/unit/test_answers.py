@@ -9,7 +9,15 @@ import pytest
 
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.language.answers import Choices, answered_number, choices_of, normalize_answer
+from raflora.worker.trainer.tasks.language.answers import (
+    Choices,
+    answered_number,
+    choices_of,
+    normalize_answer,
+    options_in,
+)
+from raflora.worker.trainer.tasks.language.conversations import response_in
+from raflora.worker.trainer.tasks.language.turns import parse_turns
 from raflora.worker.trainer_protocol import EXACT, LAST_NUMBER
 
 CONFIG = DataConfig(test="test.jsonl")
@@ -117,3 +125,30 @@ def test_invalid_choices_are_reported_with_their_location_and_the_expected_form(
 def test_a_missing_column_error_lists_the_existing_columns() -> None:
     with pytest.raises(DataError, match="column 'choices' does not exist; the columns are question"):
         choices_of(Row("test.jsonl, line 1", Path(), {"question": "?"}), CONFIG)
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        {"o": ["S. aureus", "B. cereus"]},
+        {"o": ["A) S. aureus", "B) B. cereus"]},
+        {"o_w": "S. aureus", "o_x": "B. cereus"},
+    ],
+)
+def test_options_are_lettered_and_keep_their_text(cells):
+    assert options_in(Row("", Path(), cells), list(cells)) == {"A": "S. aureus", "B": "B. cereus"}
+
+
+def test_answers_are_matched_without_their_reasoning():
+    assert normalize_answer("exact", "<think>\nIt helps.\n</think>\n\nRest") == "Rest"
+
+
+def test_a_message_with_an_unknown_role_is_not_trained_as_json():
+    with pytest.raises(DataError, match="role 'doctor'"):
+        response_in(Row("", Path(), {"chosen": [{"role": "doctor", "content": "Rest"}]}), "chosen")
+
+
+def test_a_result_shows_that_an_answer_with_text_calls_a_tool():
+    answer = {"role": "assistant", "content": "Wait.", "actions": [{"tool": "labs", "args": {"n": 1}}]}
+    assert not parse_turns([answer], "")[0].calls
+    assert parse_turns([answer, {"role": "tool", "content": "ok"}], "")[0].calls[0]["function"]["name"] == "labs"

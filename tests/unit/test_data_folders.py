@@ -56,9 +56,11 @@ def texts(source):
     [
         ("train", "blood-test.jsonl part-0.jsonl sub/part-1.jsonl", ""),
         ("train", "test-results-1.jsonl test-results-2.jsonl", ""),
-        ("train", "blood-test.jsonl cardio.jsonl strength-training.jsonl", ""),
+        ("train", "cardio.jsonl strength-training.jsonl", ""),
+        ("train", "chats_training.jsonl", "gold_test.jsonl extra.jsonl"),
+        ("train", "sft_train.jsonl", "unlabeled.jsonl"),
         ("train", "cardio/0.jsonl strength-training/0.jsonl", "test.jsonl"),
-        ("train", "bus.jsonl night-train.jsonl training-notes.jsonl", ""),
+        ("train", "bus.jsonl training-notes.jsonl", ""),
         ("train", "training_data.jsonl", "holdout.jsonl"),
         ("train", "notes_training.jsonl", "notes_holdout.jsonl extra.jsonl"),
         ("train", "part-0.jsonl", "test.jsonl validation/0.jsonl"),
@@ -200,3 +202,16 @@ def test_a_single_text_is_read_by_paragraph_or_else_by_line(tmp_path, content, r
 def test_a_table_is_not_read_as_a_text(tmp_path, task, told):
     with pytest.raises(DataError, match=told):
         texts(Source(write(tmp_path, **{"a.txt": "id\ttext\n1\tcough\n"}) + "/a.txt", task=task))
+
+
+def test_an_older_site_gains_no_part(tmp_path):
+    parts = {"chats_training.csv": "text\na\n", "extra.csv": "text\nb\n"}
+    config = DataConfig(train=write(tmp_path / "parts", **parts))
+    assert texts(sources_of(config, rule=read_rule(tmp_path))[0]) == ["a", "b"]
+    (tmp_path / "split.json").write_text('{"reads_documents": true}')
+    assert texts(sources_of(config, rule=read_rule(tmp_path))[0]) == ["a"]
+
+
+def test_a_markdown_fence_is_no_record(tmp_path):
+    folder = write(tmp_path, **{"a.csv": "```csv\ntext,label\ncough,lung\n```\n"})
+    assert [row["text"] for row in Source(f"{folder}/a.csv").rows(["text", "label"])] == ["cough"]

@@ -61,6 +61,9 @@ KINDS = {
     "mask": lambda w, _: (chat(turn("assistant", "No", loss_mask=0), turn("assistant", w, loss_mask=1)), w),
     "trainable": lambda w, _: (chat(turn("assistant", "No", trainable=False), turn("assistant", w)), w),
     "calls": lambda w, _: (chat(turn("assistant", None, toolCalls=[call("labs", w)])), called(w)),
+    "metadata like a call": lambda w, _: (chat(turn("assistant", w, meta={"by": {"name": "m", "args": {"t": 1}}})), w),
+    "rejected calls": lambda w, _: (chat(turn("assistant", w, rejected_tool_calls=[call("labs", w)])), w),
+    "Label Studio": lambda w, _: ({"answer": {"text": [w]}}, w),
     "nested calls": lambda w, _: (chat(turn("assistant", "", more={"tool_calls": [call("labs", w)]})), called(w)),
 }
 

@@ -332,3 +332,10 @@ def test_chat_and_python_and_a_comparison_take_images(
     capsys.readouterr()
     assert main(["chat", export, "--image", "../a.png", "--format", "json", *short]) == 0
     assert [json.loads(line)["text"] for line in capsys.readouterr().out.splitlines()][::2] == [asked, described]
+
+
+@only("llava")
+def test_a_record_that_only_the_model_refuses_is_named_at_the_start(site: Site) -> None:
+    site.model.base.config.vision_feature_select_strategy = "full"  # one feature more than the processor expects
+    with pytest.raises(DataError, match="line 1: the model fails on this record"):
+        site.read()

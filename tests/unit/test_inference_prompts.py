@@ -29,7 +29,7 @@ PAIR = {"prompt": "GIVEN_first", "response": "SAID_first"}
 RECORDS = KINDS | {
     "Pair": PAIR,
     "Context": {"instruction": "GIVEN_first", "input": "GIVEN_note", "response": "SAID_first"},
-    "Options": PAIR | {"A": "GIVEN_this", "B": "GIVEN_that"},
+    "Options": PAIR | {"A": "GIVEN_this", "B": "SAID_first"},
     "System and history": PAIR | {"system": "GIVEN_rule", "history": [["GIVEN_earlier", "Yes"]]},
     "Prompt of messages": PAIR | {"prompt": [RULE, ASK]},
     "Reasoning column": PAIR | {"steps": "SAID_why"},

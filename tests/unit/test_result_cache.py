@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raflora.worker.agent.result_cache import compute_data_stamp
+from raflora.worker.agent.result_cache import compute_data_stamp, keep_checkpoints
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 
 AS_BEFORE = "26ecfabbaccbc9ceecc247c714d54b331a195e41faffc96a2439b3fd77d564db"  # by an earlier release
@@ -30,3 +30,12 @@ def test_the_stamp_of_a_pattern_follows_its_files(tmp_path: Path, task: str) -> 
     assert before == compute_data_stamp(config, task) != ""
     (tmp_path / "b.jsonl").touch()
     assert before != compute_data_stamp(config, task)
+
+
+def test_a_task_deletes_only_the_checkpoints_of_its_kind(tmp_path: Path) -> None:
+    folder = Path(keep_checkpoints(tmp_path, "first", kind="train"))
+    folder.mkdir(parents=True)
+    keep_checkpoints(tmp_path, "", kind="evaluate")
+    assert folder.exists()
+    keep_checkpoints(tmp_path, "second", kind="train")
+    assert not folder.exists()

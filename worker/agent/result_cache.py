@@ -126,12 +126,12 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
 
 
-def keep_checkpoints(state_dir: Path, work: str) -> str:
-    """Delete the checkpoints (trainer/checkpoint_files.py) of all other work. Return this work's folder, if any."""
-    for folder in (state_dir / _CHECKPOINTS).glob("*"):
-        if folder.name != work:
-            shutil.rmtree(folder, ignore_errors=True)
-    return work and str(state_dir / _CHECKPOINTS / work)
+def keep_checkpoints(state_dir: Path, work: str, *, kind: str = "") -> str:
+    """Delete the checkpoints of all other work of this kind, or of any kind. Return this work's folder, if any."""
+    own = state_dir / _CHECKPOINTS / f"{kind}-{work}"
+    for folder in set(own.parent.glob(f"{kind}*")) - {own}:
+        shutil.rmtree(folder, ignore_errors=True)
+    return work and str(own)
 
 
 def blob_of(path: Path) -> Blob:

@@ -18,7 +18,7 @@ _MAX_CELL_CHARACTERS = 16 << 20  # the csv module's own limit of 128 KiB is too 
 _SEPARATORS = ",;\t|"  # spreadsheets use the semicolon in locales with a decimal comma
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)  # Excel's separator hint, which is not a header
 _JSON = ('{"', "[{")
-_COUNT = re.compile(r"\([0-9]+ (rows?|row\(s\))( affected)?\)")
+_FOOTER = re.compile(r"\([0-9]+ (rows?|row\(s\))( affected)?\)|`{3,}")
 HEADER_SEARCH_RECORDS = 30  # records searched for the header; bank exports can have a page of text above it
 
 
@@ -59,7 +59,7 @@ def csv_rows(path: Path, columns: Columns) -> Iterator[Row]:
             for cells in reader:
                 where = f"{before}{line + 1}"
                 line = reader.line_num + dialect.lines_before
-                if cells and cells[0].startswith("(") and _is_count(cells):
+                if cells and cells[0].startswith(("(", "`")) and _is_footer(cells):
                     continue
                 if any(map(str.strip, cells)) and not (
                     cells[-1].endswith(titles) and repeats_header(cells, dialect.header, where)
@@ -81,7 +81,7 @@ def csv_lines(path: Path, columns: Columns) -> Iterator[Line]:
         try:
             for cells in reader:
                 where = f"{path}, line {reader.line_num + dialect.lines_before}"
-                if not (cells and _is_count(cells)):
+                if not (cells and _is_footer(cells)):
                     yield Line(where, cells)
         except csv.Error as error:
             raise DataError(f"{path}, line {reader.line_num}: not CSV: {error}") from None
@@ -102,9 +102,9 @@ def _is_unquoted(file: TextIO) -> bool:
     return False
 
 
-def _is_count(cells: Sequence[str]) -> bool:
-    """Return whether the cells are the row count that a SQL tool writes below the last record."""
-    return _COUNT.fullmatch(cells[0].strip()) is not None and not any(cells[1:])
+def _is_footer(cells: Sequence[str]) -> bool:
+    """Return whether the cells are the row count that a SQL tool writes, or the end of a Markdown code block."""
+    return _FOOTER.fullmatch(cells[0].strip()) is not None and not any(cells[1:])
 
 
 def repeats_header(cells: Sequence[str], written: Sequence[str], where: str) -> bool:

@@ -44,11 +44,11 @@ def declared_files(root: Path, subset: str | None, split: str) -> list[Path] | N
         ) from None
 
 
-def files_of_split(root: Path, files: Sequence[Path], split: str) -> list[Path]:
+def files_of_split(root: Path, files: Sequence[Path], split: str, *, has_topics: bool = True) -> list[Path]:
     """Return the files that are named after the split, or else those named after none. Raises DataError."""
     if split == ALL_SPLITS:
         return list(files)
-    names = _split_names([file.relative_to(root) for file in files])
+    names = _split_names([file.relative_to(root) for file in files], has_topics=has_topics)
     if split not in (*names, *_SPLITS) and (root / split).is_dir():
         return [file for file in files if file.is_relative_to(root / split)]
     wanted = split if split in names else _SPLITS.get(split, split)
@@ -76,7 +76,7 @@ def _files_in_card(root: Path, subset: str | None, split: str) -> list[Path] | N
         )
     folder = root / config.get("data_dir", "")
     if "data_files" not in config:
-        return files_of_split(folder, _matches(folder, "**"), split)
+        return files_of_split(folder, _matches(folder, "**"), split, has_topics=False)
     entries = _listed(config["data_files"])
     pairs = [(each["split"], each["path"]) if isinstance(each, dict) else ("train", each) for each in entries]
     _check_split(root, split, [ALL_SPLITS, *(name for name, _ in pairs)])
@@ -107,15 +107,16 @@ def _matches(folder: Path, pattern: str) -> list[Path]:
     return [folder / name for name in names]
 
 
-def _split_names(files: Sequence[Path]) -> list[str]:
+def _split_names(files: Sequence[Path], *, has_topics: bool) -> list[str]:
     """Return each file's split, or "" for one that has none."""
     if kind_of(files[0]) in DOCUMENT_KINDS:
         return _document_splits(files)
+    splits_of = _splits_among if has_topics else lambda names: list(map(_split_in, names))
     levels = (
         [found[1] if (found := _SHARD.fullmatch(file.as_posix())) else "" for file in files],
-        _splits_among([file.parent.as_posix() for file in files]),
-        _splits_among([file.parent.name for file in files]),
-        _splits_among([file.name.lower().rpartition(kind_of(file))[0] if file.suffix else file.name for file in files]),
+        splits_of([file.parent.as_posix() for file in files]),
+        splits_of([file.parent.name for file in files]),
+        splits_of([file.name.lower().rpartition(kind_of(file))[0] if file.suffix else file.name for file in files]),
     )
     if named := [names for names in levels if "train" in names or (all(names) and len(set(names)) > 1)]:
         return next((names for names in named if len(set(names) - {""}) > 1), named[0])
@@ -134,7 +135,7 @@ def _splits_among(names: Sequence[str]) -> list[str]:
     def names_the_split(own: list[str]) -> bool:
         topic = set(own) - _SPLITS.keys() - _FILLERS
         has_counterpart = any(topic <= other for other in others)
-        return own[0] == "train" or has_counterpart or ("train" in own and has_other_split)
+        return "train" in own or has_counterpart or has_other_split
 
     return splits if all(splits) or any(map(names_the_split, training)) else [""] * len(names)
 

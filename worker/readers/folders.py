@@ -70,7 +70,9 @@ def files_under(path: Path) -> tuple[Path, list[Path]]:
     return root, sorted({file for match in matches for file in _walk(root / match)}, key=str)
 
 
-def list_files(path: Path, subset: str | None, split: str, others: Sequence[Path] = ()) -> Listing:
+def list_files(
+    path: Path, subset: str | None, split: str, others: Sequence[Path] = (), *, has_topics: bool = True
+) -> Listing:
     """List a split of a folder, without the `others` in it. A pattern has no splits. Raises DataError."""
     try:
         root, found = files_under(path)
@@ -92,7 +94,7 @@ def list_files(path: Path, subset: str | None, split: str, others: Sequence[Path
     if declared is not None:
         files = list(filter(set(usable).__contains__, declared))
     else:
-        files = files_of_split(root, usable, split) if path == root and usable else usable
+        files = files_of_split(root, usable, split, has_topics=has_topics) if path == root and usable else usable
     skipped[f"outside the split {split!r} (a pattern such as '{root}/*' reads all)"] = sorted({*usable} - {*files})
     return Listing(root, files, dict(skipped))
 

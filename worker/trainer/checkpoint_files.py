@@ -98,10 +98,11 @@ class CheckpointFiles:
             with safe_open(self._file(step, self._group.rank), "pt") as file:
                 tensors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 # no mapping
                 values = json.loads(file.metadata()["values"])
-        except (OSError, SafetensorError, ValueError) as error:
+            digest = self._data_digest()
+        except (OSError, RafloraError, SafetensorError, ValueError) as error:
             log.warning("the task's checkpoint is damaged, so the task starts again", why=str(error))
             return Checkpoint()
-        if values.get("data") != self._data_digest():
+        if values.get("data") != digest:
             log.warning("the data or the trainer has changed since the task's checkpoint, so the task starts again")
             return Checkpoint()
         return Checkpoint(step, tensors, values)

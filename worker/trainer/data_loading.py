@@ -14,11 +14,7 @@ from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.split_rule import (
-    PENDING_FOLDER,
-    PREPARED_FOLDER,
-    discard_prepared,
-)
+from raflora.worker.split_rule import PREPARED_FOLDER, discard_pending, discard_prepared
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.data import LocalData, load_data, sources_of
@@ -89,7 +85,7 @@ def site_examples(
     load = partial(load_data, wanted, preparation, offline=config.model.offline, history=history, **vars(reading))
     if history.state_dir is None:
         return load()
-    discard_prepared(history.state_dir, PENDING_FOLDER)  # a power failure may have left it
+    discard_pending(history.state_dir)  # a power failure may have left it
     sources = list(filter(None, sources_of(wanted, reading.task, history.rule)))
     key = ""
     with suppress(DataError):  # `load` reports it, once the copy of the missing data is deleted

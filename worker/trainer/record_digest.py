@@ -43,5 +43,7 @@ def _pieces(value: Any) -> Iterator[bytes]:
     elif hasattr(value, "__array__") or hasattr(value, "__array_interface__"):
         array = np.asarray(value)
         yield from _pieces((array.shape, array.tolist() if array.dtype.hasobject else array.tobytes()))
+    elif hasattr(value, "__dict__") and repr(value) == object.__repr__(value):  # an address differs in every run
+        yield from _pieces(vars(value))
     else:
         yield ascii(value).encode()

@@ -5,7 +5,7 @@ import math
 from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -27,6 +27,7 @@ from raflora.worker.egress import EgressEntry
 from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, to_line
 
 Result = TypeVar("Result")
+_INTERRUPTIONS = ("time_limit", "script_failed")  # the failures that count as a kill
 
 
 @dataclass(frozen=True)
@@ -109,8 +110,15 @@ class TaskContext:
         """
         work = work_digest(self.task, f"{self.terms.data_stamp} {details}")
         name = checkpoint_name(work, self.worker.config, self.terms.num_examples)
-        yield await asyncio.to_thread(keep_checkpoints, self.state_dir, name)
-        await asyncio.to_thread(keep_checkpoints, self.state_dir, "")
+        keep_only = partial(asyncio.to_thread, keep_checkpoints, self.state_dir, kind=self.task.kind.value)
+        try:
+            yield await keep_only(name)
+        except TaskFailed as error:
+            # The coordinator learns of a failure that the records may have caused, so another attempt must pay again.
+            if self.policy.privacy and error.word not in _INTERRUPTIONS:
+                await keep_only("")
+            raise
+        await keep_only("")
 
     def time_limit(self, seconds: float) -> TimeLimit:
         """Return a limit for the trainer, with the fewest steps that the site allows."""

@@ -10,11 +10,13 @@ import torch
 from torch.utils.data import IterableDataset
 from transformers import set_seed
 
+from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.custom.distributed import AcceleratorGroup
 from raflora.worker.trainer.record_digest import digest_of_records
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
+
+_DIGESTED = 256  # records, evenly spaced; a dataset may take long to decode each
 
 
 class Resumption:
@@ -59,8 +61,11 @@ class Resumption:
         try:
             with torch.random.fork_rng([device] if device.type == "cuda" else []):
                 set_seed(0)
-                numbers = with_progress(range(len(self._dataset)), "identifying the data for checkpoints")
-                return digest_of_records(self._dataset[number] for number in numbers)
+                size = len(self._dataset)
+                sample = (self._dataset[number] for number in range(0, size, size // _DIGESTED + 1))
+                return f"{size} {digest_of_records(sample)}"
+        except Exception as error:  # the dataset is the user's code, and may have keys other than numbers
+            raise DataError(f"train_dataset cannot be read by position ({type(error).__name__})") from error
         finally:
             random.setstate(python_state)
             np.random.set_state(numpy_state)

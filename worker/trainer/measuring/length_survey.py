@@ -9,6 +9,7 @@ from typing import Any
 from raflora.common.tasks import task_spec
 from raflora.worker.config import MAX_LENGTH, WorkerConfig
 from raflora.worker.readers.rows import DataError
+from raflora.worker.split_rule import read_rule
 from raflora.worker.trainer.model.base_model import device_of, resolve_folder
 from raflora.worker.trainer.model.precision import with_gpu_dtype
 from raflora.worker.trainer.model.preprocessing import with_chat_default
@@ -48,7 +49,7 @@ def survey_lengths(config: WorkerConfig, order: ModelOrder) -> LengthSurvey:
 
 
 def _lengths(config: WorkerConfig, task: str, preparation: Any) -> Iterator[int]:
-    source = next(filter(None, sources_of(config.data, task)))
+    source = next(filter(None, sources_of(config.data, task, read_rule(config.state_dir))))
     rows = with_progress(source.rows(columns_of(config.data), offline=config.model.offline), "sampling lengths")
     chance = Random(0)  # noqa: S311
     count = _SAMPLED_DOCUMENTS if config.data.documents else _SAMPLED_RECORDS

@@ -19,6 +19,7 @@ from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
+from raflora.worker.egress import has_sent_results
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
@@ -33,12 +34,11 @@ from raflora.worker.trainer.tasks.columns.checks import (
     known_records,
     mapped_table,
     setting,
-    unread_input,
 )
 from raflora.worker.trainer.tasks.columns.contents import column_names
-from raflora.worker.trainer.tasks.columns.conventions import named_options
+from raflora.worker.trainer.tasks.columns.conventions import ambiguous_answer, named_options
 from raflora.worker.trainer.tasks.columns.detection import suggested_settings
-from raflora.worker.trainer.tasks.columns.unread import review
+from raflora.worker.trainer.tasks.columns.unread import unread_input
 from raflora.worker.trainer.tasks.site_data.data_warnings import (
     warn_empty_records,
     warn_unknown_values,
@@ -66,7 +66,6 @@ Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
 KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
 MAX_PREFETCHED = 64  # examples that are prepared ahead of their use
 _PREFETCH_THREADS = 4
-_REVIEWED = 1000  # records; joining reviews all
 _READ_BESIDE = {
     "answer_column": ("choices_column",),
     "label_column": ("text_column", "image_column", "feature_column"),
@@ -288,6 +287,7 @@ def load_data(
             check_groups(table.rows, config, source)
         if is_independent and not history.rule.is_legacy:
             check_independent(table, content_columns)
+        _check_answers(table, source, history)
         return replace(table, rows=_checked_sample(table, source, seed))
 
     split_as_before = partial(
@@ -364,6 +364,14 @@ def _known_fingerprints(split: SiteSplit) -> Fingerprinter:
     return given
 
 
+def _check_answers(table: Table, source: str, history: SiteHistory) -> None:
+    """Raise DataError for an answer with two meanings. A site that has trained goes on as before, with a warning."""
+    if problem := ambiguous_answer(table):
+        if history.state_dir is None or not has_sent_results(history.state_dir):
+            raise DataError(problem)
+        warn_unknown_values(source, f"{problem}; until then it is read as the text")
+
+
 def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
     """Check the table's columns, and return the records to use. Raises DataError."""
     config = table.config
@@ -386,18 +394,12 @@ def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
     warn_unknown_values(source, unknown)
     table = replace(table, rows=known)
     check_class_order(table)
-    warn_unread_input(source, unread_input(table) or _missing_input(table))
+    warn_unread_input(source, unread_input(table))
     if not config.skip_empty:  # an empty record outside the sample does no harm
         return filled_records(replace(table, rows=_sample(list(table.rows), config.max_examples, seed)))
     kept = filled_records(table)
     warn_empty_records(source, num_skipped=len(table.rows) - len(kept), num_records=len(table.rows))
     return _sample(kept, config.max_examples, seed)
-
-
-def _missing_input(table: Table) -> str:
-    """Return what would stop a new site from joining with a sample of these records, without quoting any."""
-    findings = review(replace(table, rows=table.rows[:: len(table.rows) // _REVIEWED + 1]))
-    return "; ".join(str(replace(one, sample="")) for one in findings if one.is_blocking)
 
 
 def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter) -> Split:
@@ -414,10 +416,11 @@ def read_first(config: DataConfig, *, offline: bool) -> Row:
 def sources_of(config: DataConfig, task: str = "", rule: SplitRule | None = None) -> list[Source | None]:
     """Return the training and the test data, or None for one that is not set."""
     by_line = not (rule is None or rule.reads_documents if config.documents is None else config.documents)
+    has_topics = rule is None or rule.has_topics
     named = (config.train, config.train_split), (config.test, config.test_split)
     others = tuple(file_of(Path(name).expanduser()).resolve() for name in (config.test, config.opt_out) if name)
     return [
-        Source(name, config.subset, split, task, by_line, others, config.json_columns) if name else None
+        Source(name, config.subset, split, task, by_line, others, config.json_columns, has_topics) if name else None
         for name, split in named
     ]
 

@@ -58,6 +58,7 @@ class Source:
     by_line: bool = False  # each line of a document is a record
     others: tuple[Path, ...] = ()  # resolved paths that are not part of it, even if its folder holds them
     json_columns: tuple[str, ...] = ()  # as in [data]
+    has_topics: bool = True  # as in SplitRule
     _blank: set[Path] = field(default_factory=set, init=False, compare=False)  # the files that held no record
 
     @property
@@ -143,7 +144,10 @@ class Source:
 
     @cached_property
     def _listings(self) -> dict[str, Listing]:
-        return {name: list_files(self.path, self.subset, name, self.others) for name in self._split_names}
+        return {
+            name: list_files(self.path, self.subset, name, self.others, has_topics=self.has_topics)
+            for name in self._split_names
+        }
 
     def _folder_layout(self) -> Layout:
         is_folder = self.path.is_dir()

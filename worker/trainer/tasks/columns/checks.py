@@ -1,12 +1,12 @@
-"""Checks of [data] against the records: input that would not be read, classes that would be swapped, and empty cells.
+"""Checks of [data] against the records: which columns are read, classes that would be swapped, and empty cells.
 
-All functions are pure. `raflora worker --join` stops at unread input, and a worker with a settings file logs a warning.
+All functions are pure. unread.py judges the columns that are not read.
 """
 
 import json
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -14,14 +14,11 @@ from functools import cached_property
 from raflora.common.tasks import Input, Target, TaskSpec, task_spec
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.decoding import decoded
-from raflora.worker.readers.names import normalize_name
-from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
+from raflora.worker.readers.rows import DataError, Row, is_null
 from raflora.worker.trainer.tasks.columns.contents import (
     column_names,
     filled_rows,
     holds_input,
-    holds_media,
-    holds_strings,
     lists_option,
     name_words,
     names_reasoning,
@@ -52,7 +49,6 @@ IMAGES = "image-classification"
 CAUSAL_LM = "causal-lm"
 ENTITIES = "token-classification"
 FEATURES = "feature-classification"
-_ORIGIN_WORDS = {"image", "img", "file", "filename", "filepath", "name", "path", "id", "url", "source", "original"}
 _SAMPLE = 1000  # records from which the format is inferred
 
 
@@ -157,37 +153,6 @@ class Table:
         return tuple(name for name in self.names if name not in read)
 
 
-def unread_columns(table: Table) -> tuple[list[str], list[str]]:
-    """Return the unread columns that look like model input: those of text, and those of media."""
-    if not table.has_known_columns:
-        return [], []
-    rows = table.rows
-    ignored = set(map(normalize_name, table.config.ignore_columns))
-    opened = {name.partition(".")[0] for name in table.names if name not in table.unread}  # a nested key is read
-    unread = [name for name in table.unread if normalize_name(name) not in ignored and name not in opened]
-    media = [name for name in unread if holds_media(rows, name) and not _names_the_image(table, name)]
-    inputs = [name for name in unread if holds_input(rows, name, has_classes=table.spec.has_head)]
-    inputs = [name for name in inputs if name not in media and not _is_reasoning(table, name)]
-    return [name for name in inputs if not repeats(table, name, filled_rows(rows, name))], media
-
-
-def unread_input(table: Table) -> str:
-    """Return a message with advice about the `unread_columns`, or "" if there are none."""
-    config = table.config
-    texts, media = unread_columns(table)
-    if not (media or texts):
-        return ""
-    found = [f"{_columns(texts)} text that the model would not see"] if texts else []
-    if media:
-        takes = {Input.IMAGE: "one image per record", Input.AUDIO: "one recording"}.get(table.spec.input, "only text")
-        if table.spec.is_vision_language:
-            takes = f"only the images in {config.image_column!r} (data.image_column), which may be a list"
-        found.append(f"{_columns(media)} images, sound or video, but the task {table.task} reads {takes}")
-    ignore = setting("ignore_columns", [*config.ignore_columns, *texts, *media])
-    use = "" if media or not holds_strings(table.rows, texts[0]) else advice_to_read(table, texts[0])
-    return f"{', and '.join(found)}; {use}to train without {'them' if len(texts + media) > 1 else 'it'}: {ignore}"
-
-
 def check_class_order(table: Table) -> None:
     """Raise DataError if the label column marks one class with 1, which as a class index means another class."""
     column = table.config.label_column
@@ -288,22 +253,6 @@ def setting(key: str, value: str | bool | Sequence[str]) -> str:
     return f"--set {shlex.quote(f'data.{key}={value if is_word else json.dumps(value, ensure_ascii=False)}')}"
 
 
-def _columns(names: Sequence[str]) -> str:
-    listed = " and ".join(map(repr, names))
-    return f"columns {listed} hold" if len(names) > 1 else f"column {listed} holds"
-
-
-def _names_the_image(table: Table, name: str) -> bool:
-    """Return whether the column only records where a file came from, beside a column with its bytes."""
-    first = table.rows[0].values
-    is_name = isinstance(first.get(name), str)
-    if table.spec.is_vision_language:
-        cells = [unwrapped(first.get(column)) for column in image_columns(table.config)]
-        is_origin = name_words(name) <= _ORIGIN_WORDS | name_words(table.config.image_column)  # unlike "lateral_path"
-        return is_name and is_origin and any(isinstance(cell, bytes | Mapping) for cell in cells)
-    return table.spec.reads_files and is_name and not isinstance(first.get(table.required[0]), str)
-
-
 def repeats(table: Table, name: str, rows: Sequence[Row]) -> bool:
     """Return whether a column adds nothing: it is a part of the columns that are read, or is put together from them."""
     read = [each for each in table.names if each not in table.unread and each != table.config.group_column]
@@ -322,7 +271,8 @@ def repeats(table: Table, name: str, rows: Sequence[Row]) -> bool:
     return all(map(is_repeated, rows))
 
 
-def _is_reasoning(table: Table, name: str) -> bool:
+def is_reasoning(table: Table, name: str) -> bool:
+    """Return whether a column leads to the answer, so that the model lacks no input without it."""
     return table.spec.input is Input.PROMPT and table.format != TEXT and names_reasoning(name)
 
 
@@ -337,7 +287,7 @@ def advice_to_read(table: Table, name: str) -> str:
     may_reason = table.format in (MESSAGES, PROMPT_RESPONSE) and table.config.reasoning_column is None
     as_reasoning = f"to train {name!r} as the reasoning before the answer: {setting('reasoning_column', name)}; "
     as_answer = f"to train it as the answer: {setting('response_column', name)}; " if len(table.answers) == 1 else ""
-    if _is_reasoning(table, name):
+    if is_reasoning(table, name):
         return as_reasoning * may_reason + as_answer
     if may_reason and _concludes_with_answer(table, name):
         return as_reasoning + as_answer + _advice_as_input(table, name)

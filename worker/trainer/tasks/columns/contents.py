@@ -24,7 +24,7 @@ LABEL_WORDS = frozenset({"label", "labels", "class", "category", "target"})
 # Any value in a column with such a name is meant for the model.
 _INPUT_NAMES = frozenset(
     {*PROMPT_NAMES, *CONTEXT_NAMES, *RESPONSE_NAMES, *(name for pair in TEXT_PAIRS for name in pair)} - {"target"}
-    | {"title", "subject", "headline", "body", "content", "aspect", "system", "history", "options"}
+    | {"title", "subject", "headline", "body", "content", "aspect", "system", "history"}
     | {"system_prompt", "system_message"}
 )
 _METADATA_WORDS = frozenset(
@@ -37,12 +37,16 @@ _MEDIA_FILE = re.compile(
     re.IGNORECASE,
 )
 _WORD = re.compile(r"(?<!\S)\W?[^\W\d_]{2,}|[\u0e00-\u0e7f\u3040-\u9fff]{2}")  # two characters in unspaced scripts
-_DATE_OR_URL = re.compile(r"[0-9]{1,4}([-./])[0-9]{1,2}\1[0-9]{1,4}([ T][0-9:.+Z -]+)?|https?://\S+")
+_DATE_URL_OR_BROWSER = re.compile(
+    r"[0-9]{1,4}([-./])[0-9]{1,2}\1[0-9]{1,4}([ T][0-9:.+Z -]+)?|https?://\S+|Mozilla/[0-9].*"
+)
 _REASONING_WORDS = frozenset(
     {"reasoning", "rationale", "explanation", "solution", "cot", "thought", "thoughts", "thinking", "think", "exp"}
 )
 _MIN_WORDS = 3  # the mean per cell from which a column is free text
 _SAMPLE = 200  # filled cells per column
+_MIN_PER_CATEGORY = 5  # the mean number of cells with one value
+_CATEGORY = re.compile(r".{0,59}[^.?!\u3002\uff1f]")  # short, and not a sentence
 _LOOKED_AT = 400  # characters per cell
 _EMPTY_LISTS = ("[]", "{}")
 
@@ -92,12 +96,26 @@ def holds_text(rows: Sequence[Row], name: str, *, has_classes: bool = True) -> b
     return bool(texts) and not is_constant and num_words >= _MIN_WORDS * len(texts)
 
 
+def holds_categories(rows: Sequence[Row], name: str) -> bool:
+    """Return whether a few phrases repeat, such as reviewers or departments, unless the column is named as input."""
+    texts = [str(row.values[name]).strip() for row in filled_rows(rows, name)]
+    are_few = _MIN_PER_CATEGORY * len(set(texts)) <= len(texts)
+    return are_few and all(map(_CATEGORY.fullmatch, texts)) and normalize_name(name) not in _INPUT_NAMES
+
+
+def quotes(text: str, value: str) -> bool:
+    """Return whether a text holds the value, other than inside a longer word or number."""
+    text = text.casefold()
+    value = value.casefold()
+    return value in text and re.search(rf"(?<![a-z0-9]){re.escape(value)}(?![a-z0-9])", text) is not None
+
+
 def is_metadata(name: str, cells: Sequence[Any]) -> bool:
-    """Return whether the cells are dates, links, row numbers or identifiers. No name makes a phrase metadata."""
+    """Return whether the cells are dates, links, browsers, row numbers or IDs. No name makes a phrase metadata."""
     if any(isinstance(cell, list | bytes) for cell in cells):
         return False
     texts = [str(cell).strip() for cell in cells]
-    if all(_DATE_OR_URL.fullmatch(text) and not is_media(text) for text in texts):
+    if all(_DATE_URL_OR_BROWSER.fullmatch(text) and not is_media(text) for text in texts):
         return True
     if any(texts == [str(first + n) for n in range(len(texts))] for first in (0, 1)) and texts[2:]:
         return True

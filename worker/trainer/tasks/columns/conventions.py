@@ -15,13 +15,14 @@ from raflora.worker.readers.person_ids import bare_name
 from raflora.worker.readers.reading import kind_of
 from raflora.worker.readers.rows import DataError, Row, is_null, unwrapped
 from raflora.worker.trainer.tasks.columns.checks import Table, setting
-from raflora.worker.trainer.tasks.columns.contents import filled_rows, lists_option, strings_in
-from raflora.worker.trainer.tasks.language.answers import choices_of, options_in
+from raflora.worker.trainer.tasks.columns.contents import filled_rows, lists_option, quotes, strings_in
+from raflora.worker.trainer.tasks.language.answers import choices_of, has_two_meanings, options_in
 from raflora.worker.trainer.tasks.language.conversations import MESSAGES, TEXT
 from raflora.worker.trainer.tasks.language.turns import ASSISTANT, THOUGHTS, Message, turns_in
 from raflora.worker.trainer.tasks.site_data.hold_out import row_fingerprints
 
 _OPTION = re.compile(r"(answer)?(op|opt|option|choice|ending|alternative)s?")
+_LABEL = re.compile(r"\b[A-Z0-9]\b")
 _SAMPLE = 1000
 _NEARLY_ALL = 0.9
 
@@ -38,7 +39,7 @@ def conventions_of(table: Table) -> dict[str, Any]:
 
 
 def named_options(table: Table) -> tuple[str, ...]:
-    """Return the unread columns that are named as options, unless the question lists them already."""
+    """Return the unread columns named as options, if the answers refer to them and the question lacks them."""
     config = table.config
     names = [name for name in table.unread if name not in config.ignore_columns]
     answers = {str(row.values.get(config.response_column)) for row in table.rows[:_SAMPLE]}
@@ -47,9 +48,25 @@ def named_options(table: Table) -> tuple[str, ...]:
     candidates = [*_series_in(names), *((name,) for name in names if _OPTION.fullmatch(bare_name(name)))]
     for columns in candidates if table.format != MESSAGES else ():
         listed = [(row, options_in(row, columns)) for row in filled_rows(table.rows, columns[0])]
-        if any(len(options) > 1 and not _are_listed(row, options, config.prompt_column) for row, options in listed):
+        are_missing = any(len(own) > 1 and not _are_listed(row, own, config.prompt_column) for row, own in listed)
+        if are_missing and (config.option_columns or _are_chosen_from(table, columns, listed)):
             return columns
     return ()
+
+
+def ambiguous_answer(table: Table) -> str:
+    """Return a message about the first answer that could mean two of its choices, or else ""."""
+    config = table.config
+    if config.choices_column not in table.names or not table.answers or config.answer_form in ("index", "text"):
+        return ""
+    for row in table.rows:
+        if is_null(row.values.get(config.response_column)) and has_two_meanings(row, config):
+            return (
+                f"{row.where}: column {config.answer_column!r} holds {row[config.answer_column]!r}, which is the text "
+                f"of one choice and the index of another; say which with {setting('answer_form', 'index')} or "
+                f"{setting('answer_form', 'text')}"
+            )
+    return ""
 
 
 def check_null_fields(table: Table) -> None:
@@ -80,6 +97,20 @@ def _series_in(names: Sequence[str]) -> list[tuple[str, ...]]:
         if len(ends) > 1 and (is_lettered or (ends in digits and _OPTION.fullmatch(start))):
             found.append(tuple(series))
     return found
+
+
+def _are_chosen_from(table: Table, columns: Sequence[str], listed: Sequence[tuple[Row, Mapping[str, str]]]) -> bool:
+    """Return whether nearly all answers have an option's label, number or text. Records to predict may have none."""
+    may_be_drafts = bare_name(columns[0])[:-1] == "answer"  # such as those of two annotators
+
+    def refers(answer: str, options: Mapping[str, str]) -> bool:
+        labels = {*options, *map(str, range(len(options) + 1))}
+        has_label = answer.upper().removesuffix(".0") in labels or not options.keys().isdisjoint(_LABEL.findall(answer))
+        return has_label or (not may_be_drafts and any(quotes(answer, text) for text in options.values()))
+
+    cells = [(row.values.get(name), options) for row, options in listed for name in table.answers[:1]]
+    found = [refers(str(cell).strip(), options) for cell, options in cells if not is_null(cell)]
+    return sum(found) >= _NEARLY_ALL * len(found)
 
 
 def _are_listed(row: Row, options: Mapping[str, str], column: str) -> bool:
@@ -121,7 +152,11 @@ def _form_of_choices(table: Table) -> str:
     if len(fitting) != 1:
         return ""
     stated = config.model_copy(update={"answer_form": fitting[0]})
-    is_needed = not fits(None) or any(choices_of(row, stated) != choices_of(row, config) for row in rows)
+    is_needed = (
+        ambiguous_answer(table)
+        or not fits(None)
+        or any(choices_of(row, stated) != choices_of(row, config) for row in rows)
+    )
     return fitting[0] if is_needed else ""
 
 
@@ -130,6 +165,8 @@ def _form_of_lists(table: Table, serialized: Sequence[str]) -> str:
     for name in table.answers:
         for row in table.rows:
             cell = decoded(row.values.get(name)) if name in serialized else row.values.get(name)
+            if isinstance(cell, Mapping) and list(cell) in (["text"], ["choices"]):
+                (cell,) = cell.values()
             if isinstance(cell, list) and len(cell) != 1 and all(isinstance(each, str) for each in cell):
                 return "json"
     return ""

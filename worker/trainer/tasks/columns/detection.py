@@ -6,7 +6,6 @@ All functions are pure. An ambiguous table raises an error that asks the user to
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain
 from types import MappingProxyType
 from typing import Any
 
@@ -15,6 +14,7 @@ from raflora.common.lora.target_range import target_range
 from raflora.common.tasks import SEQ2SEQ, Input, Target
 from raflora.common.text.languages import spelling_among
 from raflora.worker.config import DataConfig
+from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.names import normalize_name, numbered
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unsaved_formulas
 from raflora.worker.trainer.tasks.columns import checks, contents
@@ -26,13 +26,11 @@ from raflora.worker.trainer.tasks.columns.checks import (
     known_records,
     mapped_table,
     setting,
-    unread_columns,
-    unread_input,
 )
 from raflora.worker.trainer.tasks.columns.conventions import check_null_fields, conventions_of, named_options
 from raflora.worker.trainer.tasks.columns.label_map import label_map_for, with_mapped_labels
 from raflora.worker.trainer.tasks.columns.one_hot import are_exclusive, class_columns, indicator_columns
-from raflora.worker.trainer.tasks.columns.unread import sample_of
+from raflora.worker.trainer.tasks.columns.unread import review
 from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
 from raflora.worker.trainer.tasks.site_data.groups import likely_grouping
 from raflora.worker.trainer.tasks.site_data.hold_out import row_fingerprints
@@ -83,6 +81,7 @@ def detect_columns(
     _check_chosen(chosen, table.names)
     try:
         found = _detect(table, chosen)
+        _check_same_names(rows, found)
         if not has_trained:
             detected = replace(table, config=found.applied_to(table.config))
             check_null_fields(detected)
@@ -105,16 +104,25 @@ def detect_columns(
     if grouping := likely_grouping(table.rows, table.config, has_classes=table.has_classes):
         table = replace(table, config=table.config.model_copy(update={grouping.key: grouping.value}))
     _check_unread(table)
-    return replace(found, unread=table.unread if table.required else ())
+    grouped = (table.config.group_column or "").partition(".")[0]
+    unread = tuple(name for name in table.unread if name != grouped)
+    return replace(found, unread=unread if table.required and not is_document(rows[0]) else ())
 
 
 def _check_unread(table: Table) -> None:
-    """Raise ConfigError for unread input. Its notes hold a sample of each column, for the screen."""
-    if problem := unread_input(table):
-        refusal = ConfigError(f"data: {problem}")
-        for name in chain(*unread_columns(table)):
-            refusal.add_note(f"{name}, such as {sample_of(contents.filled_rows(table.rows, name)[0].values[name])}")
+    """Raise ConfigError for unread text or media. Its note holds a sample of each column, for the screen."""
+    if found := next((one for one in review(table) if one.is_content), None):
+        refusal = ConfigError(f"data: {replace(found, sample='')}")
+        refusal.add_note(found.sample)
         raise refusal
+
+
+def _check_same_names(rows: Sequence[Row], found: DetectedColumns) -> None:
+    """Raise ConfigError if the input and the target are never in one record, as in parts with renamed columns."""
+    given, answered = ([row for row in rows if name in row.values] for name in (found.given, found.target))
+    if given and answered and all(found.target not in row.values for row in given):
+        layouts = (f"{row.where} has {', '.join(row.values)}" for row in (answered[0], given[0]))
+        raise ConfigError(f"data: the records' columns differ: {', but '.join(layouts)}; give them the same names")
 
 
 def suggested_settings(table: Table) -> str:

@@ -20,6 +20,7 @@ _MARK = "####"  # precedes the final answer in GSM8K
 _MINUS = "\u2212"  # the minus sign of LaTeX and typeset text
 # Matches "-1,234.50" and "$.5". The minus in "7-2" is not read as a sign.
 _NUMBER = re.compile(rf"(?:(?<![\w.)])[-{_MINUS}])?\$?(?:[0-9][0-9,]*(?:\.[0-9]+)?|\.[0-9]+)")
+_REASONING = re.compile(r"\A\s*<think>.*?</think>", re.DOTALL)  # stays in an answer if the template has no such tags
 _FEWEST_CHOICES = 2
 _SHOWN = 5  # choices in a message
 
@@ -34,6 +35,7 @@ class Choices:
 
 def normalize_answer(match: str, text: str) -> str | Decimal | None:
     """Return the value to compare: the text with whitespace collapsed, or for "last-number" its number, if any."""
+    text = _REASONING.sub("", text)
     return answered_number(text) if match == LAST_NUMBER else " ".join(text.split())
 
 
@@ -62,18 +64,12 @@ def choices_of(row: Row, config: DataConfig) -> Choices:
     answer = row[config.answer_column]
     named = _named_choice(answer, texts, labels)
     indexed = _indexed_choice(answer, texts)
-    is_typed = not isinstance(row[config.choices_column], str)  # unlike CSV, the file tells 2 from "2"
     if config.answer_form in ("index", "text"):
         right = indexed if config.answer_form == "index" else named
     elif isinstance(answer, int | float) and not isinstance(answer, bool) and not labels:
         right = indexed  # as in MMLU
-    elif named is None or indexed in (None, named) or labels or is_typed:
-        right = indexed if named is None else named
     else:
-        raise DataError(
-            f"{row.where}: column {config.answer_column!r} holds {answer!r}, which is the text of one choice and the "
-            "index of another; say which with --set data.answer_form=index or --set data.answer_form=text"
-        )
+        right = indexed if named is None else named
     if right is None:
         shown = ", ".join(map(repr, texts[:_SHOWN])) + (", ..." if len(texts) > _SHOWN else "")
         raise DataError(
@@ -81,6 +77,15 @@ def choices_of(row: Row, config: DataConfig) -> Choices:
             f"choices ({shown}); its text, its letter (A is the first) or its number (0 is the first) is expected"
         )
     return Choices(tuple(texts), right)
+
+
+def has_two_meanings(row: Row, config: DataConfig) -> bool:
+    """Return whether a table's answer is the text of one choice and the index of another. JSON tells 2 from "2"."""
+    cell = row.values.get(config.choices_column)
+    answer = row.values.get(config.answer_column)
+    if not (isinstance(cell, str) and isinstance(answer, str) and isinstance(texts := decoded(cell), list)):
+        return False
+    return len({_named_choice(answer, texts, ()), _indexed_choice(answer, texts)} - {None}) > 1
 
 
 def options_in(row: Row, columns: Sequence[str]) -> dict[str, str]:
@@ -92,20 +97,26 @@ def options_in(row: Row, columns: Sequence[str]) -> dict[str, str]:
         case [dict(named)]:
             cells = {str(name): cell for name, cell in named.items()}
         case [list(listed)]:
-            cells = dict(_labeled(place, option) for place, option in enumerate(listed))
+            cells = dict(_labeled(place, option) for place, option in enumerate(_without_letters(listed)))
     shared = commonprefix(list(cells))  # noqa: RUF071 - names, not paths
     ends = [name.removeprefix(shared).upper() for name in cells]
-    labels = ends if all(len(end) == 1 for end in ends) else list(map(_letter, range(len(ends))))
+    is_series = len(columns) == 1 or not shared or not {"A", "0", "1"}.isdisjoint(ends)  # unlike alt_w, alt_x
+    labels = ends if is_series and all(len(end) == 1 for end in ends) else list(map(_letter, range(len(ends))))
     pairs = zip(labels, cells.values(), strict=True)
     return {label: replace_surrogates(_written(cell)) for label, cell in pairs if not is_null(cell)}
+
+
+def _without_letters(options: Sequence[Any]) -> Sequence[Any]:
+    """Remove the labels only if every option has its own, because "B. cereus" is a name."""
+    marks = [re.match(rf"\(?{_letter(place)}(\)\s*|[.:]\s+)(?=\S)", str(each)) for place, each in enumerate(options)]
+    texts = [mark.string[mark.end() :] for mark in marks if mark]
+    return texts if len(texts) == len(options) else options
 
 
 def _labeled(place: int, option: Any) -> tuple[str, Any]:
     match option:
         case {"key": label, "value": text} | {"label": label, "text": text}:
             return str(label), text
-        case str():
-            return _letter(place), re.sub(rf"^\(?{_letter(place)}(\)\s*|[.:]\s+)(?=\S)", "", option)
     return _letter(place), option
 
 

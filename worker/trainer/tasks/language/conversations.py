@@ -319,6 +319,14 @@ def response_in(row: Row, column: str, form: str | None = None) -> str:
         return row.text(column)
     if isinstance(cell, str) and "\\u" in cell and cell == as_json(decoded(cell), is_ascii=True):
         return replace_surrogates(as_json(decoded(cell)))  # the escapes are those of the program that wrote the table
+    match None if form else cell:
+        case {"text": [str()]} | {"choices": [str()]} if len(cell) == 1:  # as Label Studio writes a text
+            return row.text(column)
+        case [{"role": role, "content": str()}, *_]:
+            raise DataError(
+                f"{row.where}: column {column!r} holds a message with the role {role!r:.{_SHOWN}}; an answer has the "
+                f"role {ASSISTANT}, or to train such lists as JSON: --set data.answer_form=json"
+            )
     if isinstance(cell, list) and not form and all(isinstance(each, str) for each in cell):
         if len(cell) == 1:  # as annotation tools write a text
             return row.text(column)

@@ -26,7 +26,9 @@ REASONING_TAGS = (("<think>", "\n</think>\n\n"), ("<|channel>thought", "\n<chann
 # Keys used by OpenAI, Mistral, axolotl, ms-swift and torchtune, each with the value that marks a training target.
 _IS_TARGET = {"weight": True, "train": True, "training": True, "loss": True, "masked": False}
 # Keys of verl, slime and others. A value that is neither yes nor no, such as a mask per token, is not read.
-_MASK_KEY = re.compile(r"(step_)?loss_?(mask|weight|scale)|(is_)?trainable|(compute|calculate)_loss", re.IGNORECASE)
+_MASK_KEY = re.compile(
+    r"(step_)?loss_?(mask|weight|scale)|(is_)?trainable|(compute|calculate)_loss|learn", re.IGNORECASE
+)
 _YES_OR_NO = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True}
 # Role names used by OpenAI (current and legacy), ShareGPT, LangChain and Gemini.
 _OTHER_ROLES = {
@@ -37,6 +39,9 @@ _OTHER_ROLES = {
 _CALL = "function_call"  # the legacy key for a turn's single tool call
 _CALLING_ROLES = (_CALL, "tool_call")  # in LLaMA-Factory and ms-swift, an assistant turn whose content is its calls
 _ARGUMENTS = ("arguments", "args", "parameters", "input")
+_CALLS_KEY = re.compile(r"(tool|function)[-_ ]?(call|use|invocation)s?", re.IGNORECASE)
+_CALL_WORD = re.compile("call|tool|function|action", re.IGNORECASE)
+_NOT_CALLED = re.compile("reject|invalid|available", re.IGNORECASE)
 _FOR_TEMPLATES = frozenset({"role", "content", "name", "tool_call_id", TOOL_CALLS, _CALL, *THOUGHTS})
 _PARTLY = "train_detail"  # axolotl's key for training on parts of a turn
 _SHOWN = 60  # characters of a value shown in a message
@@ -131,7 +136,7 @@ def read_turns(value: Any, where: str) -> tuple[Message, ...]:
 
 def parse_turns(turns: Sequence[Any], where: str, *, may_greet: bool = True) -> tuple[Message, ...]:
     """Parse turns that need not hold a training target. Raises DataError."""
-    parsed = [_turn(turn, f"{where}, message {number}") for number, turn in enumerate(turns, start=1)]
+    parsed = [_turn(turn, f"{where}, message {number}") for number, turn in enumerate(standard_turns(turns), start=1)]
     # Many datasets give every conversation a system turn and leave it empty if there is no system prompt.
     messages = [message for message in parsed if message.content or message.role != SYSTEM]
     if may_greet and messages and messages[0].role == ASSISTANT:  # a greeting, which follows no prompt
@@ -142,10 +147,24 @@ def parse_turns(turns: Sequence[Any], where: str, *, may_greet: bool = True) -> 
 def turns_in(cell: Any) -> list[Any]:
     """Return the unparsed turns in a cell, which may be one turn or {"messages": [...]}, or else an empty list."""
     found = decoded(cell)
+    if isinstance(found, list) and all(map(_is_plain, found)):
+        return found
     found = found.get("messages", found) if isinstance(found, Mapping) else found
     turns = found if isinstance(found, list) else [found]
     have_roles = all(isinstance(turn, Mapping) and turn.keys() & {"role", "from"} for turn in turns)
     return turns if have_roles and any(map(_is_message, turns)) else []
+
+
+def standard_turns(turns: Sequence[Any]) -> Sequence[Any]:
+    """Return unparsed turns `in_standard_form`, with the calls that only a following tool's result reveals."""
+    if all(map(_is_plain, turns)):
+        return turns
+    found = [in_standard_form(turn) if isinstance(turn, Mapping) else turn for turn in turns]
+    for place in range(len(found)):
+        match found[place : place + 2]:
+            case [{"role": _} as turn, {"role": "tool"}]:
+                found[place] = _with_found_calls(dict(turn), has_result=True)
+    return found
 
 
 def unread_keys(turn: Mapping[str, Any]) -> dict[str, Any]:
@@ -186,6 +205,11 @@ def read_tools(value: Any, where: str) -> tuple[Mapping[str, Any], ...]:
     )
 
 
+def _is_plain(turn: Any) -> bool:
+    """Return whether a turn is only a standard role and a text. Nearly all are, and they need no decoding."""
+    return type(turn) is dict and len(turn) == 2 and turn.get("role") in ROLES and type(turn.get("content")) is str
+
+
 def _is_message(turn: Mapping[str, Any]) -> bool:
     """An answer such as {"role": "nurse"} or {"from": "Oslo", "value": 3} is none."""
     turn = in_standard_form(turn)
@@ -193,9 +217,10 @@ def _is_message(turn: Mapping[str, Any]) -> bool:
 
 
 def _turn(turn: Any, where: str) -> Message:
+    if _is_plain(turn) and turn["content"].strip():
+        return Message(turn["role"], replace_surrogates(turn["content"]))
     if not isinstance(turn, Mapping):
         raise DataError(f'{where} is {turn!r:.{_SHOWN}}; {{"role": ..., "content": ...}} is expected')
-    turn = in_standard_form(turn)
     role = turn.get("role")
     content = turn.get("content")
     # Tabular formats give every turn every key, and most of the values are empty.
@@ -225,6 +250,8 @@ def _turn(turn: Any, where: str) -> Message:
 
 def in_standard_form(turn: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the turn with OpenAI's keys and roles."""
+    if _is_plain(turn):
+        return turn
     if turn.keys() >= {"from", "value"} and not turn.keys() & {"role", "content"}:  # ShareGPT's format
         turn = {{"from": "role", "value": "content"}.get(key, key): value for key, value in turn.items()}
     if not isinstance(turn.get("role"), str):
@@ -237,17 +264,24 @@ def in_standard_form(turn: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**turn, "role": ASSISTANT}  # the calls are already written in the model's format
 
 
-def _with_found_calls(turn: dict[str, Any]) -> dict[str, Any]:
-    """Recognize an answer's tool calls by their form, under any key or directly inside it."""
+def _with_found_calls(turn: dict[str, Any], *, has_result: bool = False) -> dict[str, Any]:
+    """Recognize an answer's tool calls under another key, or directly inside it.
+
+    Metadata may have the form of a call, so the key must name calls, or else the turn has no text or has a result.
+    """
     if turn["role"] != ASSISTANT or turn.get(TOOL_CALLS) or turn.get(_CALL):
         return turn
+    needs_calls = has_result or not turn.get("content")
     for key in (key for key in turn if key not in _FOR_TEMPLATES and key not in ("tools", "functions")):
         whole = decoded(turn[key])
-        inner = whole.values() if isinstance(whole, Mapping) else ()
-        for value in (whole, *inner):
+        inner = whole.items() if isinstance(whole, Mapping) else ()
+        for name, value in ((key, whole), *(each for each in inner if _CALL_WORD.search(f"{key}.{each[0]}"))):
             calls = value if isinstance(value, list) else [value]
-            if calls and all(_is_call(call, key) for call in calls):
-                return {**turn, key: None, TOOL_CALLS: calls}
+            path = f"{key}.{name}"
+            may_call = (needs_calls or _CALLS_KEY.fullmatch(str(name))) and not _NOT_CALLED.search(path)
+            if may_call and calls and all(_is_call(call, path) for call in calls):
+                rest = None if value is whole else {**whole, name: None}
+                return {**turn, key: rest, TOOL_CALLS: calls}
     return turn
 
 
@@ -257,8 +291,8 @@ def _is_call(value: Any, key: str) -> bool:
     function = call.get("function", call) if isinstance(call, Mapping) else None
     if not isinstance(function, Mapping) or function.keys() & {"description", "error"}:
         return False
-    names = _ARGUMENTS if re.search("call|tool|function|action", str(key).lower()) else ("arguments", "args")
-    return "name" in function and not function.keys().isdisjoint(names)
+    names = _ARGUMENTS if _CALL_WORD.search(key) else ("arguments", "args")
+    return ("name" in function or TOOL in function) and not function.keys().isdisjoint(names)
 
 
 def _mask_in(key: str, value: Any) -> bool | None:
@@ -306,6 +340,8 @@ def _call(call: Any, where: str) -> dict[str, Any]:
     function = call.get("function", call) if isinstance(call, Mapping) else None
     if not isinstance(function, Mapping):
         raise DataError(f'{where}: a tool call is {call!r:.{_SHOWN}}; {{"name": ..., "arguments": ...}} is expected')
+    if "name" not in function and TOOL in function:
+        function = {"name" if key == TOOL else key: value for key, value in function.items()}
     written: Any = next((function[key] for key in _ARGUMENTS if function.get(key)), {})
     arguments = parse_literal(written)
     function = {**function, "arguments": Arguments(arguments) if isinstance(arguments, Mapping) else written}

@@ -18,6 +18,8 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.language.causal import (
     CausalLanguageModel,
@@ -26,7 +28,12 @@ from raflora.worker.trainer.tasks.language.causal import (
     checked_limits,
 )
 from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, Conversation, check_columns
-from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX, LanguageCollator, LanguageTrainer
+from raflora.worker.trainer.tasks.language.language_trainer import (
+    IGNORE_INDEX,
+    LanguageCollator,
+    LanguageTrainer,
+    text_log_probs,
+)
 from raflora.worker.trainer.tasks.language.turns import IMAGE_MARK, PART_MARK, USER
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records
 from raflora.worker.trainer.tasks.site_data.record_keys import image_text_digests
@@ -75,14 +82,15 @@ class ImageTextToText(CausalLanguageModel):
         if config.chat is False:
             raise DataError("data.chat = false: the chat template places the images; remove the setting")
         tokens = ImageTokens(folder, config)
-        return ImageTextPreparation(tokens, config, checked_limits(model, tokens.tokenizer, config))
+        return ImageTextPreparation(tokens, config, checked_limits(model, tokens.tokenizer, config), model)
 
 
 class ImageTextPreparation(LanguagePreparation):
     """The preparation for vision-language models. An example also holds the processor's tensors for its images."""
 
-    def __init__(self, tokens: ImageTokens, config: DataConfig, limits: Limits) -> None:
+    def __init__(self, tokens: ImageTokens, config: DataConfig, limits: Limits, model: Any) -> None:
         super().__init__(tokens, config, limits)
+        self._model = model
         self.tokens = tokens
         self.collator = ImageTextCollator(tokens)
 
@@ -155,13 +163,30 @@ class ImageTextPreparation(LanguagePreparation):
         raise ModelError(f"one image takes {len(image) - 1} of an example's {len(text)} tokens; {_ADVICE}")
 
     def _try_most_demanding(self, fitted: Sequence[Sequence[Example]], num_images: Sequence[int]) -> None:
-        """Give the stock processor the longest record with each number of images. Raises DataError."""
-        longest: dict[int, Any] = {}
+        """Try the longest record with each number of images. Raises DataError."""
+        longest: dict[int, Example] = {}
         for own, count in zip(fitted, num_images, strict=True):
-            for example in own if count else ():
-                longest[count] = max(longest.get(count, ()), example["input_ids"], key=len)
-        for prompt in longest.values():
-            self.tokens.check_images(prompt)
+            for example in own:
+                longest[count] = max(longest.get(count, example), example, key=lambda each: len(each["input_ids"]))
+        for count, example in longest.items():
+            self.tokens.check_images(example["input_ids"])
+            if self._model.device.type != "meta" and count in (0, 1, max(longest)):
+                self._try_forward_pass(example)
+
+    def _try_forward_pass(self, example: Example) -> None:
+        model = self._model
+        device = next(each.device for each in model.parameters() if each.requires_grad)  # others may be offloaded
+        batch = self.collator([self._with_pixels(example)])
+        try:
+            with evaluation_mode(model):
+                text_log_probs(model, model, {name: value.to(device) for name, value in batch.items()})
+        except (RuntimeError, ValueError, IndexError, TypeError) as error:
+            if is_out_of_memory(error):
+                raise
+            raise DataError(
+                f"{example['input_ids'].where}: the model fails on this record ({error!s:.200}); remove records of "
+                "this kind, or use another model"
+            ) from error
 
     def _resolution_note(self, is_training: bool) -> tuple[str, ...]:
         tile = self.tokens.processor.tile
