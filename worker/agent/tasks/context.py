@@ -110,15 +110,15 @@ class TaskContext:
         """
         work = work_digest(self.task, f"{self.terms.data_stamp} {details}")
         name = checkpoint_name(work, self.worker.config, self.terms.num_examples)
-        keep_only = partial(asyncio.to_thread, keep_checkpoints, self.state_dir, kind=self.task.kind.value)
+        keep_only = partial(keep_checkpoints, self.state_dir, kind=self.task.kind.value)
         try:
-            yield await keep_only(name)
+            yield await asyncio.to_thread(keep_only, name)
         except TaskFailed as error:
             # The coordinator learns of a failure that the records may have caused, so another attempt must pay again.
             if self.policy.privacy and error.word not in _INTERRUPTIONS:
-                await keep_only("")
+                await asyncio.to_thread(keep_only, "")
             raise
-        await keep_only("")
+        await asyncio.to_thread(keep_only, "")
 
     def time_limit(self, seconds: float) -> TimeLimit:
         """Return a limit for the trainer, with the fewest steps that the site allows."""
