@@ -1,12 +1,12 @@
-"""A language model's default beside pooled training and two baselines: `python -m benchmarks.data_sizes DATA`.
+"""A language model's recipes beside pooled training and two baselines: `python -m benchmarks.data_sizes DATA`.
 
 The real sites of a source (real_sources.py) train the testbed (testbed.py) for three passes. An arm is one of
 
   pooled RATE     one machine with all records at the global rank: AdamW with 5 % warmup and linear decay
   alone RATE      each site does that with its own records at its own rank, and is scored on its own records
-  fedavg RATE     the mean of factors at the smallest site's rank, with AdamW in the default's rounds
-  recipe-4        what `raflora init` wrote in 0.6.0, with planned rounds
-  default         what `raflora init` writes
+  fedavg RATE     the mean of factors at the smallest site's rank, with AdamW in planned rounds
+  recipe-4        what `raflora init` writes
+  recipe-5        what `raflora init --recipe 5` writes
 
 The last two take `secure`, and changes such as `aggregation.momentum=0` or `weight_step=40`. Transfers take no time.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
@@ -31,23 +31,20 @@ from benchmarks.real_sources import SOURCES, Record
 from benchmarks.testbed_sites import TASK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.defaults import parsed, render
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
-from raflora.simulation.presets import Preset, preset_settings
 from raflora.worker.trainer.quiet import silence_libraries
 
 _PASSES = 3
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
-_PRESETS: dict[str, tuple[Preset, Preset]] = {
-    "default": ("init", "init-secure"),
-    "recipe-4": ("init-0.6.0", "init-secure-0.6.0"),
-}
 _SETTING = ("model", "source", "records", "global_rank", "ranks")
 _SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
 
@@ -61,7 +58,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--records", type=int, default=2000, help="at all sites together")
     parser.add_argument("--global-rank", type=int, default=32)
     parser.add_argument("--ranks", type=int, nargs="+", default=[32], help="of the sites, in turn")
-    parser.add_argument("--arms", nargs="+", default=["pooled 1e-3", "default", "default secure"])
+    parser.add_argument("--arms", nargs="+", default=["pooled 5e-4", "recipe-4", "recipe-5"])
     parser.add_argument("--results", type=Path, default=Path("runs/data-sizes.jsonl"))
     given = parser.parse_args(arguments)
     silence_libraries()
@@ -124,7 +121,8 @@ def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
             "aggregation": {"method": "fedit"},
             "training": {"learning_rate": float(words[0]), "batch_size": _BATCH_SIZE, "local_epochs": 1},
         }
-    return preset_settings(_PRESETS[kind]["secure" in words], TASK, global_rank)
+    row = {"recipe-4": LANGUAGE_MODEL, "recipe-5": RECIPE_5}[kind]
+    return parsed(render(row, masked="secure" in words, narrowest_layer=global_rank))
 
 
 def _trained_alone(bed: Testbed, site: SimulatedClient, rate: float) -> Adapter:

@@ -31,7 +31,7 @@ from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.defaults import defaults_of
 from raflora.common.recipe.rules import rate_below_head
 from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
-from raflora.common.recipe.versions import LATEST, VERSIONS, Recipe, name_for_sites, recipe_named
+from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
@@ -167,8 +167,9 @@ class Manifest:
         """Create the manifest of a new federation."""
         sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
         parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
-        is_private = config.aggregation.protection is Protection.PRIVATE
-        recipe_name = LATEST if any(parts) or is_private or uses_adapter_muon(config) else ""
+        recipe_name = LATEST if any(parts) or config.aggregation.protection is Protection.PRIVATE else ""
+        if uses_adapter_muon(config):
+            recipe_name = WITH_ADAPTER_MUON
         return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=recipe_name)
 
     @cached_property
@@ -478,7 +479,7 @@ class Manifest:
             muon_step=planned_step(self.recipe, facts) if self.muon_ratio else 0.0,
             skew_factor=factor if factor < 1 else 0.0,
             corrects_drift=self.corrects_drift,
-            recipe_name=name_for_sites(self.recipe_name, uses_adapter_muon=uses_adapter_muon(self)),
+            recipe_name=name_for_sites(self.recipe_name),
             uses_moments=self.uses_moments,
             epoch_parts=self.epoch_parts if self.epoch_parts > 1 else 0,
             part_number=max(0, round_number - 1) if self.epoch_parts > 1 else 0,

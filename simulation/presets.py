@@ -2,15 +2,11 @@
 
 from typing import Any, Literal, TypeAlias
 
-from raflora.common.recipe.defaults import Defaults, defaults_of
+from raflora.common.recipe.defaults import RECIPE_5, Defaults
 from raflora.common.tasks import CUSTOM, IMAGE_TEXT, task_spec
 from raflora.coordinator.defaults import default_settings, parsed, private_sections, render
 
-Preset: TypeAlias = Literal[
-    "init", "init-secure", "init-private", "init-0.6.0", "init-secure-0.6.0", "init-0.5.0", "init-0.3.0"
-]
-
-_LANGUAGE_MODELS_0_6 = Defaults(False, "moments", True, False, 3, 8, 9, 256)  # recipe 4
+Preset: TypeAlias = Literal["init", "init-secure", "init-private", "init-recipe-5", "init-0.5.0", "init-0.3.0"]
 
 # The rows of 0.5.0, in the columns of common/recipe/defaults.py. It had no vision-language task, which gets that of
 # 0.6.0 with momentum.
@@ -32,9 +28,8 @@ def preset_settings(
     """Return the sections [adapter], [aggregation] and [training]. The layers' sizes, if known, limit the rank."""
     if preset == "init-private":
         return parsed(private_sections(epsilon, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank))
-    if preset in {"init-0.6.0", "init-secure-0.6.0"}:
-        row = _LANGUAGE_MODELS_0_6 if task == "causal-lm" else defaults_of(task)
-        return parsed(render(row, masked="secure" in preset, narrowest_layer=narrowest_layer, per_rank=per_rank))
+    if preset == "init-recipe-5":
+        return parsed(render(RECIPE_5, narrowest_layer=narrowest_layer, per_rank=per_rank))
     if preset == "init-0.5.0":
         usual = _WITH_TEXTS_0_5 if task and not task_spec(task).has_head else _WITH_HEAD_0_5
         settings = parsed(render(_OTHERS_0_5.get(task, usual), narrowest_layer=narrowest_layer, per_rank=per_rank))

@@ -29,6 +29,8 @@ from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sectio
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
+from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5, defaults_of
+from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
 from raflora.common.tasks import CUSTOM
@@ -40,6 +42,7 @@ from raflora.coordinator.defaults import (
     evaluation_section,
     private_rounds,
     private_sections,
+    render,
 )
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
@@ -59,6 +62,10 @@ _SEES_UPDATES = (
     "them.\n"
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
+_NO_SLICES = (
+    "--recipe 5 trains the rank slices of a language model (--task causal-lm), and --epsilon and --method core have "
+    "no slices; leave out --recipe"
+)
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
     "policy.privacy for DP-SGD (`raflora docs dp-sgd`)"
@@ -117,6 +124,9 @@ class UpdateOptions:
     Implies --secure-aggregation."""
     passes: Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))] = None
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task."""
+    recipe: Literal["4", "5"] = "4"
+    """How a language model is trained. Recipe 5 is experimental, and is for hundreds of records or more at every site
+    (`raflora docs language-models`)."""
 
 
 def init(
@@ -223,6 +233,10 @@ def _settings(
     defaults = default_sections(
         updates.method, masked=masked, narrowest_layer=narrowest, task=task, per_rank=per_rank, is_warm=is_warm
     )
+    if updates.recipe == WITH_ADAPTER_MUON:
+        if defaults_of(task) is not LANGUAGE_MODEL or updates.method == "core" or updates.epsilon:
+            raise ConfigError(_NO_SLICES)
+        defaults = render(RECIPE_5, masked=masked, narrowest_layer=narrowest, per_rank=per_rank, is_warm=is_warm)
     if updates.epsilon:
         if updates.masked is False or task == CUSTOM:
             raise ConfigError(_NOT_PRIVATE)

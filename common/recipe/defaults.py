@@ -25,20 +25,21 @@ class Defaults:
     optimizer: Literal["adamw", "muon"] = "adamw"  # of the slices; Muon always trains the core matrices
 
 
-# A written text has many targets, so a batch of 4 suffices. With longer steps, fewer of them suffice.
+# A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
 # A language model overfits after a few epochs, and its loss depends on the size of the core matrices.
 # fmt: off
-#                         head   merge      step     momen- parts batch rounds rank optimizer
+#                         head   merge      step     momen- parts batch rounds rank
 #                                           weights  tum
 CLASSIFIER =     Defaults(True,  "mean",    True,    True,  1,    8,    8,     128)
 MULTI_LABEL =    Defaults(True,  "mean",    True,    False, 1,    8,    8,     128)
 REGRESSION =     Defaults(True,  "mean",    False,   True,  1,    8,    8,     128)
-LANGUAGE_MODEL = Defaults(False, "mean",    True,    True,  3,    8,    9,     256, "muon")
+LANGUAGE_MODEL = Defaults(False, "moments", True,    False, 3,    8,    9,     256)
 IMAGES_TO_TEXT = Defaults(False, "moments", True,    False, 1,    8,    4,     256)
 TEXT_TO_TEXT =   Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
 PREFERENCES =    Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
 CUSTOM_SCRIPT =  Defaults(False, "mean",    True,    True,  1,    8,    40,    128)
 # fmt: on
+RECIPE_5 = replace(LANGUAGE_MODEL, merge="mean", momentum=True, optimizer="muon")  # `raflora init --recipe 5`
 
 BY_TASK = {
     "sequence-classification": CLASSIFIER,

@@ -113,8 +113,8 @@ _FOURTH = replace(
     # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
     step_weights_for_all=0.0,
 )
-# A language model's slices learn as fast as its cores, and need no sketch, moments, whitening or slope.
-_FIFTH = replace(_FOURTH, weight_step=80.0, direction_step=40.0, max_core_factor=4.0)
+# Slices learn as fast as cores, without a sketch, moments, whitening or a slope. The steps are sized for one site.
+_FIFTH = replace(_FOURTH, weight_step=80.0, direction_step=40.0, max_core_factor=4.0, sites_without_momentum=1.0)
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,
     "2": _SECOND,
@@ -122,7 +122,8 @@ VERSIONS: Mapping[str, Recipe] = {
     "4": _FOURTH,
     "5": _FIFTH,
 }
-LATEST = "5"
+LATEST = "4"
+WITH_ADAPTER_MUON = "5"  # takes the place of LATEST with `training.optimizer = "muon"`
 
 # The constants that no site reads. A version that changes only these needs no upgraded workers.
 _COORDINATOR_ONLY = (
@@ -132,11 +133,10 @@ _COORDINATOR_ONLY = (
     "full_rate_layers",
     "step_weights_for_all",
 )
-_ADAPTER_MUON_ONLY = ("weight_step", "direction_step", "max_core_factor")
 _KNOWN_TO_0_5 = ("1", "2", "3")
 
 
-def name_for_sites(name: str, *, uses_adapter_muon: bool = False) -> str:
+def name_for_sites(name: str) -> str:
     """Return the name in a training plan: that of the oldest version with which sites would do the same.
 
     Workers refuse a version that they do not know. Those of 0.5.0 know up to 3, and compare the name in a secure sum.
@@ -144,12 +144,11 @@ def name_for_sites(name: str, *, uses_adapter_muon: bool = False) -> str:
     if name in _KNOWN_TO_0_5 or name not in VERSIONS:
         return name
     candidates = (other for other in VERSIONS if other not in _KNOWN_TO_0_5[:-1])
-    unread = _COORDINATOR_ONLY if uses_adapter_muon else (*_COORDINATOR_ONLY, *_ADAPTER_MUON_ONLY)
-    return next(other for other in candidates if _without(unread, VERSIONS[other]) == _without(unread, VERSIONS[name]))
+    return next(other for other in candidates if _read_by_sites(VERSIONS[other]) == _read_by_sites(VERSIONS[name]))
 
 
-def _without(unread: tuple[str, ...], recipe: Recipe) -> dict[str, object]:
-    return {name: value for name, value in vars(recipe).items() if name not in unread}
+def _read_by_sites(recipe: Recipe) -> dict[str, object]:
+    return {name: value for name, value in vars(recipe).items() if name not in _COORDINATOR_ONLY}
 
 
 @lru_cache(maxsize=64)

@@ -1,7 +1,6 @@
 """The inputs of a round's server momentum (aggregation/momentum.py), taken from the settings and the store."""
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout, StoredAdapter
@@ -20,13 +19,10 @@ def momentum_of(
     """
     weights = [each.update.num_examples for each in command.inputs]
     num_classes = layer.num_classes if (layer := manifest.closed_form_layer) else 0
-    is_nesterov = uses_adapter_muon(manifest)
-    # Those steps are sized for a single site.
-    recipe = replace(manifest.recipe, sites_without_momentum=1.0) if is_nesterov else manifest.recipe
-    beta = coefficient_of(manifest.aggregation.momentum, weights, recipe, num_classes)
+    beta = coefficient_of(manifest.aggregation.momentum, weights, manifest.recipe, num_classes)
     if not beta or not command.earlier_digest:
         return None
-    return Momentum(beta, adapter_of(command.earlier_digest), is_nesterov)
+    return Momentum(beta, adapter_of(command.earlier_digest), is_nesterov=uses_adapter_muon(manifest))
 
 
 def stored_momentum(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Momentum | None:

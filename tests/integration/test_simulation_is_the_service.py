@@ -38,6 +38,7 @@ WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}
 CORRECTED = {"preset": "init", "drift_correction": True}
 TERNARY = {**CORRECTED, "preset": "init-secure", "set": {"adapter.remainder": "ternary"}}
 MOMENTS = {"adapter.head": "trained", "adapter.core_merge": "moments", "adapter.bases": "data"}
+MUON = {"adapter.head": "trained", "training.optimizer": "muon"}
 JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expectation
 
 
@@ -178,6 +179,8 @@ def clipped_in(journal_file: Path) -> list[str]:
         pytest.param({"preset": "init-secure"}, 3, 3, ("classifier",), marks=pytest.mark.search),
         ({"preset": "init", "set": MOMENTS}, 3, 2, ("classifier",)),
         ({"preset": "init-secure", "set": {**MOMENTS, "adapter.remainder": "rotated"}}, 3, 2, ()),
+        pytest.param({"preset": "init", "set": MUON}, 3, 3, ("classifier",), marks=pytest.mark.search),
+        pytest.param({"preset": "init-secure", "set": MUON}, 3, 3, (), marks=pytest.mark.search),
         pytest.param(TERNARY, 3, 3, (), marks=pytest.mark.nightly),
         pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.nightly),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.nightly),

@@ -38,7 +38,8 @@ def test_a_cores_gradient_may_exceed_float16(model, is_fused):
     assert torch.finfo(torch.float16).max < core.parameter.grad.abs().max() < torch.inf
 
 
-def test_only_the_first_round_skips_steps_to_find_the_loss_scale_and_says_so(model, monkeypatch):
+@pytest.mark.parametrize("muon", [{"muon_step": 1e-6}, {"uses_adapter_muon": True, "recipe_name": "5"}])
+def test_only_the_first_round_skips_steps_to_find_the_loss_scale_and_says_so(model, monkeypatch, muon):
     create = Accelerator.__init__
 
     def with_scaler(self, *arguments, **named):
@@ -49,7 +50,7 @@ def test_only_the_first_round_skips_steps_to_find_the_loss_scale_and_says_so(mod
 
     monkeypatch.setattr(Accelerator, "__init__", with_scaler)
     collator = model.task.prepare(model.folder, model.base, model.labels, DataConfig()).collator
-    plan = replace(PLAN, local_steps=12, batch_size=BATCH_SIZE, learning_rate=1e-6, muon_step=1e-6)
+    plan = replace(PLAN, local_steps=12, batch_size=BATCH_SIZE, learning_rate=1e-6, **muon)
     with capture_logs() as logs:
         for _ in range(2):
             train(model, batch_for(LANGUAGE), plan, collator=collator, memory_batch=None, report=lambda *_: None)

@@ -51,6 +51,19 @@ def test_the_previous_change_is_added_within_the_row_space_of_the_aggregate(rank
     np.testing.assert_allclose(merged.adapter.tensors["head"], head, atol=1e-6)
 
 
+@pytest.mark.parametrize("ranks", [(2, 5), (1,)])
+def test_nesterov_momentum_also_moves_the_row_space(ranks):
+    earlier = after_a_round(initial_adapter(SPEC, 5, seed=0), 10, ranks).adapter
+    previous = after_a_round(earlier, 20, ranks).adapter
+    plain = product(after_a_round(previous, 30, ranks).adapter)
+    merged = after_a_round(previous, 30, ranks, momentum=Momentum(0.6, earlier, is_nesterov=True)).adapter
+
+    dense = plain + 0.6 * (plain - product(previous)) + 0.36 * (product(previous) - product(earlier))
+    left, values, right = np.linalg.svd(dense)
+    np.testing.assert_allclose(product(merged), left[:, :5] * values[:5] @ right[:5], atol=1e-5)
+    np.testing.assert_allclose(merged.modules["q"].lora_A @ merged.modules["q"].lora_A.T, np.eye(5), atol=1e-5)
+
+
 @pytest.mark.parametrize(
     ("num_examples", "expected"),
     [([7], 0.0), ([5] * 3, 0.0), ([5] * 12, 0.5), ([10_000, 1, 1, 1], 0.0), ([5] * 1000, 0.7)],
