@@ -45,6 +45,8 @@ from raflora.worker.trainer.quiet import silence_libraries
 _PASSES = 3
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
+_LAST_BLOCK = tuple(f"h.5.{name}" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj"))
+_TARGETS = {testbed.MODEL: (), "distilbert/distilgpt2": _LAST_BLOCK}  # empty: all blocks
 _SETTING = ("model", "source", "records", "global_rank", "ranks")
 _SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
 
@@ -53,7 +55,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder that holds the data sets")
-    parser.add_argument("--model", default=testbed.MODEL)
+    parser.add_argument("--model", choices=_TARGETS, default=testbed.MODEL)
     parser.add_argument("--source", choices=SOURCES, default="multidogo")
     parser.add_argument("--records", type=int, default=2000, help="at all sites together")
     parser.add_argument("--global-rank", type=int, default=32)
@@ -156,7 +158,9 @@ def _load(given: argparse.Namespace, folder: Path) -> Testbed:
     sizes = given.records, _HELD_OUT, _HELD_OUT
     splits = [_by_site(given.model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
     ranks = dict(zip(sorted(splits[0]), cycle(given.ranks)))
-    return load_splits([split[name] for split in splits for name in ranks], ranks, folder, given.model)
+    return load_splits(
+        [split[name] for split in splits for name in ranks], ranks, folder, given.model, _TARGETS[given.model]
+    )
 
 
 def _by_site(model: str, records: Sequence[Record], count: int) -> dict[str, list[testbed.Pair]]:

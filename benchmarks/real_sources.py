@@ -1,17 +1,13 @@
 """MultiDoGO and E2E as prompts and responses of their real sites, for the testbed (testbed.py)."""
 
-import csv
-import io
 import json
 import re
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from random import Random
-from zipfile import ZipFile
 
-_SLOT = re.compile(r"(\w[\w ]*)\[([^]]*)\]")
+_VALUE = re.compile(r"\[([^]]*)\]")
 _VALIDATION = 1000  # of MultiDoGO's training records
 
 
@@ -43,13 +39,10 @@ def e2e(data: Path) -> Splits:
 
     The published held-out sets lack most cuisines, so all splits come from the training set, with distinct prompts.
     """
-    with ZipFile(data / "e2e" / "e2e-dataset.zip") as archive:
-        rows = list(csv.DictReader(io.StringIO(archive.read("e2e-dataset/trainset.csv").decode())))
-    Random(0).shuffle(rows)  # noqa: S311
+    rows = map(json.loads, (data / "e2e" / "train.jsonl").read_text().splitlines())
     splits: Splits = [], [], []
     for row in rows:
-        slots = dict(_SLOT.findall(row["mr"]))
-        record = Record(slots.get("food", "none").lower().replace(" ", "-"), ", ".join(slots.values()), row["ref"])
+        record = Record(row["site"].lower().replace(" ", "-"), ", ".join(_VALUE.findall(row["facts"])), row["text"])
         tenth = zlib.crc32(record.prompt.encode()) % 10
         splits[tenth if tenth < len(splits) else 0].append(record)
     return splits

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from raflora.simulation.clients.local_work import EvaluationSet
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer_protocol import ModelOrder
@@ -52,18 +53,25 @@ def load_testbed(data: Path, shares: Mapping[str, float], largest: int, folder: 
 
 
 def load_splits(
-    splits: Sequence[Sequence[testbed.Pair]], ranks: Mapping[str, int], folder: Path, base_model: str = testbed.MODEL
+    splits: Sequence[Sequence[testbed.Pair]],
+    ranks: Mapping[str, int],
+    folder: Path,
+    base_model: str = testbed.MODEL,
+    targets: Sequence[str] = (),
 ) -> Testbed:
     """Save the model in `folder`, and load it. `splits` has the sites' training, then validation, then test records."""
     pairs = [pair for split in splits for pair in split]
     testbed.save_model(pairs, folder / "model", base_model)
     file = folder / "records.jsonl"
     file.write_text("".join(json.dumps(testbed.record_of(pair)) + "\n" for pair in pairs))
-    order = ModelOrder(TASK, (), ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
+    order = ModelOrder(TASK, (), tuple(targets) or ("all-linear",), (), lora_rank=max(ranks.values()), seed=0)
     model = load_model(ModelConfig(path=str(folder / "model"), device="cpu", offline=True), order)
     config = DataConfig(train=str(file), test=str(file), prompt_column="prompt", response_column="response")
     preparation = model.task.prepare(model.folder, model.base, model.labels, config)
-    examples = load_data(config, preparation, seed=0, offline=True, task=TASK).train
+    loaded = load_data(config, preparation, seed=0, offline=True, task=TASK)
+    if targets:
+        preparation, loaded = keep_frozen(model, preparation, replace(loaded, test=()))
+    examples = loaded.train
     assert len(examples) == len(pairs), "the sites are ranges of the records"
     ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, splits)]))]
     sites = [SimulatedClient(name, ranks[name], *ranges[number :: len(ranks)]) for number, name in enumerate(ranks)]

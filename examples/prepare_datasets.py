@@ -178,6 +178,35 @@ def _food_in(facts: str) -> str:
     return found[1] if found else "unknown"
 
 
+def convert_multidogo(clone: Path) -> Files:
+    """Pair each distinct request with its intent and slots as JSON, with its industry as the site."""
+    splits: dict[str, list[Record]] = {"train": [], "test": []}
+    seen = set()
+    for split, records in splits.items():
+        for path in _matches(clone / "data/paper_splits/splits_annotated_at_turn_level", f"*/{split}.tsv"):
+            with _reading(path), path.open(encoding="utf-8", newline="") as file:
+                for row in csv.DictReader(file, delimiter="\t"):
+                    request = f"{path.parent.name}: {row['utterance']}"
+                    if request not in seen and not _is_personal(row):
+                        records.append({"request": request, "json": _annotation(row), "site": path.parent.name})
+                    seen.add(request)
+    return _split_files(splits)
+
+
+def _is_personal(row: Mapping[str, str]) -> bool:
+    return bool(
+        re.search("name|address|phone|ssn|password", row["slot-labels"]) or re.search(r"\d{7}", row["utterance"])
+    )
+
+
+def _annotation(row: Mapping[str, str]) -> str:
+    fields = {"intent": row["intent"].replace("<div>", "+")}
+    for word, slot in zip(row["utterance"].split(), row["slot-labels"].split(), strict=False):
+        if slot != "O":
+            fields[slot] = f"{fields.get(slot, '')} {word}".lstrip()
+    return json.dumps(fields)
+
+
 def convert_pacs(clone: Path) -> Files:
     """Pack a sample of each class and domain into a zip file, and list the images with their domain as the site."""
     splits: dict[str, list[Record]] = {"train": [], "test": []}
@@ -222,6 +251,13 @@ DATASETS = {
         "CC-BY-SA-4.0",
         "https://github.com/tuetschek/e2e-dataset",
         convert_e2e,
+    ),
+    "multidogo": Dataset(
+        "MultiDoGO: customers' requests in six industries, with intents and slots",
+        "Peskov et al. 2019",
+        "CDLA-Permissive-1.0",
+        "https://github.com/awslabs/multi-domain-goal-oriented-dialogues-dataset",
+        convert_multidogo,
     ),
     "pacs": Dataset(
         "PACS: seven classes as photos, paintings, cartoons and sketches",

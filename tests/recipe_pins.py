@@ -47,6 +47,8 @@ PROTECTIONS = {
     "secure": UpdateOptions(masked=True),
     "private": UpdateOptions(epsilon=8.0),
     "core": UpdateOptions(method="core"),
+    "muon": UpdateOptions(recipe="5"),
+    "secure-muon": UpdateOptions(recipe="5", masked=True),
 }
 MODELS = {"narrow": (64, 5_000), "small": (768, 100_000), "large": (1024, 2_600_000)}  # narrowest layer, per rank
 # One task for each row of defaults, and the rules that only secure aggregation and earlier defaults have.
@@ -73,7 +75,7 @@ def pinned_settings():
     """Return what `raflora init` writes, and the presets of earlier releases."""
     found = {}
     for task, model, start in product(TASKS, MODELS, ("cold", "warm")):
-        for protection in _protections_of(task):
+        for protection in _protections_of(task) + _protections_of(task, "5"):
             written = _written(task, protection, *MODELS[model], is_warm=start == "warm")
             found[f"{task}/{protection}/{model}/{start}"] = _lines({name: written.get(name, {}) for name in _SECTIONS})
     for task, model, preset in product(TASKS, MODELS, ("init-0.5.0", "init-0.3.0")):
@@ -87,7 +89,7 @@ def pinned_plans():
     spec = AdapterSpec(tuple(ModuleShape(f"layer{index:02}", 256, 256) for index in range(24)))
     found = {}
     for task, name, corrects_drift in product(TASKS, VERSIONS, (False, True)):
-        for protection in _protections_of(task):
+        for protection in _protections_of(task, name):
             if corrects_drift and protection != "plain":
                 continue
             config = _config(task, protection, spec, {"drift_correction": corrects_drift})
@@ -132,8 +134,10 @@ def by_case(entries):
     return {case: entry["result"] for entry in entries for case in entry["cases"].split()}
 
 
-def _protections_of(task):
-    return [name for name in PROTECTIONS if (task, name) != (CUSTOM, "private")]
+def _protections_of(task, recipe="4"):
+    if recipe == "5":
+        return [name for name, options in PROTECTIONS.items() if options.recipe == "5" and task == "causal-lm"]
+    return [name for name in PROTECTIONS if (task, name) != (CUSTOM, "private") and PROTECTIONS[name].recipe == "4"]
 
 
 def _written(task, protection, narrowest, per_rank, *, is_warm=False):

@@ -10,7 +10,7 @@ from coordinators import config_of, observing, serving
 from group_bench import OTHER_RANK, PLANS, bench_of, site
 from tiny_models import LLAMA_ORDER, SIDES, VIT_ORDER
 
-from raflora.coordinator.defaults import default_settings
+from raflora.simulation.presets import preset_settings
 from raflora.v1 import status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
@@ -93,11 +93,12 @@ async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_ba
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("shard_base", [False, True])
-async def test_a_group_whitens_its_steps_like_one_process(shard_base, tmp_path: Path) -> None:
+@pytest.mark.parametrize("preset", ["init", "init-recipe-5"])
+async def test_a_group_takes_the_steps_of_one_process(preset, shard_base, tmp_path: Path) -> None:
     async def energy_with(launch: LaunchConfig) -> float:
         folder = tmp_path / str(launch.processes)
         folder.mkdir()
-        written = default_settings(8, "causal-lm")
+        written = preset_settings(preset, "causal-lm", 8)
         config = config_of(
             folder / "coordinator",
             model={"base_model": "llama", "task": "causal-lm"},

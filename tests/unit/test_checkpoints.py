@@ -52,11 +52,11 @@ def files_in(folder, data_digest=""):
     return CheckpointFiles(folder, 0.0, lambda: data_digest)
 
 
-def training_of(task, folder, *, has_cursor=False, privacy=None):
+def training_of(task, folder, *, has_cursor=False, privacy=None, options="plain"):
     """Return a function that trains ten steps with a checkpoint after each, and returns the steps that it took too."""
     work = _work(task, folder)
     manifest = Manifest.of(
-        _config(task, "plain", work.spec, {"warmup_steps": 4, "lora_dropout": 0.0 if privacy else 0.1}), work.spec, ""
+        _config(task, options, work.spec, {"warmup_steps": 4, "lora_dropout": 0.0 if privacy else 0.1}), work.spec, ""
     )
     given = AdapterDistributor(manifest, manifest.first_adapter()).for_rank(2)
     plan = replace(manifest.plan(1, "ada"), batch_size=8, local_epochs=2.0, epoch_parts=0)
@@ -79,9 +79,12 @@ def training_of(task, folder, *, has_cursor=False, privacy=None):
     return run
 
 
-@pytest.mark.parametrize(("task", "has_cursor"), [("causal-lm", True), ("regression", False), ("dpo", True)])
-def test_interrupted_training_goes_on_to_the_same_update(task, has_cursor, tmp_path):
-    run = training_of(task, tmp_path, has_cursor=has_cursor)
+@pytest.mark.parametrize(
+    ("task", "has_cursor", "options"),
+    [("causal-lm", True, "plain"), ("causal-lm", True, "muon"), ("regression", False, "plain"), ("dpo", True, "plain")],
+)
+def test_interrupted_training_goes_on_to_the_same_update(task, has_cursor, options, tmp_path):
+    run = training_of(task, tmp_path, has_cursor=has_cursor, options=options)
     update, loss, _ = run("undisturbed")
     for step in (4, 6, 8):
         with pytest.raises(Stopped):

@@ -35,6 +35,12 @@ CLONES: dict[str, dict[str, str]] = {
         "trainset.csv": 'mr,ref\n"name[Aromi], food[Fast food]","Aromi  is quick."\nname[Zizzi],Zizzi costs £20.\n',
         "testset_w_refs.csv": "mr,ref\nname[Cotto],Cotto is here.\nname[Cotto],Here is Cotto.\n",
     },
+    "multidogo": {
+        f"data/paper_splits/splits_annotated_at_turn_level/airline/{split}.tsv": (
+            f"utterance\tslot-labels\tintent\nhi\tO\tgreet\nada\tname\ttell\nto {city}\tO city city\tbook<div>ask\n"
+        )
+        for split, city in (("train", "new york"), ("test", "abu dhabi"))
+    },
     "pacs": {f"PACS/{domain}/dog/{n}.jpg": f"{domain} {n}" for domain in ("photo", "sketch") for n in range(61)},
     "banking77": {
         "banking_data/train.csv": 'text,category\n"Where is\n my  card?",card\n"I paid £5, twice",Refund\n',
@@ -111,6 +117,14 @@ def test_e2e_has_the_food_as_its_site_and_keeps_every_reference(tmp_path: Path) 
     train = {(record["site"], record["text"]) for record in records_in(tmp_path / "data/e2e/train.jsonl")}
     assert train == {("Fast food", "Aromi is quick."), ("unknown", "Zizzi costs £20.")}
     assert [record["facts"] for record in records_in(tmp_path / "data/e2e/test.jsonl")] == ["name[Cotto]"] * 2
+
+
+def test_multidogo_has_no_names_and_no_test_request_that_is_trained_on(tmp_path: Path) -> None:
+    assert prepare(tmp_path, "multidogo") == 0
+    assert len(records_in(tmp_path / "data/multidogo/train.jsonl")) == 2
+    assert records_in(tmp_path / "data/multidogo/test.jsonl") == [
+        {"request": "airline: to abu dhabi", "json": '{"intent": "book+ask", "city": "abu dhabi"}', "site": "airline"}
+    ]
 
 
 def test_snips_offsets_exclude_whitespace_and_a_repeated_slot_keeps_its_first_value(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
     manifest = Manifest.of(config, SPEC, "")
     assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "3"
     assert b"recipe" not in Manifest.of(config_of(tmp_path), SPEC, "").content
-    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3, 4; upgrade"):
+    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3, 4, 5; upgrade"):
         Manifest.from_content(replace(manifest, recipe_name="99").content)
     assert replace(manifest, recipe_name="1 muon_ratio=10").plan(1, "ada").muon_step == pytest.approx(10 * 0.1)
 
@@ -88,6 +88,17 @@ def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_
 def test_a_changed_constant_reaches_the_sites_that_read_it(monkeypatch, version, change, sent):
     monkeypatch.setitem(VERSIONS, version, replace(VERSIONS["4"], **change))
     assert name_for_sites(version) == sent
+
+
+def test_recipe_5_needs_new_workers_and_has_no_sketch_moments_or_slope(tmp_path):
+    written = preset_settings("init-recipe-5", "causal-lm", 8)
+    settings = {f"{section}__{key}": value for section, values in written.items() for key, value in values.items()}
+    manifest = Manifest.from_content(Manifest.of(config_of(tmp_path, **settings), SPEC, "").content)
+    plan = manifest.plan(1, "ada")
+    assert (plan.recipe_name, plan.uses_adapter_muon, plan.has_parts) == ("5", True, True)
+    assert (manifest.rules.has_data_bases, manifest.adapter.merges_by_moments, plan.muon_step) == (False, False, 0)
+    for factors in manifest.slice_of(manifest.first_adapter(), 2).modules.values():
+        np.testing.assert_allclose(np.linalg.norm(factors.lora_A, axis=1), 1, rtol=1e-5)
 
 
 def test_no_site_reads_a_constant_that_is_said_to_be_the_coordinators():
