@@ -20,7 +20,9 @@
     token_recovery.py  which tokens can be read from a site's sketch, moments and update
     slow_sites.py      waiting for a slow site, dropping it, and a time limit
     short_rounds.py    planned rounds, compared with fixed ones
-    testbed*.py        the small language model and the sites of these two
+    data_sizes.py      recipes 4 and 5, compared with pooled training and two baselines
+    real_sources.py    the records of that benchmark
+    testbed*.py        the small language model and the sites of these three
     bleu.py            BLEU of a simulated federation on E2E
     large_model.py     what a rank-4 site needs for a 3B or 8B model
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem

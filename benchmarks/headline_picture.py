@@ -1,60 +1,48 @@
-"""Plot the default beside pooled training: `python -m benchmarks.headline_picture docs/images/headline.png`.
+"""Plot the results of data_sizes.py: `python -m benchmarks.headline_picture docs/images/headline.png`."""
 
-The figures come from the CSV files in docs/results. An experiment without both arms is left out.
-"""
-
-import csv
+import json
 import sys
 from pathlib import Path
 
 from raflora.simulation.report.plotting import FAINT, Plot, new_figure, styles_for, write_png
 
-RESULTS = Path(__file__).resolve().parent.parent / "docs/results"
-FILES = ("classifiers.csv", "language.csv", "vision.csv")
+RESULTS = Path(__file__).resolve().parent.parent / "docs/results/data-sizes.jsonl"
 TITLES = {
-    "classifiers-reviews": "MiniLM, reviews",
-    "classifiers-genes": "MiniLM, gene NER",
-    "classifiers-pacs": "DINOv2, PACS",
-    "language-medquad-400": "DistilGPT2, 400 MedQuAD",
-    "language-medquad-2000": "DistilGPT2, 2,000 MedQuAD",
-    "language-e2e-400": "DistilGPT2, 400 E2E",
-    "language-e2e-2000": "DistilGPT2, 2,000 E2E",
-    "language-snips": "SmolLM2, SNIPS",
-    "vision-pacs": "SmolVLM, PACS",
-}
-PANELS = {
-    "score_over_pooled": "Test score / pooled (higher is better)",
-    "loss_over_pooled": "Test loss / pooled (lower is better)",
+    "alone": "Each site alone",
+    "fedavg": "FedAvg at the smallest rank",
+    "recipe-4": "raFLoRA, default",
+    "recipe-5": "raFLoRA, recipe 5",
+    "pooled": "Pooled training",
 }
 
+Setting = tuple[int, str, str, tuple[int, ...]]  # the records, the model, the source and the sites' ranks
 
-def default_rows() -> list[dict[str, str]]:
-    """Return the default's row of each experiment that has a pooled reference."""
-    rows: list[dict[str, str]] = []
-    for name in FILES:
-        lines = (RESULTS / name).read_text(encoding="utf-8").splitlines()
-        rows += csv.DictReader(line for line in lines if not line.startswith("#"))
-    return [row for row in rows if row["arm"] == "default" and row["loss_over_pooled"]]
+
+def losses_by_setting() -> dict[Setting, dict[str, float]]:
+    """Return the test loss of each kind of arm. A baseline has the learning rate with the lowest validation loss."""
+    rows = map(json.loads, RESULTS.read_text(encoding="utf-8").splitlines())
+    found: dict[Setting, dict[str, float]] = {}
+    for row in sorted(rows, key=lambda row: row["validation"]):
+        kind = row["arm"] if row["arm"].startswith("recipe") else row["arm"].split()[0]
+        setting = row["records"], row["model"], row["source"], tuple(row["ranks"])
+        found.setdefault(setting, {}).setdefault(kind, row["test"])
+    return found
 
 
 def main(picture: str) -> None:
-    """Draw one point for each experiment and ratio."""
-    rows = default_rows()
-    figure, axes = new_figure(8.4, 3.2, columns=len(PANELS), shares_axes=False)
+    """Draw the largest setting in which every kind of arm has run."""
+    complete = {setting: losses for setting, losses in losses_by_setting().items() if losses.keys() >= TITLES.keys()}
+    records, model, *_ = setting = max(complete)
+    figure, (axis,) = new_figure(7.0, 2.2)
     colour = styles_for(["default"], ())["default"].colour
-    for axis, (column, title) in zip(axes, PANELS.items(), strict=True):
-        axis.axvline(1.0, color=FAINT)
-        for height, row in enumerate(rows):
-            if row[column]:
-                ratio = float(row[column])
-                axis.plot([1.0, ratio], [height, height], color=colour, marker="o", markevery=[1])
-                side = "right" if ratio < 1 else "left"
-                axis.text(ratio, height, f"  {ratio:.2f}  ", ha=side, va="center", fontsize=8)
-        axis.margins(x=0.15)
-        axis.set(title=title, ylim=(len(rows) - 0.5, -0.7))
-        axis.set_yticks(range(len(rows)), [TITLES[row["experiment"]] for row in rows])
-        axis.label_outer()
-    write_png(Plot("headline", "The default beside pooled training", "", figure), Path(picture))
+    colours = [colour if kind.startswith("recipe") else FAINT for kind in TITLES]
+    bars = axis.barh(list(TITLES.values()), [complete[setting][kind] for kind in TITLES], color=colours)
+    axis.bar_label(bars, fmt=" %.2f")
+    axis.invert_yaxis()
+    axis.margins(x=0.1)
+    axis.grid(visible=False)
+    axis.set(title=f"Test loss of {Path(model).name} on {records:,} records (lower is better)")
+    write_png(Plot("headline", "The recipes beside their alternatives", "", figure), Path(picture))
 
 
 if __name__ == "__main__":

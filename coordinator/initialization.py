@@ -160,7 +160,7 @@ class CoordinatorContext:
             transition = await self.engine.submit(request)
             reach("federation.founded")
             content = manifest.content  # not read from disk: the status already invites requests that need it
-            if transition.state.manifest_digest != manifest.digest:  # an earlier caller's, which has disconnected
+            if transition.state.manifest_digest != manifest.digest:  # a warm start's, or an earlier caller's
                 content = (await self.on_disk(self.blobs.verify, transition.state.manifest_digest)).read_bytes()
             self._adopt(Manifest.from_content(content))
             log.info("federation founded", manifest=self.known_manifest.digest[:12], modules=len(spec.modules))

@@ -276,7 +276,8 @@ def _drift_disk_bytes(inputs: PlanInputs) -> int:
     training = inputs.config.training
     rank = inputs.setting.extra_core_rank
     spec = AdapterSpec(inputs.spec.modules)
-    if not (rank and training.core_optimizer == "muon" and training.drift_correction) or inputs.setting.is_private:
+    corrects_drift = training.drift_correction and training.core_optimizer == "muon" and training.optimizer != "muon"
+    if not (rank and corrects_drift) or inputs.setting.is_private:
         return 0
     return 2 * Layout(spec, rank).size_bytes + Layout(core_spec(spec, rank), rank).size_bytes
 

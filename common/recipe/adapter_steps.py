@@ -13,6 +13,7 @@ from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
 # The largest root mean square of a step's entries, over the learning rate. It defines a secure sum's words.
 _LARGEST_STEP = 16.0
+_ONE_BLOCK = 4  # layers
 
 
 class Role(Enum):
@@ -50,6 +51,11 @@ def largest_change(plan: TrainingPlan, steps: int) -> float:
     """Return a bound on the root mean square by which so many steps change a parameter. 0 with another optimizer."""
     distance = steps * _length_factor(steps) if plan.uses_adapter_muon else 0.0
     return plan.recipe.muon_headroom * _LARGEST_STEP * plan.learning_rate * distance
+
+
+def unclipped_change(plan: TrainingPlan, steps: int, num_layers: int) -> float:
+    """Return the root mean square up to which no change is clipped. Only few layers come near `largest_change`."""
+    return largest_change(plan, steps) * sqrt(_ONE_BLOCK / max(_ONE_BLOCK, num_layers))
 
 
 def _length_factor(steps: int) -> float:

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Array, Factors
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.adapter_steps import largest_change
+from raflora.common.recipe.adapter_steps import unclipped_change
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.rules import slice_rate
 from raflora.common.recipe.step_size import muon_reach
@@ -47,6 +47,7 @@ class MuonReach:
 
     plan: TrainingPlan
     rank: int  # of the core matrices
+    num_layers: int = 1
 
     def of_cores(self, steps: Iterable[int]) -> Matrix:
         """Return the largest root mean square of a core after so many steps, in the unit of `ChangeRule.scale_of`."""
@@ -184,7 +185,9 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     for (low, high), distances in _by_partition(changes):
         judged = times = distances / rule.learning_rate / usual
         if rule.muon is not None and rule.muon.plan.uses_adapter_muon:
-            reach = np.array([largest_change(rule.muon.plan, max(1, each)) for each in changes.steps])
+            reach = np.array(
+                [unclipped_change(rule.muon.plan, max(1, each), rule.muon.num_layers) for each in changes.steps]
+            )
             judged = np.minimum(times, rule.times * distances / reach)
         elif rule.muon is not None and (low, high) == NON_LORA:
             is_trusted = np.array([client_id not in kept.factors for client_id in changes.client_ids])

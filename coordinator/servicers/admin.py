@@ -177,7 +177,8 @@ class AdminServicer(admin_pb2_grpc.AdminServiceServicer):
         return "\n".join(sentences if request.preview else [*sentences, service.explanation()])
 
     async def _execute(self, request: Request) -> str:
-        self._service.context.known_manifest  # noqa: B018 - raises if the federation is not initialized
+        if not self._service.engine.state.manifest_digest:  # the status shows a federation before its manifest is read
+            self._service.context.known_manifest  # noqa: B018 - raises NothingPublished
         transition = await self._service.engine.submit(request)
         log.info("operator", order=type(request).__name__, outcome=transition.outcome)
         return self._service.explanation()

@@ -7,7 +7,7 @@ import numpy as np
 
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.modes import TrainedParts
-from raflora.common.recipe.adapter_steps import largest_change
+from raflora.common.recipe.adapter_steps import unclipped_change
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
@@ -77,5 +77,5 @@ def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
         max_change=manifest.aggregation.max_change or 0.0,
         update_layout=manifest.update_layout(update.rank, has_moments=task.sends_moments),
         muon_reach=muon_reach(task.plan, steps),
-        largest_change=largest_change(task.plan, steps),
+        unclipped_change=unclipped_change(task.plan, steps, len(manifest.spec.modules)),
     )

@@ -82,6 +82,7 @@ def test_members_agree_on_the_plan_with_workers_that_lack_its_newer_fields() -> 
             "uses_moments",
             "epoch_parts",
             "part_number",
+            "uses_adapter_muon",
             "omits_step_weights",
         )
     }

@@ -139,6 +139,8 @@ def check_plan(plan: TrainingPlan, whose: str) -> None:
         raise _invalid(f"{whose} epoch_parts", plan.epoch_parts, f"at most {MAX_EPOCH_PARTS}")
     if plan.recipe_name and plan.recipe_name not in VERSIONS:
         raise _invalid(f"{whose} recipe", plan.recipe_name, f"{' or '.join(VERSIONS)}; upgrade raflora")
+    if plan.uses_adapter_muon and not plan.recipe.weight_step:  # an unchanged update would hide no other in a sum
+        raise _invalid(f"{whose} recipe", plan.recipe_name, "one with steps for uses_adapter_muon")
     if plan.skew_factor and not plan.recipe.min_skew_factor <= plan.skew_factor <= 1:
         raise _invalid(f"{whose} skew_factor", plan.skew_factor, f"0, or {plan.recipe.min_skew_factor:g} to 1")
     if not 0 <= plan.warmup_steps <= MAX_WARMUP_STEPS:

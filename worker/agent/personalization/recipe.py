@@ -28,7 +28,7 @@ def fine_tuning_stage(rounds: Sequence[TrainingPlan]) -> Stage:
     steps = sum(plan.local_steps for plan in rounds[-count:])
     rate = max(plan.learning_rate for plan in rounds)
     plan = replace(rounds[-1], learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
-    return Stage(plan, decays=True)
+    return Stage(replace(plan, uses_adapter_muon=False), decays=True)  # it needs a lora_A with rows of unit length
 
 
 def fine_tuning_rounds(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
@@ -38,7 +38,10 @@ def fine_tuning_rounds(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
     shares = [1 - (place + 0.5) / len(last) for place in range(len(last))]
     return [
         # Change the seed, so that the script sees different examples than in the original round.
-        Stage(replace(rounds[number], learning_rate=rate * share, seed=rounds[number].seed ^ 1), round=number)
+        Stage(
+            replace(rounds[number], learning_rate=rate * share, seed=rounds[number].seed ^ 1, uses_adapter_muon=False),
+            round=number,
+        )
         for number, share in zip(last, shares, strict=True)
     ]
 

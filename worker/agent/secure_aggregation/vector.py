@@ -46,7 +46,7 @@ class KeptTraining:
     freezes_head: bool = False
     update_layout: Layout | None = None  # if the update also holds core matrices; None: `layout`
     muon_reach: float = 0.0  # see `step_size.muon_reach`
-    largest_change: float = 0.0  # see `adapter_steps.largest_change`; no smaller change is clipped
+    unclipped_change: float = 0.0  # see `adapter_steps.unclipped_change`
 
     @classmethod
     def of_sketch(cls, sketch: Path | Adapter, layout: Layout) -> "KeptTraining":
@@ -130,7 +130,7 @@ class _Changes:
 
     def _clip_factor(self, squares: float, numbers: int) -> float:
         times = sqrt(squares / numbers) / self._trained.usual if squares else 0.0
-        is_reachable = squares <= numbers * self._trained.largest_change**2
+        is_reachable = squares <= numbers * self._trained.unclipped_change**2
         return 1.0 / times if times > self._trained.max_change and not is_reachable else 1.0
 
 

@@ -14,7 +14,7 @@ from raflora.common.lora.codec import check_file, read_tensor
 from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
-from raflora.common.recipe.adapter_steps import largest_change
+from raflora.common.recipe.adapter_steps import unclipped_change
 from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight, training_seconds
@@ -110,7 +110,7 @@ class Training(UploadKind):
             freezes_head=plan.freezes_head,
             update_layout=site.update_layout,
             muon_reach=muon_reach(plan, steps),
-            largest_change=largest_change(plan, steps),
+            unclipped_change=unclipped_change(plan, steps, len(site.terms.spec.modules)),
         )
         return trained, self._describe(done, egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED, {})
 

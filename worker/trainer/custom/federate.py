@@ -45,7 +45,8 @@ def federate(trainer: Any, settings: "str | PathLike[str]") -> None:
 
     The model, data, loss, collator, precision and callbacks remain the trainer's. The federation's training plan sets
     the length of a round, the learning rate, batch size, weight decay, warmup and seed. With
-    `training.core_optimizer = "muon"`, Muon replaces the trainer's optimizer for the core matrices. If the trainer has
+    `training.core_optimizer = "muon"`, Muon replaces the trainer's optimizer for the core matrices, and with
+    `training.optimizer = "muon"` also for the LoRA factors. If the trainer has
     an `eval_dataset`, the site also evaluates every published adapter. If a round's time runs out, the site uploads
     what it has trained. Checkpoints go to the site's `state_dir` instead of `output_dir`, and a script that is started
     again goes on from the latest one.
