@@ -38,7 +38,7 @@ def test_the_manifest_names_the_version_and_an_unknown_one_is_refused(tmp_path):
     manifest = Manifest.of(config, SPEC, "")
     assert Manifest.from_content(manifest.content).plan(1, "ada").recipe_name == "3"
     assert b"recipe" not in Manifest.of(config_of(tmp_path), SPEC, "").content
-    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3, 4; upgrade"):
+    with pytest.raises(CorruptStore, match="recipe 99, but this version knows 1, 2, 3, 4, 5; upgrade"):
         Manifest.from_content(replace(manifest, recipe_name="99").content)
     assert replace(manifest, recipe_name="1 muon_ratio=10").plan(1, "ada").muon_step == pytest.approx(10 * 0.1)
 
@@ -88,6 +88,17 @@ def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_
 def test_a_changed_constant_reaches_the_sites_that_read_it(monkeypatch, version, change, sent):
     monkeypatch.setitem(VERSIONS, version, replace(VERSIONS["4"], **change))
     assert name_for_sites(version) == sent
+
+
+def test_recipe_5_needs_new_workers_and_has_no_sketch_moments_or_slope(tmp_path):
+    written = preset_settings("init-recipe-5", "causal-lm", 8)
+    settings = {f"{section}__{key}": value for section, values in written.items() for key, value in values.items()}
+    manifest = Manifest.from_content(Manifest.of(config_of(tmp_path, **settings), SPEC, "").content)
+    plan = manifest.plan(1, "ada")
+    assert (plan.recipe_name, plan.uses_adapter_muon, plan.has_parts) == ("5", True, True)
+    assert (manifest.rules.has_data_bases, manifest.adapter.merges_by_moments, plan.muon_step) == (False, False, 0)
+    for factors in manifest.slice_of(manifest.first_adapter(), 2).modules.values():
+        np.testing.assert_allclose(np.linalg.norm(factors.lora_A, axis=1), 1, rtol=1e-5)
 
 
 def test_no_site_reads_a_constant_that_is_said_to_be_the_coordinators():
@@ -202,3 +213,18 @@ def test_honest_sites_pass_and_a_broken_one_changes_little(optimizers, layer, co
         names, broken = clipped([*others, (last[0], *gains)], layer, corrects_drift=corrects_drift)
         assert names == {"2"}
         assert broken < 7 * honest if layer == T5 else broken < 1.5 * honest
+
+
+@pytest.mark.parametrize(("last", "names"), [(0.1, set()), (15.0, set()), (1000.0, {"2"})])
+def test_a_site_whose_slice_muon_trains_passes_among_slow_ones_unless_it_is_broken(last, names):
+    plan = TrainingPlan(RATE, 4, 0.0, 8, 0.0, 1.0, 0, 0, recipe_name="5", uses_adapter_muon=True)
+    previous = initial_adapter(AdapterSpec((ModuleShape("q", 20, 20),), ()), RANK, seed=0)
+    begun = previous.modules["q"]
+    updates = []
+    for number, moved in enumerate(np.float32([0.1, 0.1, last]) * 4 * RATE):
+        factors = Factors(begun.lora_A + moved, begun.lora_B + moved)
+        update = Adapter({"q": factors}, {"q.core": np.full((RANK, RANK), moved)})
+        updates.append(EffectiveUpdate(str(number), update, 10, 4))
+    rule = ChangeRule(4.0, RATE, pace=0.1, by_factors=True, muon=MuonReach(plan, RANK))
+    result = aggregate_adapters(previous, updates, MethodOptions("raflora"), rule=rule, balances=False)
+    assert set(result.report.clipping.worst) == names
