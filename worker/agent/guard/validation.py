@@ -137,14 +137,18 @@ def check_plan(plan: TrainingPlan, whose: str) -> None:
         raise _invalid(f"{whose} muon_step", plan.muon_step, f"0 to {MAX_MUON_STEP:g}")
     if plan.epoch_parts > MAX_EPOCH_PARTS:
         raise _invalid(f"{whose} epoch_parts", plan.epoch_parts, f"at most {MAX_EPOCH_PARTS}")
+    if not 0 <= plan.warmup_steps <= MAX_WARMUP_STEPS:
+        raise _invalid(f"{whose} warmup_steps", plan.warmup_steps, f"0 to {MAX_WARMUP_STEPS}")
+    _check_recipe(plan, whose)
+
+
+def _check_recipe(plan: TrainingPlan, whose: str) -> None:
     if plan.recipe_name and plan.recipe_name not in VERSIONS:
         raise _invalid(f"{whose} recipe", plan.recipe_name, f"{' or '.join(VERSIONS)}; upgrade raflora")
     if plan.uses_adapter_muon and not plan.recipe.weight_step:  # an unchanged update would hide no other in a sum
         raise _invalid(f"{whose} recipe", plan.recipe_name, "one with steps for uses_adapter_muon")
     if plan.skew_factor and not plan.recipe.min_skew_factor <= plan.skew_factor <= 1:
         raise _invalid(f"{whose} skew_factor", plan.skew_factor, f"0, or {plan.recipe.min_skew_factor:g} to 1")
-    if not 0 <= plan.warmup_steps <= MAX_WARMUP_STEPS:
-        raise _invalid(f"{whose} warmup_steps", plan.warmup_steps, f"0 to {MAX_WARMUP_STEPS}")
 
 
 def _check_evaluation(plan: EvaluationPlan, whose: str) -> None:
