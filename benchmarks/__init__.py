@@ -21,6 +21,7 @@
     slow_sites.py      waiting for a slow site, dropping it, and a time limit
     short_rounds.py    planned rounds, compared with fixed ones
     testbed*.py        the small language model and the sites of these two
+    own_voice.py       whether each site gets its own sign-off from the shared adapter
     bleu.py            BLEU of a simulated federation on E2E
     large_model.py     what a rank-4 site needs for a 3B or 8B model
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem

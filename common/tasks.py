@@ -84,6 +84,11 @@ class TaskSpec:
         return self.auto_class in (_LANGUAGE_MODEL, _VISION_LANGUAGE_MODEL)
 
     @property
+    def writes_answers(self) -> bool:
+        """Whether the model is a language model that learns given answers."""
+        return self.is_language_model and self.target is Target.TEXT
+
+    @property
     def is_vision_language(self) -> bool:
         """Whether the model is a language model whose prompts may hold images."""
         return self.auto_class == _VISION_LANGUAGE_MODEL

@@ -468,7 +468,12 @@ class EvaluationConfig(Section):
     generated answers, with ROUGE-L for seq2seq and the word error rate for speech to text. `choice`: multiple choice,
     by the most likely of the given answers."""
     max_new_tokens: int = Field(default=256, ge=1, le=32_768)
-    """Maximum number of tokens generated per answer, for the `generation` method."""
+    """Maximum number of tokens generated per answer, for the `generation` method. If it is set, it also replaces the
+    limit of 1024 for `scored_answers`."""
+    scored_answers: int = Field(default=0, ge=0, le=100_000)
+    """Number of test records per site that a language model answers when training ends, both as it started and with the
+    best adapter. It applies to the `loss` method, and also asks for the variance of the loss. `raflora init` writes 50.
+    0: neither."""
     match: Literal["exact", "last-number"] = "last-number"
     """How the `generation` method compares an answer with the reference. `exact`: the texts must be equal except for
     whitespace. `last-number`: the numbers after `####`, or else the last numbers, must be equal, as in GSM8K."""
@@ -488,6 +493,11 @@ class EvaluationConfig(Section):
     """Early stopping patience: stop after this many evaluations without an improvement. 0 disables early stopping."""
     min_delta: float = Field(default=0.0, ge=0)
     """Margin by which the metric must beat its best value to count as an improvement. 0: any improvement counts."""
+
+    @property
+    def max_scored_tokens(self) -> int:
+        """The limit of a scored answer, which is lower if its reference is short."""
+        return self.max_new_tokens if "max_new_tokens" in self.model_fields_set else 1024
 
     def metric_of(self, task: str) -> str:
         """Return the name of the metric that selects the best adapter."""

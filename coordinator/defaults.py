@@ -105,6 +105,9 @@ batch_size = 32                   # records at a time; each round reads all of a
 _PRIVATE_ROUNDS = """\
 num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
 evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
+_SCORED_ANSWERS = """\
+scored_answers = 50               # test records per site whose generated answers are scored when training ends
+"""
 _GENERATION = """\
 method = "generation"             # the model writes a text for each test record
 match = "exact"
@@ -213,10 +216,12 @@ def private_rounds(num_classes: int, passes: float | None = None) -> str:
     return _PRIVATE_ROUNDS.format(rounds=rounds, every=ceil(rounds / 3))
 
 
-def evaluation_section(task: str) -> str:
+def evaluation_section(task: str, *, is_private: bool = False) -> str:
     """Return the [evaluation] section. A language model keeps the default of its evaluation method."""
     spec = task_spec(task)
-    if not spec.init_metric:
+    if spec.writes_answers:
+        return f"\n[evaluation]\n{_SCORED_ANSWERS}"
+    if not spec.init_metric or is_private:
         return ""
     remark = "; any metric that the training script returns" if task == CUSTOM else ""
     if spec.init_metric in POOLED:

@@ -118,10 +118,11 @@ class CoordinatorContext:
 
     @property
     def reference_digest(self) -> str:
-        """The digest of the global adapter that is DPO's reference, or an empty string."""
+        """The digest of the global adapter that is the reference of DPO or of the open scoring, or an empty string."""
         start = self.warm_start
         initial = self.engine.state.initial
-        return initial.adapter_digest if start and start.is_reference and initial else ""
+        is_needed = start and (start.is_reference or self.engine.state.is_scoring)
+        return initial.adapter_digest if is_needed and initial else ""
 
     @property
     def is_founding(self) -> bool:

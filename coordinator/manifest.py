@@ -36,6 +36,7 @@ from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.durations import parse_duration
 from raflora.common.text.text_files import read_text
@@ -531,6 +532,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     return Rules(
         planning=_planning_of(source) if passes else None,
         timing=_timing_of(rounds),
+        scores_answers=scores_answers(source),
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,
         is_warm=isinstance(source, Manifest) and source.warm_start is not None,
@@ -620,6 +622,12 @@ def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:
 def sums_reports(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether evaluations and data summaries are summed securely."""
     return source.aggregation.masked and source.aggregation.secure_reports
+
+
+def scores_answers(source: Manifest | CoordinatorConfig) -> bool:
+    """Return whether generated answers are scored at the end. Any other method than `loss` has a score of its own."""
+    is_wanted = source.evaluation.scored_answers > 0 and source.evaluation.method == "loss"
+    return is_wanted and source.rounds.evaluate_every > 0 and task_spec(source.model.task).writes_answers
 
 
 def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:

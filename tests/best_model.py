@@ -27,7 +27,7 @@ class BestModel:
     def follow(self, state: State, event: Event) -> None:
         """Apply an event. `state` is the state before it."""
         match event:
-            case RoundOpened():
+            case RoundOpened() if not event.quantity:
                 _check_cohort(state, event)
                 assert event.kind is Kind.EVALUATE or not self._is_patience_over(state), "it should have stopped"
             case EvaluationClosed():
@@ -49,7 +49,7 @@ class BestModel:
             assert best.adapter_digest == f"adapter-{best.round}"
             assert best.adapter_digest in state.required_blobs
         if state.stopped_early:
-            assert state.phase is Phase.FINISHED
+            assert state.has_finished
 
     def _note_evaluation(self, state: State) -> None:
         stopping = state.known_rules.stopping
@@ -59,7 +59,7 @@ class BestModel:
             for result in (*(part.evaluation for part in (opened.assignments if opened else ())), *self.totals)
             if result is not None and result.is_central == stopping.is_central and stopping.metric in result.metrics
         ]
-        if not told or not (state.round or state.known_rules.is_warm):
+        if not told or opened.quantity or not (state.round or state.known_rules.is_warm):
             return
         value = sum(each * examples for each, examples in told) / sum(examples for _, examples in told)
         if self.best is not None and self._asks_the_same(stopping):

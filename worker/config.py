@@ -213,6 +213,10 @@ class DataConfig(Section):
     """What an ambiguous answer is. `index` or `text`: of a choice, if the choices are numbers. `json`: a list of texts
     is trained as JSON. `json-without-nulls` also drops null fields, which Parquet adds. Joining sets it if the records
     show it. `text` also unwraps `["yes"]` and `{"text": "yes"}`. Unset: a list of one text is that text."""
+    system_message: str = Field(default="", max_length=16_384)
+    """A language model's system message for all of this site's prompts, such as "You answer for Northgate Clinic." It
+    goes before a record's own. The site's adapters record it for `chat`, `predict` and exports. It is not reported, but
+    it is trained on like the rest of a prompt."""
     enable_thinking: bool = False
     """Turn on the chat template's reasoning mode for all records, and have exports do the same. Joining sets it if
     nearly all records have reasoning. Otherwise it is on only for the training records that have reasoning."""
@@ -478,9 +482,9 @@ class WorkerConfig(Section):
     `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.
     `auto`: `meanwhile` on a single GPU, `afterwards` on a CPU or with `[launch]`, and not automatically with a custom
     training script."""
-    compared_prompts: int = Field(default=5, ge=0, le=1000)
+    compared_prompts: int = Field(default=20, ge=0, le=1000)
     """Number of test prompts in `state_dir/comparison.html`, which shows a language model's answers without and with
-    the final adapter. 0: no page."""
+    the best adapter, for marking. 0: no page."""
     threads: int = Field(default=0, ge=0)
     """Number of CPU threads for training. 0: one per CPU core."""
     checkpoint_seconds: float = Field(default=CHECKPOINT_SECONDS, ge=0)

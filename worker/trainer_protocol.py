@@ -163,6 +163,17 @@ class Compare:
 
     given: Evaluate  # location of the adapter
     page_path: str
+    adapter_name: str = "the federation's last adapter"
+
+
+@dataclass(frozen=True)
+class ScoreAnswers:
+    """Request: score generated answers before and after training. The answer is Evaluated."""
+
+    given: Evaluate  # location of the trained adapter, and the plan
+    is_warm: bool = False  # training started from the adapter that REFERENCE_FILE names, not from the base model
+    is_noised: bool = False  # the sum will get noise
+    per_person: bool = False  # as in Privacy
 
 
 @dataclass(frozen=True)
@@ -248,6 +259,7 @@ class Previewed:
     example: str = ""  # one rendered example of a language model, with its trained tokens marked; it stays at the site
     per_rank: int = 0  # LoRA parameters; 0: unknown
     survey: LengthSurvey | None = None
+    prompt_format: str = ""  # of a language model, as in Preprocessing
 
 
 @dataclass(frozen=True)
@@ -316,7 +328,7 @@ class Failed:
     fatal: bool = False
 
 
-Request: TypeAlias = Load | Train | Evaluate | Collect | Sketch | Compare | DryRun | Preview | Stop | End
+Request: TypeAlias = Load | Train | Evaluate | Collect | Sketch | Compare | ScoreAnswers | DryRun | Preview | Stop | End
 Answer: TypeAlias = Loaded | ProgressMade | Trained | Evaluated | Collected | DryRunDone | Previewed | Failed
 
 
@@ -382,6 +394,8 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - 
             return Sketch(given=_evaluate(content.pop("given")), plan=plan, time_limit=_time_limit(content), **content)
         case "Compare":
             return Compare(given=_evaluate(content.pop("given")), **content)
+        case "ScoreAnswers":
+            return ScoreAnswers(given=_evaluate(content.pop("given")), **content)
         case "End":
             result = content.pop("result")
             return End(result=None if result is None else _evaluate(result), **content)

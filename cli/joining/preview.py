@@ -20,6 +20,7 @@ from raflora.common.reports.counts import CountsStatus, class_names, explain_sta
 from raflora.common.reports.data_findings import site_findings
 from raflora.common.reports.data_summary import LENGTH_EDGES, DataSummary
 from raflora.common.reports.leakage import MIN_TEST_UNITS
+from raflora.common.reports.preprocessing import CHAT, TEMPLATE
 from raflora.common.reports.quantities import BASIS_SKETCH, DATA_SUMMARY, HEAD_STATISTICS, QUANTITIES, Wording
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.tasks import Target, task_spec
@@ -44,7 +45,7 @@ from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
 from raflora.worker.trainer.tasks.site_data.progress import progress_log, with_progress
 from raflora.worker.trainer.tasks.source import Layout, Source
-from raflora.worker.trainer_protocol import Preview
+from raflora.worker.trainer_protocol import Preview, Previewed
 
 NOT_COUNTED = "not counted"
 _MAX_LISTED = 30  # classes
@@ -111,7 +112,17 @@ async def data_lines(
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]
     if found.example:
         lines += ["one example as the model reads it, with the trained tokens in [[ ]]:", found.example]
-    return [plain(line) for line in lines]
+    return [plain(line) for line in (*lines, *_system_message_lines(config, found))]
+
+
+def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[str]:
+    if config.data.system_message and found.prompt_format not in (CHAT, TEMPLATE):
+        yield "! data.system_message has no effect, because it needs a language model and records with prompts"
+    if not config.data.system_message and found.prompt_format == CHAT and not config.evaluator:
+        yield (
+            "if the answers have your own sign-off, hours or rules, name your site in a system message, or the model "
+            "may give another site's: --set data.system_message='You answer for NAME.'"
+        )
 
 
 def record_lines(

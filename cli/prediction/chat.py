@@ -34,10 +34,10 @@ End a line with \\ to continue it. Write // for a message that starts with /."""
 
 
 def chat(
-    folder: Annotated[Path, Parameter(help="A folder from `raflora export`, or a site's personalized adapter.")],
+    folder: Annotated[Path, Parameter(help="A folder from `raflora export`, or a site's own adapter.")],
     /,
     *,
-    system: Annotated[str, Parameter(help="The system message. Use that of the training records, if any.")] = "",
+    system: Annotated[str, Parameter(help="The system message of the records, if any. A site's own goes first.")] = "",
     image: Annotated[tuple[Path, ...], Parameter(help="An image for the first message. Repeatable.")] = (),
     chat_template_kwargs: Annotated[
         str, Parameter(help="""Variables of the chat template as JSON, such as '{"enable_thinking": true}'.""")

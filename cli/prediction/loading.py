@@ -246,6 +246,7 @@ def _recorded_settings(origin: Origin) -> dict[str, Any]:
     found: dict[str, Any] = {"chat": spec.is_vision_language}
     if origin.asked is not None:
         found |= {"chat": True} if origin.asked.chat else {"prompt_template": origin.asked.prompt_template}
+        found["system_message"] = origin.asked.system_message
     if (used := origin.preprocessing) is not None:
         if spec.is_encoder_decoder or spec.is_vision_language:
             found["prompt_template"] = used.prompt_template

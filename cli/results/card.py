@@ -283,7 +283,7 @@ def _prompt_format(origin: Origin) -> str:
         return ""
     if origin.asked.chat:
         return "this folder's chat template" if origin.chat_template else "the tokenizer's chat template"
-    return escaped(json.dumps(origin.asked.prompt_template, ensure_ascii=False))
+    return escaped(json.dumps(origin.asked.full_template, ensure_ascii=False))
 
 
 def _stop_tokens(origin: Origin, details: ExportDetails) -> str:

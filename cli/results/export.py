@@ -77,7 +77,7 @@ from raflora.worker.peft_format import (
 )
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.data import read_first
-from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, format_of, is_chat
+from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
 
 if TYPE_CHECKING:
     from raflora.cli.results.llama_cpp.export import GgufExport
@@ -183,7 +183,7 @@ async def export(
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)
     spec = task_spec(published.origin.task)
-    if form.worker is not None and spec.is_language_model and not spec.is_vision_language:  # which has one format
+    if form.worker is not None and spec.is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
     made = _write_folder(folder, published, form, base, hub.push_to or folder.name)
     if format == "table":
@@ -474,6 +474,10 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
     unknown += tuple(preprocessing_warnings(origin))
     unknown += () if origin.is_evaluated else ("warning: never evaluated: nothing shows that this adapter works",)
+    if origin.best and origin.best.round != origin.round:
+        unknown += (
+            f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it",
+        )
     unknown += tuple(privacy_warnings(origin))
     if truncated := truncation_warning(origin, details):
         unknown += (f"warning: {truncated}",)
@@ -498,6 +502,9 @@ def _digest_of_file(path: Path) -> str:
 
 def _with_prompt_format(origin: Origin, worker: Path) -> Origin:
     """Return the record with the prompt format of the site with this settings file."""
+    if task_spec(origin.task).is_vision_language:  # which has one format
+        system = settings_of(WorkerConfig, worker, environ={}).data.system_message
+        return replace(origin, asked=origin.asked and replace(origin.asked, system_message=system))
     used = origin.preprocessing
     asked = read_prompt_format(worker, None if used is None else origin.asked, origin.preprocessing_differs)
     if used is not None and asked != origin.asked:
@@ -532,7 +539,7 @@ def read_prompt_format(
             "chat template; set data.chat in a copy of the file: true if the site's tokenizer has a chat template and "
             "its worker supports model.prefer_chat, otherwise false"
         )
-    return PromptFormat(chat=is_chat(kind, data), prompt_template=data.prompt_template)
+    return PromptFormat(is_chat(kind, data), data.prompt_template, "" if kind == TEXT else data.system_message)
 
 
 def prepare_destination(folder: Path, *, overwrite: bool) -> Path:

@@ -14,7 +14,13 @@ from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.errors import ConfigError, InvalidRequest
 from raflora.common.reports.leakage import Findings, findings_from
-from raflora.common.reports.preprocessing import CHAT, Preprocessing, check_preprocessing, preprocessing_from
+from raflora.common.reports.preprocessing import (
+    CHAT,
+    Preprocessing,
+    check_preprocessing,
+    preprocessing_from,
+    with_system_message,
+)
 from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary, SiteRecord
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
@@ -85,6 +91,17 @@ class PromptFormat:
 
     chat: bool  # whether the chat template of the base model's tokenizer is applied
     prompt_template: str  # used if `chat` is false; {prompt} is replaced by the question
+    system_message: str = ""  # of one site, in its own exports
+
+    @property
+    def full_template(self) -> str:
+        """The prompt template behind the system message."""
+        return with_system_message(self.system_message, self.prompt_template)
+
+    @property
+    def first_messages(self) -> list[dict[str, str]]:
+        """The messages with which every chat starts."""
+        return [{"role": "system", "content": self.system_message}] if self.system_message else []
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 from raflora.cli.results.origin import Origin
 from raflora.cli.support.formatting import plain
-from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
+from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing, with_system_message
 from raflora.common.tasks import SEQ2SEQ, Input, Target, task_spec, whisper_suppression
 
 _WITH_CONTEXT = "  # put a context after the prompt and an empty line"
@@ -24,11 +24,12 @@ def encoding_lines(origin: Origin) -> list[str]:
         return []
     if spec.input is Input.IMAGE:
         return list(_image_lines(used))
+    system = origin.asked.system_message if origin.asked else ""
     if spec.is_vision_language:
-        return list(_image_text_lines(used))
+        return list(_image_text_lines(used, system))
     options = f"truncation=True, max_length={used.max_length}, return_tensors='pt'"
     if spec.input is Input.PROMPT:
-        tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used)
+        tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used, system=system)
         return [f"def encode(prompt): return {tokens}{_WITH_CONTEXT if used.has_context else ''}", *_option_lines(used)]
     if spec.target is Target.TAGS:
         return [
@@ -117,7 +118,7 @@ def _image_lines(used: Preprocessing) -> Iterator[str]:
     yield f"def encode(image): return processor({image}{sizes}, return_tensors='pt')"
 
 
-def _image_text_lines(used: Preprocessing) -> Iterator[str]:
+def _image_text_lines(used: Preprocessing, system: str) -> Iterator[str]:
     image = yield from _reading_lines(used)
     template = used.prompt_template
     question = f"prompt or {template!r}" if template else "prompt"
@@ -125,7 +126,8 @@ def _image_text_lines(used: Preprocessing) -> Iterator[str]:
         question = f"{template!r}.replace('{{prompt}}', prompt)"
     yield f"def shown(image): return dict(type='image', image={image})"
     yield "def parts(text, images): return [*map(shown, images), *([dict(type='text', text=text)] if text else [])]"
-    yield f"def messages(prompt, images): return [dict(role='user', content=parts({question}, images))]"
+    first = f"dict(role='system', content=parts({system!r}, [])), " if system else ""
+    yield f"def messages(prompt, images): return [{first}dict(role='user', content=parts({question}, images))]"
     options = f"add_generation_prompt=True{_variables(used)}, tokenize=True, return_dict=True, return_tensors='pt'"
     yield f"options = dict({options})"
     encode = "def encode(prompt, *images): return processor.apply_chat_template(messages(prompt, images), **options)"
@@ -149,12 +151,13 @@ def _reading_lines(used: Preprocessing) -> Generator[str, None, str]:
     return f"on_white({image}).convert({used.image_mode!r})"
 
 
-def _prompt_tokens(used: Preprocessing, options: str = "return_tensors='pt'") -> str:
+def _prompt_tokens(used: Preprocessing, options: str = "return_tensors='pt'", *, system: str = "") -> str:
     if used.prompt_format == CHAT:
         options = f"add_generation_prompt=True{_variables(used)}, return_dict=True, return_tensors='pt'"
-        return f"tokenizer.apply_chat_template([{{'role': 'user', 'content': prompt}}], {options})"
-    is_plain = used.prompt_template in ("", "{prompt}")
-    text = "prompt" if is_plain else f"{used.prompt_template!r}.replace('{{prompt}}', prompt)"
+        first = f"{{'role': 'system', 'content': {system!r}}}, " if system else ""
+        return f"tokenizer.apply_chat_template([{first}{{'role': 'user', 'content': prompt}}], {options})"
+    template = with_system_message(system, used.prompt_template or "{prompt}")
+    text = "prompt" if template == "{prompt}" else f"{template!r}.replace('{{prompt}}', prompt)"
     tokens = f"tokenizer({text}, {options})"
     return f"{{name: ids[:, :-1] for name, ids in {tokens}.items()}}" if used.strips_eos else tokens
 

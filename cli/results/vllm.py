@@ -141,10 +141,10 @@ def example_request(
     question: dict[str, object]
     if asked is not None and asked.chat:
         path = "chat/completions"
-        question = {"messages": [{"role": "user", "content": _QUESTION}]}
+        question = {"messages": [*asked.first_messages, {"role": "user", "content": _QUESTION}]}
         question |= {"chat_template_kwargs": variables} if variables else {}
     else:
-        template = "{prompt}" if asked is None else asked.prompt_template
+        template = "{prompt}" if asked is None else asked.full_template
         path = "completions"
         question = {"prompt": fill_template(template, _QUESTION)}
     # By default vLLM uses the base model's stop tokens, which may differ from those the adapter was trained with.

@@ -240,7 +240,7 @@ def _settings(
         **defaults,
         model=sections.text,
         rounds=rounds,
-        evaluation="" if updates.epsilon else evaluation_section(task),
+        evaluation=evaluation_section(task, is_private=bool(updates.epsilon)),
         fewest=fewest if masked else 2,
         usual_rate=usual_rate,
     )

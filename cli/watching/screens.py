@@ -38,12 +38,14 @@ _SLIVER = "▏"
 Partitions = Sequence[status_pb2.RankPartition]
 
 
-def status_screen(status: status_pb2.FederationStatus, notice: str = "", *, is_brief: bool = False) -> Group:
+def status_screen(
+    status: status_pb2.FederationStatus, notice: str = "", *, is_brief: bool = False, shows_more: bool = False
+) -> Group:
     """Render the full status. `notice` is a message about the connection, such as "reconnecting ..."."""
     parts: list[RenderableType] = [federation_header(status)]
     if status.HasField("summary"):
         is_over = status.phase == status_pb2.PHASE_FINISHED
-        parts += [Text(), summary_table(status, is_brief=is_brief and not is_over)]
+        parts += [Text(), summary_table(status, is_brief=is_brief and not is_over, shows_more=shows_more)]
         parts += [Text()] if status.warnings or notice else []
     elif status.verdict.never_evaluated:
         parts.append(verdict_line(status.verdict))
@@ -83,7 +85,7 @@ def _closing_lines(status: status_pb2.FederationStatus) -> list[Text]:
     return parts
 
 
-def summary_table(status: status_pb2.FederationStatus, *, is_brief: bool = False) -> Table:
+def summary_table(status: status_pb2.FederationStatus, *, is_brief: bool = False, shows_more: bool = False) -> Table:
     """Render the three answers. The brief form keeps only the details of the score, and those that need attention."""
     table = Table.grid(padding=(0, 2))
     table.add_column(no_wrap=True, style="bold")
@@ -95,6 +97,11 @@ def summary_table(status: status_pb2.FederationStatus, *, is_brief: bool = False
         if not is_brief or answer.needs_attention or answer == status.summary.quality:
             for sentence in answer.details:
                 table.add_row("", Text(plain(sentence)))
+        if shows_more:
+            for sentence in answer.more:
+                table.add_row("", Text(plain(sentence)))
+        elif answer.more and not is_brief:
+            table.add_row("", Text("More figures: add --more", "dim"))
     return table
 
 

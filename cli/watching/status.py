@@ -31,6 +31,7 @@ LONGEST_RETRY_SECONDS = 15.0
 async def status(
     *,
     watch: Annotated[bool, Parameter(help="Follow the status until the federation finishes.")] = False,
+    more: Annotated[bool, Parameter(help="Show all figures on how good the adapter is. Not with --watch.")] = False,
     format: Format = "table",
     connection: Connection = Connection(),
 ) -> None:
@@ -47,7 +48,7 @@ async def status(
     if format == "json":
         print_json(found)
     else:
-        print_screen(status_screen(with_identity(found, connection.identity)))
+        print_screen(status_screen(with_identity(found, connection.identity), shows_more=more))
 
 
 class View(Protocol):

@@ -32,6 +32,11 @@ def with_identity(status: pb.FederationStatus, identity: Path | None) -> pb.Fede
     return changed
 
 
+def has_finished(status: pb.FederationStatus) -> bool:
+    """Return whether the federation has its result. A coordinator of an earlier release sends only the phase."""
+    return status.has_finished or status.phase == pb.PHASE_FINISHED
+
+
 def shown_reports(status: pb.FederationStatus) -> list[pb.MetricsReport]:
     """Return the reports by class. An empty one explains why counts are missing, unless the mode has none."""
     return [report for report in status.reports if report.metrics or status.summary.mode != "private"]
@@ -39,10 +44,12 @@ def shown_reports(status: pb.FederationStatus) -> list[pb.MetricsReport]:
 
 def shown_forecast(status: pb.FederationStatus) -> str:
     """Return the forecast of rank collapse, or an empty string if there is no collapse to come."""
-    is_over = status.phase == pb.PHASE_FINISHED
+    is_over = has_finished(status)
     return "" if is_over or status.forecast.factor == 1 else status.forecast.sentence
 
 
 def shows_verdict(status: pb.FederationStatus) -> bool:
     """Return whether the verdict adds a trend to the summary, or there is no summary."""
+    if status.summary.score.has_too_few:
+        return status.verdict.trend == "unstable"
     return not status.HasField("summary") or status.verdict.trend not in ("", "unknown")

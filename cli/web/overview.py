@@ -12,7 +12,7 @@ from typing import Any
 from raflora.cli.reports.metrics_text import baseline_verdict, mean_scope, text_of
 from raflora.cli.support.formatting import named
 from raflora.cli.watching.advice import advice_for, count_unreported_gains, describe_change
-from raflora.cli.watching.summary import answers_in, shown_forecast, shown_reports, shows_verdict
+from raflora.cli.watching.summary import answers_in, has_finished, shown_forecast, shown_reports, shows_verdict
 from raflora.cli.web.curves import curve_point
 from raflora.cli.web.numbers import json_number
 from raflora.v1 import status_pb2 as pb
@@ -86,7 +86,7 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
 
 def verdict_of(status: pb.FederationStatus, conditions: Sequence[str]) -> Mapping[str, str]:
     """Summarize the federation's health as a kind (well, waits, look or done) and a short label."""
-    if status.phase == pb.PHASE_FINISHED:
+    if has_finished(status):
         return {
             "kind": "done",
             "words": "Finished, but never evaluated" if status.verdict.never_evaluated else "Finished",
@@ -121,7 +121,7 @@ def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -
     """Estimate the remaining time, from recent rounds if the coordinator does not. None if there is no estimate."""
     if status.HasField("pace") and not status.paused:
         return json_number(status.pace.seconds_left)
-    if status.phase == pb.PHASE_FINISHED or status.paused or not recent_seconds:
+    if has_finished(status) or status.paused or not recent_seconds:
         return None
     rounds = status.num_rounds - status.last_round.round
     return json_number(max(0, rounds) * sum(recent_seconds) / len(recent_seconds))
@@ -132,6 +132,7 @@ def _answer(question: str, answer: pb.Answer) -> dict[str, Any]:
         "question": question,
         "headline": answer.headline,
         "details": list(answer.details),
+        "more": list(answer.more),
         "command": answer.command,
         "needs_attention": answer.needs_attention,
     }

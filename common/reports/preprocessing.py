@@ -76,6 +76,11 @@ def fill_template(template: str, prompt: str) -> str:
     return template.replace("{prompt}", prompt) if "{prompt}" in template else prompt or template
 
 
+def with_system_message(message: str, text: str) -> str:
+    """Put a `data.system_message` and an empty line before a text, unless it is there already."""
+    return text if not message or f"{text}\n\n".startswith(f"{message}\n\n") else f"{message}\n\n{text}"
+
+
 def preprocessing_from(source: Any) -> Preprocessing:
     """Build the record from a mapping or a protobuf message with its fields."""
     if isinstance(source, Mapping):

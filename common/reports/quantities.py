@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.modes import Protection
-from raflora.common.reports import leakage
+from raflora.common.reports import answer_scores, leakage
 from raflora.common.reports.calibration import TEMPERATURES
 from raflora.common.reports.counts import CountLimits
-from raflora.common.reports.sums import LEAKAGE, Sums
+from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE, Sums
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
 
@@ -46,7 +46,7 @@ class Quantity:
     protections: Collection[Protection] = (Protection.PLAIN, Protection.SECURE)  # of the federations that have it
     clip: float = 1.0  # in a private federation, the largest length of one record's or person's values
     is_uploaded: bool = False  # it comes from the training records, and is sent and protected like an update
-    is_requested: bool = False  # it comes only in a round of its own, on the operator's request
+    is_requested: bool = False  # it comes only in a round of its own
 
     @property
     def title(self) -> str:
@@ -145,6 +145,31 @@ LEAKAGE_COUNTS = Quantity(
     bound=1e9,
     is_requested=True,
 )
+ANSWER_SUMS = Quantity(
+    name=ANSWER_SCORES,
+    mark="; offers answer scores",
+    words=lambda _: (
+        "when training ends, for a sample of the test records: how many references are short, JSON or longer texts, "
+        "and the summed scores of the model's answers before and after training, but no answer"
+    ),
+    switch="Whether to send the summed scores of a language model's generated answers when training ends.",
+    targets=(Target.TEXT,),
+    is_fixed=True,
+    size=answer_scores.SIZE,
+    bound=1.0,
+    protections=tuple(Protection),
+    clip=answer_scores.SENSITIVITY,
+    is_requested=True,
+)
+LOSS_SPREAD = Quantity(
+    name="loss_spread",
+    mark="; offers the spread of the loss",
+    words=lambda _: "with each evaluation, the variance of the loss over the test records",
+    switch="Whether to send the variance of a language model's loss over the test records, which gives its interval.",
+    targets=(Target.TEXT,),
+    size=2,  # the number of records, and the sum of their squared deviations from the site's loss
+    bound=1e9,
+)
 NOISED_COUNTS = Quantity(
     name="noised_counts",
     mark="",
@@ -160,6 +185,8 @@ _DECLARED = (
     DATA_SUMMARY,
     CALIBRATION,
     LEAKAGE_COUNTS,
+    ANSWER_SUMS,
+    LOSS_SPREAD,
     NOISED_COUNTS,
 )
 QUANTITIES = {one.name: one for one in _DECLARED}

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TypeAlias, assert_never
 
 from raflora.common.modes import Protection
+from raflora.common.reports.sums import LEAKAGE
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.gains import GainReported
@@ -102,7 +103,7 @@ class RoundOpened:
     opened_at: float
     deadline_at: float
     cohort: Cohort
-    quantity: str = ""  # that the operator has requested; such a round evaluates nothing else
+    quantity: str = ""  # of a leakage test or a scoring; such a round evaluates nothing else
 
 
 @dataclass(frozen=True)
@@ -444,7 +445,7 @@ def _with_claim(state: State, client_id: str) -> Assignment:
 
 
 def _without_round(state: State) -> State:
-    is_over = state.round >= state.known_rules.num_rounds and not state.is_evaluation_due
+    is_over = state.has_trained_all or (state.open is not None and state.has_finished)
     return replace(state, open=None, phase=Phase.FINISHED if is_over else Phase.WAITING_FOR_CLIENTS)
 
 
@@ -486,7 +487,9 @@ def _opened(state: State, event: RoundOpened) -> State:
         quantity=event.quantity,
     )
     if opened.quantity:
-        return replace(state, open=opened, phase=Phase.EVALUATING, wants_audit=False)
+        return replace(
+            state, open=opened, phase=Phase.EVALUATING, wants_audit=state.wants_audit and opened.quantity != LEAKAGE
+        )
     is_accepted = event.kind is not Kind.TRAIN or event.cohort == state.accepted_members
     state = replace(state, invited=None, accepted_members=state.accepted_members if is_accepted else ())
     if event.kind is Kind.STATISTICS:
@@ -580,6 +583,8 @@ def _exchange_ended(state: State, event: HeadComputed | ExchangeFailed) -> State
 
 
 def _evaluated(state: State, event: EvaluationClosed) -> State:
+    if state.is_scoring:
+        return _without_round(replace(state, scorings=(*state.scorings, event.scoring_in(state))))
     if state.open is not None and state.open.quantity:
         return _without_round(replace(state, audits=(*state.audits, event.audit_in(state))))
     latest = state.record_of(state.round)

@@ -24,6 +24,8 @@ def explain(state: State, now: float) -> str:
         return _between_rounds(state, now)
     if state.exchange is not None:
         return _in_exchange(state, state.exchange, now)
+    if state.is_scoring:
+        return f"training has ended; scoring the answers of round {state.result_round}{_waiting_for(state, state.open)}"
     if state.open.quantity:
         return _in_audit(state, state.open, now)
     if state.open.kind is Kind.EVALUATE and state.open.step is not MaskedStep.WORK:

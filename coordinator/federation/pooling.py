@@ -12,10 +12,19 @@ from math import fsum
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
 from raflora.common.reports.report import class_coverage, report_of
-from raflora.common.reports.sums import Sums, add_sums
+from raflora.common.reports.sums import LEAKAGE, Sums, add_sums
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.leaving import NO_NAME
-from raflora.coordinator.federation.rounds import Assignment, Audit, Evaluation, Kind, Pooled, RoundRecord, SecureSum
+from raflora.coordinator.federation.rounds import (
+    Assignment,
+    Audit,
+    Evaluation,
+    Kind,
+    Pooled,
+    RoundRecord,
+    Scoring,
+    SecureSum,
+)
 from raflora.coordinator.federation.state import Membership, State
 
 MAX_ROUND_BYTES = 2 << 20  # of all clients' counts, which bounds the journal and the time to close an evaluation
@@ -40,7 +49,8 @@ class EvaluationClosed:
         cls, state: State, now: float, secure: SecureSum | None = None, totals: Sequence[Evaluation] = ()
     ) -> "EvaluationClosed":
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
-        copies = () if state.open and state.open.quantity else copies_in(state)  # their training records differ
+        is_audit = state.open is not None and state.open.quantity == LEAKAGE
+        copies = () if is_audit else copies_in(state)  # their training records differ
         sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
         return cls(now, pooled_in(state, copies, totals), copies, sums, secure, _has_other_sites(state))
 
@@ -52,6 +62,11 @@ class EvaluationClosed:
         tested = sorted({*clear, *secure.counted})
         values = tuple(self.sums.get(name, ()))
         return Audit(state.adapter_round, tuple(tested) if values else (), values, secure.withheld)
+
+    def scoring_in(self, state: State) -> Scoring:
+        """Return the outcome of the open scoring."""
+        found = self.audit_in(state)
+        return Scoring(state.result_round, state.round, found.tested, self.sums if found.values else {}, found.withheld)
 
     def evaluations_in(self, state: State) -> tuple[tuple[str, int, Evaluation], ...]:
         """Return the open round's evaluations as its record keeps them."""

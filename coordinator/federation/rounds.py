@@ -78,7 +78,7 @@ class SecureSum:
     """What became of the secure sum of an evaluation, apart from its totals."""
 
     withheld: str = ""  # what is missing from it, and why
-    counted: tuple[str, ...] = ()  # the clients whose class counts, or histograms of a leakage test, are in it
+    counted: tuple[str, ...] = ()  # the clients whose class counts, or values of a requested quantity, are in it
     data: DataSummary | None = None  # the total of the data summaries
 
 
@@ -331,6 +331,17 @@ class Audit:
     round: int  # of the adapter that was tested
     tested: tuple[str, ...]  # the clients whose histograms are in `values`
     values: tuple[float, ...]
+    withheld: str = ""  # as in SecureSum
+
+
+@dataclass(frozen=True)
+class Scoring:
+    """A finished scoring of generated answers."""
+
+    round: int  # of the adapter that was scored
+    after_round: int  # the latest round at that time
+    sites: tuple[str, ...]  # the clients whose scores are in `sums`
+    sums: Sums = field(default_factory=dict)
     withheld: str = ""  # as in SecureSum
 
 

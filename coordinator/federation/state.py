@@ -18,6 +18,7 @@ from raflora.common.modes import Protection
 from raflora.common.recipe.round_plan import ADAMW_BLOCKS, evaluation_interval
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.coordinator.federation.claims import PrivacyClaim, weakest
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.head import Head, Retraining
@@ -29,6 +30,7 @@ from raflora.coordinator.federation.rounds import (
     Kind,
     OpenRound,
     RoundRecord,
+    Scoring,
 )
 from raflora.coordinator.federation.schedule import Change, Training
 
@@ -153,6 +155,7 @@ class Rules:
     has_data_bases: bool = False  # the one exchange is of basis sketches, and gives the initial adapter's directions
     timing: Timing | None = None
     planning: Planning | None = None
+    scores_answers: bool = False  # see transitions/scoring.py
 
     @property
     def max_wait_seconds(self) -> float:
@@ -214,6 +217,7 @@ class Profile:
     data: DataSummary | None = None  # None: the worker said nothing about its data
     preprocessing: Preprocessing | None = None  # None: not reported
     min_round_examples: int | None = None  # None: it cannot take short rounds
+    scores_answers: bool = False  # may be asked for answer scores
 
 
 @dataclass(frozen=True)
@@ -293,6 +297,7 @@ class State:
     audits: tuple[Audit, ...] = ()
     retrainings: tuple[Retraining, ...] = ()
     finish_at: float | None = None  # when the last round should end; 0: at any time; None: no limit has started
+    scorings: tuple[Scoring, ...] = ()
 
     @property
     def known_rules(self) -> Rules:
@@ -320,6 +325,28 @@ class State:
     def adapter_round(self) -> int:
         """The round that produced the global adapter. It is lower than `round` right after a rollback."""
         return self.start_of(self.round + 1)
+
+    @property
+    def result_round(self) -> int:
+        """The round whose adapter the sites score and keep: the best one, or else that of the global adapter."""
+        return self.best.round if self.best else self.adapter_round
+
+    @property
+    def has_trained_all(self) -> bool:
+        """Whether the last round is published, and evaluated if it must be."""
+        return self.round >= self.known_rules.num_rounds and not self.is_evaluation_due
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether training is over. Unlike the phase, this also holds while a scoring or a leakage test follows."""
+        if self.open is not None and self.open.quantity:
+            return self.has_trained_all or bool(self.stopped_early)
+        return self.phase is Phase.FINISHED
+
+    @property
+    def is_scoring(self) -> bool:
+        """Whether the open round scores generated answers."""
+        return self.open is not None and self.open.quantity == ANSWER_SCORES
 
     def start_of(self, number: int) -> int:
         """Return the round whose adapter a round starts from."""
@@ -405,6 +432,8 @@ class State:
 
         Evaluations, exports and downloads use the latest adapter as it was published, so a round has one digest.
         """
+        if self.is_scoring and self.best is not None:
+            return self.best.adapter_digest
         is_published = self.phase is Phase.EVALUATING and self.round > 0  # round 0 is evaluated with its head
         newer = self.head.adapter_digest if self.head is not None and not is_published else ""
         return newer or self.adapter_digest

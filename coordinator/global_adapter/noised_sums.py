@@ -32,6 +32,7 @@ from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum
 from raflora.coordinator.federation.rounds import Kind, OpenRound
 from raflora.coordinator.federation.state import Client, State
+from raflora.coordinator.federation.transitions.scoring import is_scorer
 from raflora.coordinator.manifest import Manifest
 
 _TAG_DILUTION = 4  # the words outside entities take up most of a record's clipped contribution
@@ -70,6 +71,7 @@ def sum_request(manifest: Manifest, state: State, opened: OpenRound, whitening: 
         return SumRequest(Query.GRADIENTS, 1 / (left + 1))
     if opened.kind is Kind.EVALUATE:
         later = -(-opened.num_rounds // every) - opened.number // every if left and every else 0
+        later += not state.is_scoring and any(is_scorer(state, client) for client in state.enrolled_to_train)
         return SumRequest(Query.TEST, 1 / (later + 1))
     sites = [state.clients[each.client_id] for each in opened.assignments]
     query = Query(state.head_query)

@@ -46,7 +46,8 @@ def sum_reports(command: SumReports, context: CoordinatorContext) -> PublishSums
     counts = None
     counted = list[str]()
     requested = command.masked.quantity
-    if (leading := NOISED_COUNTS.name if is_noised else requested) in sums:  # no metrics count its records
+    leading = requested or (NOISED_COUNTS.name if is_noised else "")
+    if leading in sums:  # no metrics count its records
         members = next(part.members for part in roster.parts if part.name == leading).intersection(inputs.vectors)
         tested = (each.evaluation for each in command.masked.assignments if each.client_id in members)
         num_examples = sum(each.num_examples for each in tested if each)

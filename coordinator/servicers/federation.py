@@ -23,6 +23,7 @@ from raflora.common.reports.data_summary import DataSummary, check_summary, summ
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing, preprocessing_from
 from raflora.common.reports.protection import MAX_GROUP_BY_CHARS
 from raflora.common.reports.quantities import checked_sums
+from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.tasks import SEQ2SEQ
@@ -135,6 +136,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             num_eval_examples=request.profile.num_eval_examples,
             privacy=_claim(request.profile),
             sends_statistics=request.profile.sends_statistics,
+            scores_answers=request.profile.scores_answers,
             min_round_examples=request.profile.min_round_examples or None,
             data=self._summary_in(request),
             preprocessing=_preprocessing_in(request),
@@ -176,11 +178,15 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         if message is not None:
             await self._add_reference(message, takes_configured=self._takes_configured(request))
             reach("task.answering")
-        is_finished = self._service.engine.state.phase is Phase.FINISHED
+        state = self._service.engine.state
+        is_finished = state.phase is Phase.FINISHED
+        has_result = is_finished and request.wants_result and state.round > 0
+        best = state.best if has_result else None
         return pb.PollTaskResponse(
             task=message,
             finished=is_finished,
-            result=await self._result_for(request) if is_finished and request.wants_result else None,
+            result=await self._result_for(request, state.adapter_round, state.adapter_digest) if has_result else None,
+            best=await self._result_for(request, best.round, best.adapter_digest) if best else None,
             # Explain only the absence of a task: the explanation scans the whole cohort, which polls all at once.
             status_sentence="" if task is not None else self._service.explanation_to_sites(),
         )
@@ -342,20 +348,19 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         reach("leave.answering")
         return pb.LeaveResponse()
 
-    async def _result_for(self, request: pb.PollTaskRequest) -> pb.Result | None:
-        """Return the final adapter at this client's rank, or None if no adapter was ever published."""
+    async def _result_for(self, request: pb.PollTaskRequest, number: int, digest: str) -> pb.Result:
+        """Return a round's adapter at this client's rank."""
         state = self._service.engine.state
         context = self._service.context
-        if state.round == 0:
-            return None
         rank = state.clients[request.client_id].rank
         takes_configured = self._takes_configured(request)
-        remainder = await context.slices.remainder_of(state.adapter_digest, rank, takes_configured=takes_configured)
+        remainder = await context.slices.remainder_of(digest, rank, takes_configured=takes_configured)
         return pb.Result(
-            adapter=_reference(await context.slices.to_keep(state.adapter_digest, rank)),
+            adapter=_reference(await context.slices.to_keep(digest, rank)),
             remainder=None if remainder is None else _reference(remainder),
             lora_rank=rank,
             scaling=context.known_manifest.scaling(rank),
+            round=number,
         )
 
     def _takes_configured(self, request: pb.PollTaskRequest) -> bool:
@@ -368,7 +373,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         }[self._service.config.adapter.remainder]
 
     async def _add_reference(self, task: pb.Task, *, takes_configured: bool) -> None:
-        """Add DPO's reference: the initial adapter, exactly as a client of this rank computes with it."""
+        """Add the reference of DPO or of a scoring: the initial adapter, as a client of this rank computes with it."""
         if digest := self._service.context.reference_digest:
             slices = self._service.context.slices
             task.reference.CopyFrom(_reference(await slices.slice_of(digest, task.lora_rank)))
@@ -417,6 +422,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
 
     def _evaluation(self, task: Task) -> pb.EvaluationPlan:
         wanted = self._service.config.evaluation
+        if task.quantity == ANSWER_SCORES:
+            return pb.EvaluationPlan(
+                method=task.quantity,
+                max_new_tokens=wanted.max_scored_tokens,
+                match=wanted.match,
+                max_examples=wanted.scored_answers,
+            )
         if task.quantity:
             return pb.EvaluationPlan(method=task.quantity, match=wanted.match)
         return pb.EvaluationPlan(

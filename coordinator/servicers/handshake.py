@@ -8,10 +8,12 @@ import time
 
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.reports.quantities import (
+    ANSWER_SUMS,
     BASIS_SKETCH,
     CLASS_COUNTS,
     HEAD_STATISTICS,
     INPUT_MOMENTS,
+    LOSS_SPREAD,
     QUANTITIES,
     Wording,
     asked_sums,
@@ -21,7 +23,7 @@ from raflora.common.tasks import task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import sums_reports, trained_parts_of
+from raflora.coordinator.manifest import scores_answers, sums_reports, trained_parts_of
 from raflora.v1 import federation_pb2 as pb
 
 
@@ -67,8 +69,9 @@ def handshake_response(
 def wanted_sums(config: CoordinatorConfig) -> list[str]:
     """Return the names of the quantities that this federation adds up, except those with a field of their own."""
     by_settings = {INPUT_MOMENTS: config.adapter.merges_by_moments, BASIS_SKETCH: config.adapter.has_data_bases}
+    by_settings |= dict.fromkeys((ANSWER_SUMS, LOSS_SPREAD), scores_answers(config))
     possible = quantities_of(config.model.task, config.aggregation.protection)
-    return [one.name for one in possible if one.size or by_settings.get(one)]
+    return [one.name for one in possible if by_settings.get(one, one.size)]
 
 
 def sent_by_sites(config: CoordinatorConfig) -> list[str]:

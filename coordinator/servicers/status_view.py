@@ -69,6 +69,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         software_version=software_version(),
         phase=f"PHASE_{state.phase.name}",
         paused=state.is_paused,
+        has_finished=state.has_finished and not state.is_scoring,
         round=opened.number if opened and not state.exchange else state.round + (state.phase is not Phase.FINISHED),
         num_rounds=state.rules.num_rounds if state.rules else num_rounds_of(config),
         explanation=service.explanation(),

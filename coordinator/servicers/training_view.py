@@ -9,6 +9,7 @@ from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
+from raflora.coordinator.watching.main_score import MainScore, answer_scores
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
@@ -45,21 +46,13 @@ def summary_message(
     pace = Pace(status.pace.seconds_left, status.pace.slowest, limit) if status.HasField("pace") else None
     is_insecure = status.security.startswith("INSECURE")
     summary = summary_of(state, config, verdict, is_insecure=is_insecure, manifest=manifest, pace=pace)
-    figures = None
-    if (score := summary.score) is not None:
-        figures = pb.MainScore(
-            metric=score.rules.metric,
-            round=score.round,
-            estimate=asdict(score.estimate),
-            initial=asdict(score.initial) if score.initial else None,
-            chance=score.chance,
-        )
     return pb.Summary(
         quality=asdict(summary.quality),
         protection=asdict(summary.protection),
         next_step=asdict(summary.next_step),
         mode=config.aggregation.protection,
-        score=figures,
+        score=_score_message(summary.score) if summary.score else None,
+        answer_scores=map(_score_message, answer_scores(state)),
     )
 
 
@@ -88,10 +81,23 @@ def change_message(change: Change) -> pb.TrainingChange:
     )
 
 
+def _score_message(score: MainScore) -> pb.MainScore:
+    return pb.MainScore(
+        metric=score.rules.metric,
+        round=score.round,
+        estimate=asdict(score.estimate),
+        initial=asdict(score.initial) if score.initial else None,
+        chance=score.chance,
+        num_sites=len(score.sites),
+        num_examples=score.num_examples or None,
+        has_too_few=score.has_too_few,
+    )
+
+
 def _current_rate(state: State, manifest: Manifest) -> float:
     """Return the learning rate of the round that the status shows: the open one, the last one, or else the next."""
     is_training = state.open is not None and state.open.kind is Kind.TRAIN
-    is_trained = state.history and state.phase in (Phase.EVALUATING, Phase.FINISHED)
+    is_trained = state.history and (state.phase is Phase.EVALUATING or state.has_finished)
     shown = state.open if is_training else state.history[-1] if is_trained else None
     if shown is None:
         return training_settings(state, manifest).learning_rate

@@ -85,6 +85,8 @@ _OMITTED_DEFAULTS = (
     ',"min_round_examples":null',
     ',"finish_at":null',
     ',"has_other_sites":false',
+    ',"scores_answers":false',
+    ',"scorings":[]',
     ',"quantity":""',
     f',"quantity":"{LEAKAGE}"',  # see `_with_quantity`
 )

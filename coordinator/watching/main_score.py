@@ -10,15 +10,21 @@ from functools import lru_cache
 from math import exp, hypot, isnan, sqrt
 from typing import Any
 
+from raflora.common.reports.answer_scores import FIELD_F1, STOPPED, VALID_JSON, scores_from
 from raflora.common.reports.combined_metrics import TARGET_SD
+from raflora.common.reports.quantities import LOSS_SPREAD
 from raflora.common.reports.report import Estimate, beats_baseline, wilson
+from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW, SCORES, SHARES
-from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.rounds import RoundRecord, Scoring
 from raflora.coordinator.federation.scores import counted_examples, counted_value, sites_in_score
 from raflora.coordinator.federation.state import State, StoppingRules
 
 PERCENTAGES = SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", "preference_accuracy", "rouge_l", "wer"}
+PERCENTAGES |= {FIELD_F1, STOPPED, VALID_JSON}
+MIN_TEST_RECORDS = 30
+_WIDEST_INTERVAL = 0.5  # of a noised score of generated answers that still says something
 _ONE_TRIAL_PER_RECORD = frozenset({"accuracy", "exact_match", "whole_answers", "preference_accuracy"})
 _BY_CHANCE = {"preference_accuracy": 0.5, "r2": 0.0}
 _Z = 1.96
@@ -40,6 +46,14 @@ class MainScore:
     initial: Estimate | None = None  # of round 0, if that is an earlier round and was evaluated at these sites
     sites: frozenset[str] = frozenset()
     is_initial_of_other_sites: bool = False
+    is_generated: bool = False  # it is from the scoring of answers, not from a round's evaluation
+
+    @property
+    def has_too_few(self) -> bool:
+        """Whether the test records are too few to judge the model."""
+        if self.is_generated and self.is_noised:
+            return (self.estimate.high or 0.0) - (self.estimate.low or 0.0) > _WIDEST_INTERVAL
+        return 0 < self.num_examples < MIN_TEST_RECORDS
 
     @property
     def gain(self) -> float | None:
@@ -92,6 +106,32 @@ def main_score(state: State, task: str) -> MainScore | None:
     return next(filter(None, (score_in(state, latest.number, rules) for rules in candidates)), None)
 
 
+def scoring_of(state: State) -> Scoring | None:
+    """Return the latest scoring of the best adapter's answers, if there is one."""
+    return next((each for each in reversed(state.scorings) if each.round == state.result_round), None)
+
+
+def answer_scores(state: State) -> list[MainScore]:
+    """Return the scores of the best adapter's answers, starting with that of the most frequent kind of reference."""
+    if (scoring := scoring_of(state)) is None or not scoring.sums:
+        return []
+    variance = next(iter(scoring.sums.get(f"{ANSWER_SCORES}/variance", ())), None)
+    is_central = all(state.clients[name].profile.evaluates_only for name in scoring.sites)
+    return [
+        MainScore(
+            StoppingRules(each.metric, is_central=is_central),
+            scoring.round,
+            each.after,
+            num_examples=0 if variance else each.num_records,
+            is_noised=bool(variance),
+            initial=each.before,
+            sites=frozenset(scoring.sites),
+            is_generated=True,
+        )
+        for each in scores_from(scoring.sums[ANSWER_SCORES], variance)
+    ]
+
+
 def score_in(state: State, number: int, rules: StoppingRules) -> MainScore | None:
     """Return a round's value of a metric beside that of round 0, or None if it was not measured."""
     found = _measured_at_sites(state.record_of(number), rules)
@@ -131,6 +171,11 @@ def _measured(record: RoundRecord | None, rules: StoppingRules) -> MainScore | N
     if count and name == "rmse":
         factor = exp(_Z / sqrt(2 * count))  # for normally distributed errors
         return replace(score, estimate=Estimate(value, value / factor, value * factor), is_approximate=True)
+    num_records, squares = record.sums.get(LOSS_SPREAD.name, (0.0, 0.0))
+    if count and name == LOSS and num_records > 1:
+        half = _Z * sqrt(squares / (num_records - 1) / count)
+        estimate = Estimate(value, max(0.0, value - half), value + half)
+        return replace(score, estimate=estimate, is_approximate=round(num_records) != count)
     return score
 
 

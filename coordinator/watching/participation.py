@@ -4,7 +4,7 @@ The passes follow from the plans and the accepted updates. A custom script may t
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cache, lru_cache
 from math import ceil
@@ -17,7 +17,6 @@ from raflora.common.reports.protection import PrivacyRecord
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.rounds import Contribution, Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Training
-from raflora.coordinator.federation.scores import sites_in_score
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.workload import evaluation_seconds_left, rounds_left, workload_of
 from raflora.coordinator.manifest import Manifest, training_of
@@ -58,7 +57,7 @@ def participation_in(state: State, manifest: Manifest, number: int) -> list[Part
     last_updates = id(state.history[number - 1].contributions) if number else 0
     passes, latest, updates, partial = _totals(_Rounds(state, manifest, number, last_updates))
     rules = state.known_rules
-    remaining = 0 if state.phase is Phase.FINISHED else max(0, rules.num_rounds - state.round)
+    remaining = 0 if state.has_finished else max(0, rules.num_rounds - state.round)
     if rules.fraction < 1 and number:  # the latest round is one of many samples
         num_rounds = len(state.lineage_of(number))
         latest = {name: total / num_rounds for name, total in passes.items()}
@@ -115,9 +114,9 @@ def missing_from_training(state: State, sites: Sequence[Participation], number: 
     }
 
 
-def missing_from_score(state: State, record: RoundRecord) -> list[str]:
-    """Return the training sites whose test records are not in a round's federated score."""
-    return sorted(set(_expected_sites(state)) - sites_in_score(record, is_central=False))
+def missing_from_score(state: State, scored: Set[str]) -> list[str]:
+    """Return the training sites that are not among those behind a federated score."""
+    return sorted(set(_expected_sites(state)) - scored)
 
 
 def share_of_records(state: State, names: Sequence[str]) -> float:

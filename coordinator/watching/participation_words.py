@@ -1,10 +1,10 @@
 """The sentences on missing sites, partial updates, passes and the time left, for the summary and the warnings."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 
 from raflora.common.text.durations import approximate_duration
 from raflora.coordinator.federation.rounds import RoundRecord
-from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.state import Membership, State
 from raflora.coordinator.watching.participation import (
     Pace,
     Participation,
@@ -17,7 +17,7 @@ _SHOWN = 3  # sites that a sentence names
 _TOLERATED_OVERRUN = 1.2  # the next rounds are shortened to make up for a small one
 
 
-def absence_headline(state: State, sites: Sequence[Participation], number: int, scored: RoundRecord | None) -> str:
+def absence_headline(state: State, sites: Sequence[Participation], number: int, scored: Set[str]) -> str:
     """Name the sites that most rounds behind an adapter lack, or that the federated score lacks. Empty if none."""
     rounds = len(state.lineage_of(number))
     untrained = [name for name, missed in missing_from_training(state, sites, number).items() if 2 * missed > rounds]
@@ -27,6 +27,12 @@ def absence_headline(state: State, sites: Sequence[Participation], number: int, 
         return f"Missing from the training and the score: {_listed(untrained)}."
     parts = {"training": untrained, "score": unscored}
     return " ".join(f"Missing from the {what}: {_listed(names)}." for what, names in parts.items() if names)
+
+
+def named_sites(state: State, sites: Set[str]) -> str:
+    """Name the sites behind a figure, except those that have withdrawn."""
+    names = sorted(name for name in sites if name and state.clients[name].membership is not Membership.WITHDRAWN)
+    return _listed(names + ["withdrawn sites"] * (len(names) < len(sites)))
 
 
 def training_sentences(state: State, sites: Sequence[Participation], number: int) -> Iterator[str]:

@@ -7,7 +7,7 @@ import structlog
 from raflora.coordinator.federation.explain import explain_bases, explain_head
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
-from raflora.coordinator.federation.scores import scores_of
+from raflora.coordinator.federation.scores import scores_of, sites_in_score
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.due import is_waiting_for_invited
 from raflora.coordinator.global_adapter.merging import report_from_json
@@ -129,7 +129,8 @@ def _log_rounds(before: State, state: State) -> None:
     was = before.history[-1] if before.history else None
     if evaluated is not None and evaluated.evaluations and (was is None or was.evaluated_at != evaluated.evaluated_at):
         _log_scores(evaluated)
-        if not state.known_rules.stopping.is_central and (missing := missing_from_score(state, evaluated)):
+        missing = missing_from_score(state, sites_in_score(evaluated, is_central=False))
+        if missing and not state.known_rules.stopping.is_central:
             log.warning(
                 "missing from the score", round=evaluated.number, clients=missing[:_MAX_NAMED], count=len(missing)
             )
@@ -149,7 +150,7 @@ def _log_open_round(service: CoordinatorService, before: State, state: State) ->
         if opened.kind is Kind.TRAIN and opened.number == 1 and opened.attempt == 1:
             log.info("forecast", collapse=service.forecast().sentence)
         cohort = {a.client_id: a.rank for a in opened.assignments}
-        kind = opened.kind.value
+        kind = opened.quantity if state.is_scoring else opened.kind.value
         log.info("round opened", round=opened.number, kind=kind, attempt=opened.attempt, cohort=cohort)
     elif opened.is_extended and not was_open.is_extended:
         log.warning("round extended", round=opened.number, why=service.explanation())

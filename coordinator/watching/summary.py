@@ -11,7 +11,6 @@ from raflora.common.modes import Protection
 from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.tasks import task_spec
-from raflora.common.telemetry.metric_names import LOSS, SCORES, WHOLE_ANSWERS
 from raflora.common.text.disclosure import SHARED_NOISE, SKETCHES_SHOW_WORDS, warn_of_repeating
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
@@ -20,7 +19,8 @@ from raflora.coordinator.federation.provenance import audit_of, site_claims
 from raflora.coordinator.federation.rounds import Audit
 from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.manifest import Manifest
-from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, main_score, score_in
+from raflora.coordinator.watching.answer import Answer, capitalized
+from raflora.coordinator.watching.main_score import MainScore, main_score
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.participation_words import (
     absence_headline,
@@ -29,36 +29,12 @@ from raflora.coordinator.watching.participation_words import (
     training_sentences,
 )
 from raflora.coordinator.watching.private_quality import REMEDIES
+from raflora.coordinator.watching.quality import quality_of, shown_score
 from raflora.coordinator.watching.verdict import Trend, Verdict
 
-_TITLES = {
-    LOSS: "test loss",
-    WHOLE_ANSWERS: "answers identical to the reference",
-    "wer": "word error rate",
-    "mae": "mean absolute error",
-    "rmse": "RMSE",
-    "r2": "R²",
-    "f1": "F1",
-    "macro_f1": "macro-F1",
-    "rouge_l": "ROUGE-L",
-    "auroc": "AUROC",
-    "pr_auc": "PR-AUC",
-}
-_MEANINGS = {"win_rate": "The win rate is the share of test records with a lower loss than under the base model."}
-_FEW_TEST_RECORDS = 30
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 
 _findings_from = lru_cache(maxsize=4)(leakage.findings_from)  # a status is built often
-
-
-@dataclass(frozen=True)
-class Answer:
-    """The answer to one question. In the details, backticks enclose code."""
-
-    headline: str
-    details: tuple[str, ...] = ()
-    command: str = ""
-    needs_attention: bool = False
 
 
 @dataclass(frozen=True)
@@ -89,109 +65,39 @@ def summary_of(
         details = ("The connections to the coordinator are insecure.", *protection.details)
         protection = replace(protection, details=details, needs_attention=True)
     has_head = task_spec(config.model.task).has_head
-    quality = _quality(state, score, has_head=has_head) if score else _without_score(verdict)
+    quality = quality_of(state, score, has_head=has_head) if score else _without_score(verdict)
     next_step = _after_alarm(tests) or _before_end(state, score, verdict) or _at_end(state, config, score, verdict)
+    shown = score and shown_score(state, score)
     if manifest is not None and state.rules is not None:
-        quality = _with_participation(quality, state, manifest, score)
+        quality = _with_participation(quality, state, manifest, shown)
     if manifest is not None and pace is not None and not state.is_paused:
         sentences = pace_sentences(pace, participation_in(state, manifest, state.adapter_round))
         next_step = replace(next_step, details=(*next_step.details, *sentences))
-    return Summary(quality=quality, protection=protection, next_step=next_step, score=score)
+    return Summary(quality=quality, protection=protection, next_step=next_step, score=shown)
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:
     """Put the missing sites before the score, and the passes over the sites' records among its details."""
     number = score.round if score and score.round else state.adapter_round
     sites = participation_in(state, manifest, number)
-    scored = state.record_of(score.round) if score and not score.rules.is_central else None
+    scored = score.sites if score and not score.rules.is_central else frozenset()
     absence = absence_headline(state, sites, number, scored)
     is_lacking = bool(absence) or any(2 * each.partial_updates > each.updates for each in sites)
     sentences = (
         *training_sentences(state, sites, number),
         *sample_sentences(state, state.record_of(score.round) if score else None),
     )
-    return Answer(
-        f"{absence} {quality.headline}".lstrip(),
-        (*sentences, *quality.details) if is_lacking else (*quality.details, *sentences),
-        needs_attention=quality.needs_attention or is_lacking,
-    )
+    if not is_lacking:
+        return replace(quality, more=(*quality.more, *sentences))
+    headline = f"{absence} {quality.headline}".lstrip()
+    return replace(quality, headline=headline, details=(*sentences, *quality.details), needs_attention=True)
 
 
 def _without_score(verdict: Verdict) -> Answer:
     if not verdict.never_evaluated:
         return Answer("Not evaluated yet")
-    details = ("Nothing shows that the adapter works.", f"{_capital(verdict.next_step)}.")
+    details = ("Nothing shows that the adapter works.", f"{capitalized(verdict.next_step)}.")
     return Answer("Never evaluated", details, needs_attention=True)
-
-
-def _quality(state: State, score: MainScore, *, has_head: bool) -> Answer:
-    details = [_interval(score), *_comparisons(score), _MEANINGS.get(score.rules.metric, "")]
-    if score.rules.metric == LOSS:
-        others = (score_in(state, score.round, replace(score.rules, metric=n)) for n in (*SCORES, "token_accuracy"))
-        # Token accuracy can be high although every answer is wrong in its one important word.
-        whole = score_in(state, score.round, replace(score.rules, metric=WHOLE_ANSWERS))
-        for other in filter(None, (next(filter(None, others), None), whole)):
-            initial = f" Round 0: {_figure(other, other.initial.value)}." if other.initial else ""
-            details.append(f"{_headline(other)}. {_interval(other)}{initial}")
-    if state.statistics_in(0) and has_head:
-        details.append("Round 0 already has a head that was computed from the sites' records.")
-    details.append(_source(state, score))
-    if score.num_examples and score.num_examples < _FEW_TEST_RECORDS:
-        details.append("These are too few to judge the model; the sites need more test records.")
-    is_settled = state.phase is Phase.FINISHED or not score.is_gain_uncertain
-    is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))
-    return Answer(_headline(score), tuple(filter(None, details)), needs_attention=is_poor)
-
-
-def _headline(score: MainScore) -> str:
-    title = _TITLES.get(score.rules.metric) or score.rules.metric.replace("_", " ")
-    return f"{_capital(title)} {_figure(score, score.estimate.value)}"
-
-
-def _interval(score: MainScore) -> str:
-    if score.estimate.low is None or score.estimate.high is None:
-        return "No interval, because the sites report only its mean."
-    name = "Approximate 95 % interval" if score.is_approximate else "95 % interval"
-    noise = " with the noise" if score.is_noised else ""
-    return f"{name}{noise}: {_figure(score, score.estimate.low)} to {_figure(score, score.estimate.high)}."
-
-
-def _comparisons(score: MainScore) -> Iterator[str]:
-    """Yield round 0 and chance, and then what follows from them."""
-    figures = []
-    if score.round:
-        initial = _figure(score, score.initial.value) if score.initial else "not measured"
-        initial += " at the same sites" * score.is_initial_of_other_sites
-        figures.append(f"Round 0, before training: {initial}.")
-    if score.chance is not None:
-        figures.append(f"Chance: {_figure(score, score.chance)}.")
-    if not score.rules.is_larger_better:
-        figures.append("Lower is better.")
-    yield " ".join(figures)
-    if score.has_not_improved:
-        yield "Training has not improved on round 0."
-        if score.is_below_initial and score.is_gain_uncertain:
-            yield "The difference is within the uncertainty."
-    elif score.is_gain_uncertain:
-        yield "The gain over round 0 is within the uncertainty."
-    elif score.initial:
-        yield "Training has improved on round 0."
-    if score.round and score.reaches_chance(score.estimate):
-        yield "The model is not clearly better than chance."
-
-
-def _source(state: State, score: MainScore) -> str:
-    which = ", the best trained one," if state.best and state.best.round == score.round else ""
-    count = f"{score.num_examples:,} of " if score.num_examples else ""
-    owners = "evaluators'" if score.rules.is_central else "sites'"
-    when = f"in round {score.round}{which}" if score.round else "in round 0, before training,"
-    return f"Measured {when} on {count}the {owners} test records."
-
-
-def _figure(score: MainScore, value: float) -> str:
-    if score.rules.metric in PERCENTAGES and (0 <= value <= 1 or score.rules.metric == "wer"):
-        return f"{100 * value:.1f} %"
-    return f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"
 
 
 def _leakage_tests(state: State, number: int) -> dict[Audit, leakage.Verdict]:
@@ -304,9 +210,11 @@ def _after_alarm(tests: dict[Audit, leakage.Verdict]) -> Answer | None:
 
 
 def _before_end(state: State, score: MainScore | None, verdict: Verdict) -> Answer | None:
-    if state.phase is Phase.FINISHED:
+    if state.is_scoring:
+        return Answer("Wait while the sites score the answers", (), "raflora status --watch")
+    if state.has_finished:
         return None
-    observed = f"{_capital(verdict.sentence)}."
+    observed = f"{capitalized(verdict.sentence)}."
     if state.is_paused and has_paused_for_divergence(state):
         return Answer("Lower the learning rate", (observed, "Then run `raflora resume`."), verdict.command, True)
     if state.is_paused:
@@ -328,17 +236,16 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
             return Answer("Ask the withdrawn site before sharing the adapter", reason, "raflora clients", True)
         options = ("Skip this if the site agrees that its data stays in the adapter.",)
         return Answer("Retrain without the withdrawn site", options, "raflora site remove NAME --retrain", True)
-    if score is None or not score.round:
-        return Answer(
-            "Export the adapter and test it", ("`raflora predict` scores labeled records.",), "raflora export FOLDER"
-        )
     remedies = (f"In a new federation, {REMEDIES}.",) if is_private else ()
     export = "raflora export --best FOLDER" if state.best else "raflora export FOLDER"
+    rounds = _exported_rounds(state)
+    if score is None or not score.round or score.has_too_few:
+        return Answer("Export the adapter and test it", ("`raflora predict` scores labeled records.", *rounds), export)
     # Any other round 0 is the base model, perhaps with a random head.
     is_initial_trained = state.known_rules.is_warm or (task_spec(config.model.task).has_head and state.statistics_in(0))
     if score.has_not_improved and is_initial_trained and score.initial and not score.reaches_chance(score.initial):
         if not score.is_below_initial:
-            return Answer("Export the adapter", ("It scores the same as round 0.",), export)
+            return Answer("Export the adapter", ("It scores the same as round 0.", *rounds), export)
         return Answer("Export round 0 instead", remedies, "raflora export --initial FOLDER", True)
     if score.has_not_improved or score.reaches_chance(score.estimate):
         if is_private:
@@ -353,8 +260,12 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
             f"Or keep it: `{export}`.",
         )
         return Answer("Train for more rounds", details, verdict.command)
-    return Answer("Export the adapter", (), export)
+    if shown_score(state, score).has_not_improved:
+        return Answer("Read its answers before using the adapter", rounds, export, True)
+    return Answer("Export the adapter", rounds, export)
 
 
-def _capital(text: str) -> str:
-    return text[:1].upper() + text[1:]
+def _exported_rounds(state: State) -> tuple[str, ...]:
+    if state.result_round == state.adapter_round:
+        return ()
+    return (f"This is round {state.result_round}. Without `--best`, you get the last round, {state.adapter_round}.",)

@@ -15,8 +15,9 @@ from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force, sites_in_score
-from raflora.coordinator.federation.state import RECENT_ROUNDS, Phase, State, StoppingRules
+from raflora.coordinator.federation.state import RECENT_ROUNDS, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import train_loss_of
+from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
 
 MIN_VALUES = 3
@@ -67,8 +68,9 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
         return Verdict(Trend.UNSTABLE, "unstable: training keeps diverging", f"run {lower}, then `raflora resume`")
     if advice := _advice_without_scores(state):
         return Verdict(Trend.UNKNOWN, "never evaluated: nothing shows that the adapter works", advice, True)
-    if score := noised_score(scored := state.newest_evaluated or state.initial):
-        return Verdict(Trend.UNKNOWN, f"round {scored.number if scored else 0}: {score}")
+    if (scored := state.newest_evaluated or state.initial) and (score := noised_score(scored)):
+        sites = named_sites(state, sites_in_score(scored, is_central=False))
+        return Verdict(Trend.UNKNOWN, f"round {scored.number}: {score} at {sites}")
     rules = rules_in_force(state.known_rules.stopping, state.best)
     points = _points(state.kept_history, rules)
     initial = _points([state.initial], rules) if state.initial else []
@@ -80,7 +82,7 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     fallen = _fall(state, candidates, rules, lower) if points else None
     rollback = _recent_automatic_rollback(state)
     if rollback is not None and (fallen is None or points[-1].record.number <= rollback.after_round):
-        advice = _more_rounds(state) if state.phase is Phase.FINISHED else "nothing, unless it diverges again"
+        advice = _more_rounds(state) if state.has_finished else "nothing, unless it diverges again"
         return Verdict(Trend.UNSTABLE, "unstable: training diverged, and the coordinator rolled it back", advice)
     if fallen is not None:
         return fallen
@@ -126,8 +128,8 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
     gain, drop = _thresholds(best, rules)
     if last.merit >= best.merit - drop:
         return None
-    course = _course(rules.metric, best, last)
-    is_over = state.phase is Phase.FINISHED
+    course = _course(state, rules.metric, best, last)
+    is_over = state.has_finished
     is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
     if is_lasting and _train_loss(last) < _train_loss(best):
         sentence = f"overfitting: {course}, while the training loss fell"
@@ -137,7 +139,7 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
 
 def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> Verdict:
     window = min(_MAX_WINDOW, len(points) - 1, max(2, len(points) // 4))
-    is_over = state.phase is Phase.FINISHED
+    is_over = state.has_finished
     last = points[-1]
     best = max(points, key=lambda point: point.merit)
     before = max(points[:-window], key=lambda point: point.merit)
@@ -145,10 +147,19 @@ def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> V
     if is_over and best is not last:
         before = best
     if last.merit > before.merit + gain:
-        sentence = f"still improving{' at the last round' * is_over}: {_course(rules.metric, before, last)}"
+        before = _instead_of_trial(state, before, rules)
+    if last.merit > before.merit + gain:
+        sentence = f"still improving{' at the last round' * is_over}: {_course(state, rules.metric, before, last)}"
         return Verdict(Trend.IMPROVING, sentence, _more_rounds(state) if is_over else "let it run")
-    sentence = f"plateau: {_course(rules.metric, before, last)}"
+    sentence = f"plateau: {_course(state, rules.metric, before, last)}"
     return Verdict(Trend.PLATEAU, sentence, _EXPORT if is_over else f"let the learning rate decay, or {_stop(state)}")
+
+
+def _instead_of_trial(state: State, point: _Point, rules: StoppingRules) -> _Point:
+    """Return round 0 in place of a planned federation's round 1, which is short because it only times the sites."""
+    if point.record.number != 1 or state.known_rules.planning is None or state.initial is None:
+        return point
+    return next((start for start in _points([state.initial], rules) if start.sites == point.sites), point)
 
 
 def _points(history: Sequence[RoundRecord], rules: StoppingRules) -> list[_Point]:
@@ -187,9 +198,9 @@ def _train_loss(point: _Point) -> float:
     return float("nan") if loss is None else loss
 
 
-def _course(metric: str, first: _Point, last: _Point) -> str:
+def _course(state: State, metric: str, first: _Point, last: _Point) -> str:
     then, now = (f"{point.value:.3g} in round {point.record.number}" for point in (first, last))
-    return f"{metric} went from {then} to {now}"
+    return f"{metric} went from {then} to {now} at {named_sites(state, last.sites)}"
 
 
 def _more_rounds(state: State) -> str:

@@ -224,7 +224,7 @@ async def test_a_site_gets_a_page_when_the_federation_ends(kind, tmp_path):
             rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
     page = site.state_dir / "comparison.html"
     before, after = map(float, re.search(r"base model (\d+\.\d+), adapter (\d+\.\d+)", page.read_text()).groups())
-    assert page.read_text().count("<section>") == 5
+    assert page.read_text().count("<section>") == 12
     assert page.stat().st_mode & 0o077 == 0
     assert after < before == pytest.approx(wanted, abs=1e-3)
     if kind in ("chat", "core"):

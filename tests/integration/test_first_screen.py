@@ -87,7 +87,9 @@ def look_at_overview(browser: Browser, url: str, mode: str, title: str) -> str:
     assert has(browser, "#energies, #losses, .results") == (mode != "private")
     for empty in ("nothing to forecast", "no verdict", "undefined", "NaN", "null"):
         assert empty not in browser.text("main")
-    return " ".join(browser.text("#summary").split())
+    assert "Passes over" not in quality
+    browser.run("document.querySelector('.answer summary').click()")
+    return " ".join(browser.text("#summary").replace("More figures", "").split())
 
 
 def look_at_record(browser: Browser) -> str:
@@ -149,7 +151,7 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
         overview = look_at_overview(browser, page.url, mode, "finished")
         record = look_at_record(browser)
     with coordinating(tmp_path):
-        status = await run(capsys, "status", *OPERATOR)
+        status = await run(capsys, "status", "--more", *OPERATOR)
         _, *proposed = browser.text(".answer pre").split()
         await run(capsys, *proposed, *(() if proposed[0] == "docs" else OPERATOR))
     (tmp_path / "status.txt").write_text(status)

@@ -160,6 +160,7 @@ def older(tmp_path):
     async def start(file):
         newer = ("may_send_input_moments", "may_send_basis_sketch", "batch_by_length")
         newer += ("option_columns", "json_columns", "answer_form", "enable_thinking")
+        newer += ("may_send_answer_scores", "may_send_loss_spread")
         file.write_text("".join(line for line in file.read_text().splitlines(True) if not line.startswith(newer)))
         await asyncio.to_thread(release.run, "worker", "--config", str(file))
 

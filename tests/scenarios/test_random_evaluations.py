@@ -13,11 +13,23 @@ from best_model import BestModel, check_tasks
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from rounds import EVERYBODY, RULES, Act, claims, joins, lost, opened, publishes, returns, uploads
+from summary_properties import check_figures_have_sources, check_verdict_stays
 
 from raflora.common.errors import TooBusy
+from raflora.common.reports.answer_scores import EXACT_MATCH, Grade, record_vector
+from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.coordinator.federation.events import FederationReopened, FederationStopped, evolve
 from raflora.coordinator.federation.explain import explain, explain_no_best
-from raflora.coordinator.federation.requests import ChangeRules, Initialize, Join, Outcome, SubmitEvaluation, Tick
+from raflora.coordinator.federation.requests import (
+    ChangeRules,
+    Initialize,
+    Join,
+    Outcome,
+    Pause,
+    RequestAudit,
+    SubmitEvaluation,
+    Tick,
+)
 from raflora.coordinator.federation.rounds import Evaluation, Kind
 from raflora.coordinator.federation.state import Phase, Profile, State, StoppingRules
 from raflora.coordinator.federation.step import step
@@ -29,6 +41,7 @@ pytestmark = pytest.mark.search
 EVE = "eve"  # normally an evaluator
 # Sums of these are exact: the model may add them up in any order.
 METRICS = st.sampled_from([{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}])
+RIGHT_ANSWER = record_vector(EXACT_MATCH, before=Grade(), after=Grade(1.0, has_stopped=True))
 STOPPINGS = st.builds(
     StoppingRules,
     metric=st.sampled_from(["accuracy", "accuracy", "accuracy", "eval_loss"]),
@@ -64,29 +77,37 @@ class Story:
         self.model = BestModel()
         self.journal = list[Entry]()
         self.now = 0.0
-        rules = replace(RULES, num_rounds=6, evaluate_every=every, stopping=stopping)
+        rules = replace(RULES, num_rounds=6, evaluate_every=every, stopping=stopping, scores_answers=True)
         self.ask(Initialize(rules, "manifest", "adapter-0"))
         self.ask(Join(EVE, f"key-of-{EVE}", Profile(6, 100, evaluates_only=True)))
         for client_id in EVERYBODY:
-            self.ask(joins(client_id))
+            join = joins(client_id)
+            self.ask(replace(join, profile=replace(join.profile, scores_answers=True)))
 
     def ask(self, act: Act) -> Outcome:
         transition = step(self.state, act(self.state) if callable(act) else act, self.now)
         state = self.state
         for event in transition.events:
             self.model.follow(state, event)
+            check_verdict_stays(state, event)
             self.journal.append(entry_of(event, len(self.journal) + 1, self.now))
             state = evolve(state, event)
         self.state = transition.state
         self.model.compare(self.state)
         check_tasks(self.state)
+        check_figures_have_sources(self.state)
         return transition.outcome
 
     def play(self, story: Step) -> None:
         if story.stopping is not None:
             self.ask(ChangeRules(replace(self.state.known_rules, stopping=story.stopping)))
         self.move_eve(story.eve_is)
+        if self.state.is_scoring:
+            self.evaluate(story.told)
         if self.state.phase is Phase.FINISHED:
+            self.ask(RequestAudit(again=True))
+            self.ask(Pause())
+            self.evaluate({})
             return
         for part in opened(self.state).assignments:
             self.ask(claims(part.client_id))
@@ -112,6 +133,8 @@ class Story:
                 held = opened(self.state).assignment_of(part.client_id)
                 assert held is not None
                 result = Evaluation(10 if part.client_id in EVERYBODY else 30, told[part.client_id])
+                if self.state.is_scoring:
+                    result = Evaluation(20, sums={ANSWER_SCORES: tuple(20 * value for value in RIGHT_ANSWER)})
                 lease = (part.client_id, held.lease_token, round.number, round.attempt, held.slice_digest)
                 self.ask(SubmitEvaluation(*lease, result))
         self.now += RULES.round_deadline_seconds

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 from plans import config_of
 from rounds import REPORT, RULES
+from summary_properties import check_figures_have_sources, check_verdict_stays
 
 from raflora.common.errors import RafloraError
 from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
@@ -53,6 +54,7 @@ from raflora.coordinator.federation.requests import (
     Publish,
     PublishSums,
     Request,
+    RequestAudit,
     Resume,
     Revoke,
     RollBack,
@@ -176,6 +178,7 @@ class Histories(RuleBasedStateMachine):
         for event in events:
             opened = state.open
             self.best.follow(state, event)
+            check_verdict_stays(state, event)
             if isinstance(event, UpdateAccepted):
                 assert opened is not None
                 key = (opened.number, opened.attempt, event.client_id)
@@ -338,6 +341,10 @@ class Histories(RuleBasedStateMachine):
     def pause_or_resume(self, order: Request) -> None:
         self.ask(order)
 
+    @rule(again=st.booleans())
+    def audit(self, again: bool) -> None:
+        self.ask(RequestAudit(again))
+
     @rule(number=SMALL, kind=st.sampled_from([CloseRound, AbortRound]))
     def close_or_abort(self, number: int, kind: type[CloseRound] | type[AbortRound]) -> None:
         self.ask(kind(number))
@@ -425,6 +432,10 @@ class Histories(RuleBasedStateMachine):
         if self.state.rules is not None:
             # The clock may have advanced since the last request, but only a Tick or a request reads it.
             assert due(self.state, self.now) is None, "the cascade ended too early"
+
+    @invariant()
+    def every_figure_names_its_round_and_its_sites(self) -> None:
+        check_figures_have_sources(self.state)
 
     @invariant()
     def it_can_always_say_why(self) -> None:

@@ -15,8 +15,9 @@ from raflora.common.privacy.scores import metric_name, noised_metrics, num_rows
 from raflora.common.reports.leakage import ATTACKS, counts_by_score, leakage_vector
 from raflora.common.tasks import TASKS, Target
 from raflora.coordinator.federation.claims import PrivacyClaim
+from raflora.coordinator.federation.requests import RequestAudit
 from raflora.coordinator.federation.rounds import Audit, Evaluation, Pooled
-from raflora.coordinator.federation.state import Membership, Phase, State, StoppingRules
+from raflora.coordinator.federation.state import Membership, Phase, Planning, State, StoppingRules
 from raflora.coordinator.watching.main_score import main_score
 from raflora.coordinator.watching.summary import Summary, summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
@@ -91,7 +92,7 @@ def test_every_suggested_command_of_the_operator_gets_the_identity() -> None:
 
 def test_a_high_token_accuracy_does_not_hide_that_no_answer_matches() -> None:
     state = finished("eval_loss", 6.0, 0.6, is_larger_better=False, token_accuracy=0.8, whole_answers=0.0)
-    tokens, answers = summary(state).quality.details[-3:-1]
+    tokens, answers = summary(state).quality.more
     assert tokens.startswith("Token accuracy 80.0 %.")
     assert answers.startswith("Answers identical to the reference 0.0 %.")
 
@@ -254,5 +255,22 @@ def test_a_joint_leakage_test_is_not_proposed_if_every_site_would_refuse_it():
 
 @pytest.mark.parametrize(("records", "warns"), [(2, True), (100, False)])
 def test_a_score_on_few_records_has_a_warning(records: int, warns: bool) -> None:
-    details = summary(finished("eval_loss", 3.0, 1.5, is_larger_better=False, records=records)).quality.details
-    assert ("too few" in details[-1]) == warns
+    found = summary(finished("eval_loss", 3.0, 1.5, is_larger_better=False, records=records))
+    assert (found.quality.headline == "Too few test records to judge") == warns
+    assert ("improv" in f"{found.quality} {found.next_step}") != warns
+
+
+def test_a_leakage_test_after_the_end_changes_no_answer() -> None:
+    state = finished("accuracy", 0.5, 0.7, 0.8, 0.9, 0.89)
+    testing = after(RequestAudit(), start=state)
+    assert testing.phase is Phase.EVALUATING
+    assert summary(testing) == summary(state)
+    assert summary(state).next_step.details == ("This is round 3. Without `--best`, you get the last round, 4.",)
+
+
+@pytest.mark.parametrize(("start", "trend"), [(0.5, Trend.IMPROVING), (0.8, Trend.PLATEAU)])
+def test_planned_rounds_are_compared_with_round_0_and_not_with_the_short_round_1(start: float, trend: Trend) -> None:
+    state = finished("accuracy", start, 0.6, 0.7, 0.8)
+    verdict = verdict_of(replace(state, rules=replace(state.known_rules, planning=Planning(1, True))), 0.1)
+    assert verdict.trend is trend
+    assert f"from {start} in round 0 to 0.8 in round 3 at ada, bob, cem" in verdict.sentence

@@ -1,20 +1,16 @@
-"""The page with the base model's and the final adapter's answers, which a site gets when the federation ends.
+"""The page with the base model's and the best adapter's answers, which a site gets when the federation ends.
 
 It stays in the state folder, so it spends no privacy budget. A failure is only logged.
 """
-
-import asyncio
 
 import structlog
 
 from raflora.common.errors import RafloraError
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import task_spec
-from raflora.worker.agent.context import JoinTerms, WorkerContext
-from raflora.worker.agent.final_adapter import FETCH_SECONDS, fetch_result
-from raflora.worker.agent.messages import FinalAdapter
+from raflora.worker.agent.context import WorkerContext
 from raflora.worker.agent.personalization.data_digest import opt_out_stamp
-from raflora.worker.trainer_protocol import Compare
+from raflora.worker.trainer_protocol import Compare, Evaluate
 
 PAGE_FILE = "comparison.html"
 _NO_PAGE = "no page of compared answers"
@@ -31,13 +27,11 @@ def wants_answer_page(context: WorkerContext) -> bool:
     return config.compared_prompts > 0 and task_spec(load.order.task).is_language_model
 
 
-async def write_answer_page(
-    context: WorkerContext, terms: JoinTerms, result: FinalAdapter | None, opt_outs: FileStamp
-) -> None:
+async def write_answer_page(context: WorkerContext, adapter: Evaluate, name: str, opt_outs: FileStamp) -> None:
     """Have the trainer write the page. `opt_outs` is the stamp of the list with which it has loaded the data."""
     config = context.config
     load = context.trainer.order
-    if result is None or load is None or not wants_answer_page(context):
+    if load is None or not wants_answer_page(context):
         return
     path = config.state_dir.absolute() / PAGE_FILE
     try:
@@ -46,13 +40,9 @@ async def write_answer_page(
         if not (await context.trainer.load(load)).num_test_examples:
             log.info(_NO_PAGE, why="there is no test split; set data.test or data.holdout")
             return
-        async with asyncio.timeout(FETCH_SECONDS):
-            adapter = await fetch_result(context, terms, result)
         async with context.trainer.turn("home"):
-            await context.trainer.collect(Compare(adapter, str(path)), lambda _: None)
-    except TimeoutError:
-        log.warning(_NO_PAGE, why="the coordinator did not hand out the last adapter")
+            await context.trainer.collect(Compare(adapter, str(path), name), lambda _: None)
     except RafloraError as error:
         log.warning(_NO_PAGE, why=str(error))
     else:
-        log.info("compared the answers of the base model and the adapter", page=str(path))
+        log.info("to mark answers as right or wrong, open this page", page=str(path))

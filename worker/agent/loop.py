@@ -52,7 +52,6 @@ from raflora.common.system.file_stamp import NO_FILE
 from raflora.common.version import is_older, software_version
 from raflora.worker import egress
 from raflora.worker.agent import notices
-from raflora.worker.agent.answer_page import wants_answer_page, write_answer_page
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress, record_refusal
 from raflora.worker.agent.drift_store import delete_drift_files
 from raflora.worker.agent.final_adapter import deliver_final_adapter
@@ -63,6 +62,7 @@ from raflora.worker.agent.guard.report_offer import (
     offered_layer,
     offered_reports,
     preprocessing_to_send,
+    scores_answers,
     summary_to_send,
     summary_to_sum,
 )
@@ -72,6 +72,7 @@ from raflora.worker.agent.messages import (
     JoinDetails,
     JoinResult,
     Outcome,
+    PollResult,
     RankProfile,
     Task,
     printable,
@@ -87,6 +88,7 @@ from raflora.worker.agent.privacy.units import PrivacyUnit
 from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_probe
 from raflora.worker.agent.result_cache import compute_data_stamp, keep_checkpoints
 from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
+from raflora.worker.agent.site_copy import SiteCopy
 from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_script
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
@@ -183,7 +185,7 @@ class Agent:
             terms = await self._join(handshake, settled, loaded)
             await self._personalization.joined(terms, loaded, self._opt_outs)
             try:
-                await self._serve(terms)
+                await self._serve(terms, loaded)
                 return
             except _OptOutsChanged:
                 log.info("the list of opt-outs has changed; loading the data again")
@@ -271,6 +273,7 @@ class Agent:
         sends_statistics = layer is not None or sends_sketch
         profile = _profile_of(settled, told, max_rank, sends_statistics=sends_statistics, of_sums=is_private)
         profile = replace(profile, min_round_examples=policy.min_round_examples(config, handshake))
+        profile = replace(profile, scores_answers=scores_answers(offer, loaded.preprocessing))
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
         if (sums := is_summing(config, handshake)) and (
@@ -342,13 +345,11 @@ class Agent:
             log.warning("the coordinator warns", why=warning)
         self._log_status(joined.status_sentence)
 
-    async def _serve(self, terms: JoinTerms) -> None:
+    async def _serve(self, terms: JoinTerms, loaded: Loaded) -> None:
         """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
         retrier = self._context.retrier
         clock = self._context.clock
-        has_script = bool(self._context.config.trainer.script)
-        wants_result = has_script or self._personalization.is_wanted or wants_answer_page(self._context)
-        poll = partial(self._context.client.poll_task, wants_result=wants_result)
+        poll = partial(self._context.client.poll_task, wants_result=True)
         failures = 0
         while True:
             polled_at = clock.now()
@@ -365,19 +366,25 @@ class Agent:
                 # A revoked task counts as a failure, so that assigning and revoking at once cannot cause a busy loop.
                 failures = 0 if await self._run_task(task, terms) else failures + 1
             if polled.is_finished:
-                log.info("the federation is over", why=polled.status_sentence)
-                await asyncio.to_thread(delete_drift_files, self._context.config.state_dir)
-                await asyncio.to_thread(keep_checkpoints, self._context.config.state_dir, "")
-                await write_answer_page(self._context, terms, polled.result, self._opt_outs)
-                await self._personalization.conclude(polled.result)
-                if has_script:
-                    await deliver_final_adapter(self._context, terms, polled.result)
+                await self._conclude(polled, terms, loaded)
                 return
             if failures:
                 await retrier.pause(failures)
             elif not polled.tasks:
                 self._log_status(polled.status_sentence)
                 await clock.sleep(max(0.0, _SHORTEST_POLL_SECONDS - (clock.now() - polled_at)))
+
+    async def _conclude(self, polled: PollResult, terms: JoinTerms, loaded: Loaded) -> None:
+        config = self._context.config
+        log.info("the federation is over", why=polled.status_sentence)
+        await asyncio.to_thread(delete_drift_files, config.state_dir)
+        await asyncio.to_thread(keep_checkpoints, config.state_dir, "")
+        copy = SiteCopy(self._context, terms, loaded)
+        await copy.keep(polled, self._opt_outs)
+        await self._personalization.conclude(polled.result)
+        if config.trainer.script:
+            await deliver_final_adapter(self._context, terms, polled.result)
+        copy.log_usage()
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""

@@ -177,6 +177,7 @@ class RankProfile:
     privacy: PrivacyClaim | None = None
     sends_statistics: bool = False  # this site may be asked for head statistics
     min_round_examples: int = 0  # 0: this site takes no short rounds
+    scores_answers: bool = False
 
 
 @dataclass(frozen=True)
@@ -282,6 +283,7 @@ class FinalAdapter:
     remainder: Blob | None  # as in Task
     lora_rank: int
     scaling: float
+    round: int | None = None  # None: the coordinator does not say
 
 
 @dataclass(frozen=True)
@@ -292,6 +294,7 @@ class PollResult:
     is_finished: bool
     status_sentence: str
     result: FinalAdapter | None = None  # set if the client requested it and the federation has finished
+    best: FinalAdapter | None = None  # likewise, if a round counts as the best
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "status_sentence", printable(self.status_sentence))

@@ -34,7 +34,7 @@ from raflora.common.lora.statistics_file import StatisticsLayout, encode_statist
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.recipe.cursor import round_blocks
-from raflora.common.reports.sums import LEAKAGE
+from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
@@ -69,6 +69,7 @@ from raflora.worker.trainer_protocol import (
     Preview,
     Previewed,
     Request,
+    ScoreAnswers,
     Sketch,
     Stop,
     Train,
@@ -186,7 +187,7 @@ class _Trainer:
         free_memory()
         return failed
 
-    def _do(self, request: Request) -> Answer:
+    def _do(self, request: Request) -> Answer:  # noqa: C901 - one case for each request
         match request:
             case Load():
                 return self._load(request)
@@ -201,6 +202,8 @@ class _Trainer:
                 return self._sketch(request)
             case Compare():
                 return self._compare(request)
+            case ScoreAnswers():
+                return self._score_answers(request)
             case DryRun():
                 return self._dry_run(request)
             case Preview():
@@ -581,7 +584,13 @@ class _Trainer:
         page, _ = session.evaluating.fit(
             self._synchronized(
                 lambda batch: site_page(
-                    model, session.data.test_rows, session.config, batch, progress, preparation=session.preparation
+                    model,
+                    session.data.test_rows,
+                    session.config,
+                    batch,
+                    progress,
+                    preparation=session.preparation,
+                    adapter_name=request.adapter_name,
                 )
             ),
             batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
@@ -591,6 +600,36 @@ class _Trainer:
         if self._is_first:
             write_durably(Path(request.page_path), page, mode=0o600)
         return Collected()
+
+    def _score_answers(self, request: ScoreAnswers) -> Evaluated:
+        from raflora.worker.trainer.dp.trial import needs_single_examples  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.answer_scoring import AnswerSample  # noqa: PLC0415
+        from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData  # noqa: PLC0415
+        from raflora.worker.trainer.model.frozen_head import head_frozen  # noqa: PLC0415
+        from raflora.worker.trainer.modes import adapters_off  # noqa: PLC0415
+
+        session = self._load_slice(request.given)
+        model = session.model
+        config = session.config
+        if config.policy.privacy is not None:
+            session.records.note(Use.TESTED, request.given.round)
+        with head_frozen(model):
+            is_single = request.is_noised and needs_single_examples(model)
+        sample = AnswerSample(model, TestData(session.data, session.preparation, config.data, session.seed), request)
+        progress = Progress(self._say, "scoring answers", self._stopping, model.device)
+        answer_all = partial(
+            session.evaluating.fit,
+            self._synchronized(partial(sample.grades, report=progress)),
+            batch_size=1 if is_single else EvaluationOptions(config.batch_size, progress).batch,
+            doing="scoring answers",
+            device=str(model.device),
+        )
+        after, _ = answer_all()
+        if request.is_warm:
+            self._load_slice(locate_reference(config.state_dir))
+        with nullcontext() if request.is_warm else adapters_off(model.live, with_saved=True):
+            before, _ = answer_all()
+        return Evaluated(len(after), sums={ANSWER_SCORES: sample.total(before=before, after=after)})
 
     def _load_slice(self, request: Evaluate) -> _Session:
         """Load the adapter from the request's file into the model."""

@@ -1,5 +1,6 @@
 """The commands for llama.cpp and Ollama, and Ollama's Modelfile. This module only generates text."""
 
+import re
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -65,9 +66,16 @@ def modelfile(origin: Origin, template: str) -> str:
     lines = [f"FROM ./{MERGED_FILE}"]
     if template:
         lines.append(f'TEMPLATE """{template}"""')
+    if origin.asked and origin.asked.chat and (system := origin.asked.system_message):
+        lines.append(f'SYSTEM """{_within_quotes(system)}"""')
     lines += [f'PARAMETER stop "{end}"' for end in origin.answer_ends if end.isprintable() and '"' not in end]
     lines.append("PARAMETER repeat_penalty 1")
     return "\n".join(lines) + "\n"
+
+
+def _within_quotes(text: str) -> str:
+    """A Modelfile has no escape for the three quotation marks that end a text."""
+    return re.sub('"{3,}', '"', text)
 
 
 def _token_overrides(served: ServedFormat) -> list[str]:

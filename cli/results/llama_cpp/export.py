@@ -68,7 +68,7 @@ class GgufExport:
     def _prompt_format(self, origin: Origin) -> ServedFormat:
         if origin.asked is None:
             return ServedFormat()
-        plain = "" if origin.asked.chat else ollama_template.from_prompt_template(origin.asked.prompt_template)
+        plain = "" if origin.asked.chat else ollama_template.from_prompt_template(origin.asked.full_template)
         if not (find_spec("torch") and find_spec("transformers")):
             return ServedFormat(plain)
         silence_libraries()  # must run before the next import loads them

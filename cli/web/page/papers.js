@@ -56,7 +56,7 @@ export function recordView({ glance, sites, adapters, today }) {
       el("p", { class: "aside" }, isComplete ? el("button", { type: "button", id: "print", "data-print": "1" }, "Print") : "Preparing …"),
       el("h1", {}, "Participation record"),
       el("p", {}, `Federation `, el("bdi", {}, glance.federation), `, rounds 1 to ${glance.finished_rounds}, as of ${today}.`),
-      summaryCards(glance),
+      summaryCards(glance, true),
       table(
         [["Site"], ["Organization"], ["Trained in rounds"], ["Updates", true], ["Evaluations", true], ["Rank", true], ["Examples", true], ["Sent", true], ["Current state"]],
         participants.map((site) => [

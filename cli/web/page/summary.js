@@ -2,18 +2,21 @@
 
 import { el, said } from "./dom.js";
 
-export const summaryCards = ({ answers }) =>
-  answers.length > 0 && el("div", { class: "answers", id: "summary" }, answers.map(answer));
+export const summaryCards = ({ answers }, showsMore = false) =>
+  answers.length > 0 && el("div", { class: "answers", id: "summary" }, answers.map((each) => answer(each, showsMore)));
 
 // Keep a percent sign on the line of its number.
 const unbroken = (text) => text.replaceAll(" %", "\u00a0%");
 
-const answer = ({ question, headline, details, command, needs_attention: needsAttention }) =>
+const paragraph = (sentence) => el("p", {}, said(unbroken(sentence)));
+
+const answer = ({ question, headline, details, more, command, needs_attention: needsAttention }, showsMore) =>
   el(
     "section",
     { class: needsAttention ? "card answer look" : "card answer" },
     el("h2", {}, question),
     el("p", { class: "headline" }, unbroken(headline)),
     command && el("pre", {}, el("code", {}, command)),
-    details.map((sentence) => el("p", {}, said(unbroken(sentence)))),
+    details.map(paragraph),
+    showsMore ? more.map(paragraph) : more.length > 0 && el("details", {}, el("summary", {}, "More figures"), more.map(paragraph)),
   );

@@ -1,6 +1,6 @@
 """Leakage tests at all sites: an evaluation of the global adapter, once training has finished or is paused."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.modes import Protection
@@ -20,7 +20,8 @@ def request_audit(state: State, request: RequestAudit, now: float) -> Decision:
         why = "would spend the sites' privacy budgets" if is_private else "need aggregation.secure_reports"
         raise InvalidRequest(f"histograms of training records {why}; each site can run `raflora audit` by itself")
     has_result = _is_idle(state) and any(audit.round == state.adapter_round for audit in state.audits)
-    if state.wants_audit or (state.open is not None and state.open.quantity) or (has_result and not request.again):
+    is_open = state.open is not None and state.open.quantity == LEAKAGE
+    if state.wants_audit or is_open or (has_result and not request.again):
         return NOTHING
     sites = (client for _, client in sorted(state.clients.items()) if not client.is_shut_out)
     return Outcome.ACCEPTED, (_opened(state, sites, now) if _is_idle(state) else AuditRequested(),)
@@ -31,12 +32,17 @@ def due_audit(state: State, now: float) -> RoundOpened | None:
     return _opened(state, state.active_clients, now) if state.wants_audit and _is_idle(state) else None
 
 
+def quantity_round(state: State, quantity: str, sites: Sequence[Client], now: float) -> RoundOpened:
+    """Return the event that opens a round in which these sites compute only this quantity."""
+    rules = state.known_rules
+    attempt = FIRST_REQUESTED_ATTEMPT + len(state.audits) + len(state.scorings)
+    deadline = now + rules.round_deadline_seconds
+    return RoundOpened(Kind.EVALUATE, state.round, attempt, now, deadline, cohort_of(rules, sites), quantity)
+
+
 def _is_idle(state: State) -> bool:
     return state.open is None and state.adapter_round > 0 and (state.phase is Phase.FINISHED or state.is_paused)
 
 
 def _opened(state: State, sites: Iterable[Client], now: float) -> RoundOpened:
-    rules = state.known_rules
-    attempt = FIRST_REQUESTED_ATTEMPT + len(state.audits)
-    cohort = cohort_of(rules, [client for client in sites if client.rounds_contributed])
-    return RoundOpened(Kind.EVALUATE, state.round, attempt, now, now + rules.round_deadline_seconds, cohort, LEAKAGE)
+    return quantity_round(state, LEAKAGE, [client for client in sites if client.rounds_contributed], now)

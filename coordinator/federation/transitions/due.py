@@ -35,6 +35,7 @@ from raflora.coordinator.federation.transitions.invitations import missing_invit
 from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, abandon_attempt, after_step, needed
 from raflora.coordinator.federation.transitions.planning import due_plan
 from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
+from raflora.coordinator.federation.transitions.scoring import due_scoring
 
 
 def due(state: State, now: float, full_at: float = -inf, progress_at: ProgressTimes = no_progress) -> Event | None:
@@ -88,7 +89,7 @@ def _is_awaiting(state: State, opened: OpenRound) -> bool:
 
 def _due_between_rounds(state: State, now: float) -> Event | None:
     if state.phase is Phase.FINISHED:
-        return FederationReopened() if _has_rounds_left(state) else None
+        return FederationReopened() if _has_rounds_left(state) else due_scoring(state, now)
     if state.phase is not Phase.WAITING_FOR_CLIENTS or state.is_paused:
         return None
     rules = state.known_rules

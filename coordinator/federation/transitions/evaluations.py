@@ -3,6 +3,7 @@
 The sum is tried once. Whatever happens in it, the evaluation closes at a deadline at the latest and training goes on.
 """
 
+from raflora.common.reports.sums import LEAKAGE
 from raflora.common.secure_aggregation.roster import MaskedStep, threshold_of
 from raflora.coordinator.federation.events import Event, RoundExtended
 from raflora.coordinator.federation.pooling import EvaluationClosed
@@ -18,7 +19,7 @@ def due_in_evaluation(
     """Return the next event of the open evaluation, or None. `is_awaiting`: an active client has yet to answer."""
     tally = opened.tally
     fewest = threshold_of(opened.roster_size)
-    if opened.quantity and opened.step is MaskedStep.WORK:
+    if opened.quantity == LEAKAGE and opened.step is MaskedStep.WORK:
         is_awaiting = tally.outstanding > 0  # sites start their workers for it
     if opened.step is not MaskedStep.WORK and tally.done < fewest:
         is_awaiting = tally.done + tally.outstanding >= fewest  # the sum depends on the lost clients too

@@ -36,7 +36,7 @@ from raflora.coordinator.federation.transitions.members import known_client
 
 def pause(state: State, _request: Pause, _now: float) -> Decision:
     """Pause the federation, so that no further round opens."""
-    is_moot = state.is_paused or state.phase is Phase.FINISHED
+    is_moot = state.is_paused or state.has_finished
     return NOTHING if is_moot else (Outcome.ACCEPTED, (PauseSet(True),))
 
 

@@ -173,7 +173,7 @@ class HandshakeResponse(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
-    __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples")
+    __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples", "scores_answers")
     MAX_RANK_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -185,6 +185,7 @@ class RankProfile(_message.Message):
     PRIVACY_FIELD_NUMBER: _ClassVar[int]
     SENDS_STATISTICS_FIELD_NUMBER: _ClassVar[int]
     MIN_ROUND_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    SCORES_ANSWERS_FIELD_NUMBER: _ClassVar[int]
     max_rank: int
     device: str
     memory_bytes: int
@@ -196,7 +197,8 @@ class RankProfile(_message.Message):
     privacy: PrivacyClaim
     sends_statistics: bool
     min_round_examples: int
-    def __init__(self, max_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., examples_per_second: _Optional[float] = ..., measured: _Optional[_Union[MemoryMeasurement, _Mapping]] = ..., evaluates_only: bool = ..., num_eval_examples: _Optional[int] = ..., privacy: _Optional[_Union[PrivacyClaim, _Mapping]] = ..., sends_statistics: bool = ..., min_round_examples: _Optional[int] = ...) -> None: ...
+    scores_answers: bool
+    def __init__(self, max_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., examples_per_second: _Optional[float] = ..., measured: _Optional[_Union[MemoryMeasurement, _Mapping]] = ..., evaluates_only: bool = ..., num_eval_examples: _Optional[int] = ..., privacy: _Optional[_Union[PrivacyClaim, _Mapping]] = ..., sends_statistics: bool = ..., min_round_examples: _Optional[int] = ..., scores_answers: bool = ...) -> None: ...
 
 class PrivacyClaim(_message.Message):
     __slots__ = ("epsilon", "delta", "shares_noise", "unit", "group_by")
@@ -400,28 +402,32 @@ class PollTaskRequest(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., session: _Optional[str] = ..., wants_result: bool = ..., takes_fine_remainder: bool = ..., takes_ternary_remainder: bool = ..., takes_rotated_remainder: bool = ...) -> None: ...
 
 class PollTaskResponse(_message.Message):
-    __slots__ = ("task", "finished", "status_sentence", "result")
+    __slots__ = ("task", "finished", "status_sentence", "result", "best")
     TASK_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
     STATUS_SENTENCE_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
+    BEST_FIELD_NUMBER: _ClassVar[int]
     task: Task
     finished: bool
     status_sentence: str
     result: Result
-    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., finished: bool = ..., status_sentence: _Optional[str] = ..., result: _Optional[_Union[Result, _Mapping]] = ...) -> None: ...
+    best: Result
+    def __init__(self, task: _Optional[_Union[Task, _Mapping]] = ..., finished: bool = ..., status_sentence: _Optional[str] = ..., result: _Optional[_Union[Result, _Mapping]] = ..., best: _Optional[_Union[Result, _Mapping]] = ...) -> None: ...
 
 class Result(_message.Message):
-    __slots__ = ("adapter", "remainder", "lora_rank", "scaling")
+    __slots__ = ("adapter", "remainder", "lora_rank", "scaling", "round")
     ADAPTER_FIELD_NUMBER: _ClassVar[int]
     REMAINDER_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     SCALING_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     adapter: BlobReference
     remainder: BlobReference
     lora_rank: int
     scaling: float
-    def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ...) -> None: ...
+    round: int
+    def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ...) -> None: ...
 
 class Task(_message.Message):
     __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds", "continues_round")

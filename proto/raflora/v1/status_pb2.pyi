@@ -59,7 +59,7 @@ class WatchStatusResponse(_message.Message):
     def __init__(self, status: _Optional[_Union[FederationStatus, _Mapping]] = ...) -> None: ...
 
 class FederationStatus(_message.Message):
-    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "bases", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round", "summary", "pace", "participation")
+    __slots__ = ("federation", "software_version", "phase", "paused", "round", "num_rounds", "explanation", "method", "manifest_digest", "adapter_digest", "global_rank", "assignments", "quorum", "deadline_seconds", "last_round", "forecast", "bytes_sent", "bytes_received", "uptime_seconds", "clients_connected", "clients_known", "base_model", "task", "warnings", "security", "disk_bytes", "disk_free_bytes", "uploads_open", "best", "whole_adapter", "privacy", "client_versions", "gains", "term", "standbys", "clients_unheard", "outdated_clients", "max_change", "head", "bases", "exchanges_statistics", "reports", "sent_by_sites", "training", "learning_rate", "verdict", "changes", "adapter_round", "kept_rounds", "warm_start", "initial_round", "discarded_kept_rounds", "restored_round", "summary", "pace", "participation", "has_finished")
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -116,6 +116,7 @@ class FederationStatus(_message.Message):
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
     PACE_FIELD_NUMBER: _ClassVar[int]
     PARTICIPATION_FIELD_NUMBER: _ClassVar[int]
+    HAS_FINISHED_FIELD_NUMBER: _ClassVar[int]
     federation: str
     software_version: str
     phase: Phase
@@ -172,7 +173,8 @@ class FederationStatus(_message.Message):
     summary: Summary
     pace: Pace
     participation: _containers.RepeatedCompositeFieldContainer[Participation]
-    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., bases: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., participation: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ...) -> None: ...
+    has_finished: bool
+    def __init__(self, federation: _Optional[str] = ..., software_version: _Optional[str] = ..., phase: _Optional[_Union[Phase, str]] = ..., paused: bool = ..., round: _Optional[int] = ..., num_rounds: _Optional[int] = ..., explanation: _Optional[str] = ..., method: _Optional[str] = ..., manifest_digest: _Optional[str] = ..., adapter_digest: _Optional[str] = ..., global_rank: _Optional[int] = ..., assignments: _Optional[_Iterable[_Union[AssignmentStatus, _Mapping]]] = ..., quorum: _Optional[int] = ..., deadline_seconds: _Optional[float] = ..., last_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., forecast: _Optional[_Union[CollapseForecast, _Mapping]] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., clients_connected: _Optional[int] = ..., clients_known: _Optional[int] = ..., base_model: _Optional[str] = ..., task: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ..., security: _Optional[str] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., uploads_open: _Optional[int] = ..., best: _Optional[_Union[BestAdapter, _Mapping]] = ..., whole_adapter: bool = ..., privacy: _Optional[str] = ..., client_versions: _Optional[_Iterable[str]] = ..., gains: _Optional[_Union[GainsSummary, _Mapping]] = ..., term: _Optional[int] = ..., standbys: _Optional[int] = ..., clients_unheard: _Optional[int] = ..., outdated_clients: _Optional[_Iterable[str]] = ..., max_change: _Optional[float] = ..., head: _Optional[str] = ..., bases: _Optional[str] = ..., exchanges_statistics: bool = ..., reports: _Optional[_Iterable[_Union[MetricsReport, _Mapping]]] = ..., sent_by_sites: _Optional[_Iterable[str]] = ..., training: _Optional[_Union[TrainingSettings, _Mapping]] = ..., learning_rate: _Optional[float] = ..., verdict: _Optional[_Union[Verdict, _Mapping]] = ..., changes: _Optional[_Iterable[_Union[TrainingChange, _Mapping]]] = ..., adapter_round: _Optional[int] = ..., kept_rounds: _Optional[_Iterable[int]] = ..., warm_start: _Optional[_Union[WarmStart, _Mapping]] = ..., initial_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., discarded_kept_rounds: _Optional[_Iterable[int]] = ..., restored_round: _Optional[_Union[RoundSummary, _Mapping]] = ..., summary: _Optional[_Union[Summary, _Mapping]] = ..., pace: _Optional[_Union[Pace, _Mapping]] = ..., participation: _Optional[_Iterable[_Union[Participation, _Mapping]]] = ..., has_finished: bool = ...) -> None: ...
 
 class Pace(_message.Message):
     __slots__ = ("seconds_left", "slowest", "limit_seconds_left")
@@ -199,44 +201,54 @@ class Participation(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., passes: _Optional[float] = ..., updates: _Optional[int] = ..., partial_updates: _Optional[int] = ..., expected_passes: _Optional[float] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("quality", "protection", "next_step", "mode", "score")
+    __slots__ = ("quality", "protection", "next_step", "mode", "score", "answer_scores")
     QUALITY_FIELD_NUMBER: _ClassVar[int]
     PROTECTION_FIELD_NUMBER: _ClassVar[int]
     NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     SCORE_FIELD_NUMBER: _ClassVar[int]
+    ANSWER_SCORES_FIELD_NUMBER: _ClassVar[int]
     quality: Answer
     protection: Answer
     next_step: Answer
     mode: str
     score: MainScore
-    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ...) -> None: ...
+    answer_scores: _containers.RepeatedCompositeFieldContainer[MainScore]
+    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ..., answer_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ...) -> None: ...
 
 class Answer(_message.Message):
-    __slots__ = ("headline", "details", "command", "needs_attention")
+    __slots__ = ("headline", "details", "command", "needs_attention", "more")
     HEADLINE_FIELD_NUMBER: _ClassVar[int]
     DETAILS_FIELD_NUMBER: _ClassVar[int]
     COMMAND_FIELD_NUMBER: _ClassVar[int]
     NEEDS_ATTENTION_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
     headline: str
     details: _containers.RepeatedScalarFieldContainer[str]
     command: str
     needs_attention: bool
-    def __init__(self, headline: _Optional[str] = ..., details: _Optional[_Iterable[str]] = ..., command: _Optional[str] = ..., needs_attention: bool = ...) -> None: ...
+    more: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, headline: _Optional[str] = ..., details: _Optional[_Iterable[str]] = ..., command: _Optional[str] = ..., needs_attention: bool = ..., more: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MainScore(_message.Message):
-    __slots__ = ("metric", "round", "estimate", "initial", "chance")
+    __slots__ = ("metric", "round", "estimate", "initial", "chance", "num_sites", "num_examples", "has_too_few")
     METRIC_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ESTIMATE_FIELD_NUMBER: _ClassVar[int]
     INITIAL_FIELD_NUMBER: _ClassVar[int]
     CHANCE_FIELD_NUMBER: _ClassVar[int]
+    NUM_SITES_FIELD_NUMBER: _ClassVar[int]
+    NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
+    HAS_TOO_FEW_FIELD_NUMBER: _ClassVar[int]
     metric: str
     round: int
     estimate: Estimate
     initial: Estimate
     chance: float
-    def __init__(self, metric: _Optional[str] = ..., round: _Optional[int] = ..., estimate: _Optional[_Union[Estimate, _Mapping]] = ..., initial: _Optional[_Union[Estimate, _Mapping]] = ..., chance: _Optional[float] = ...) -> None: ...
+    num_sites: int
+    num_examples: int
+    has_too_few: bool
+    def __init__(self, metric: _Optional[str] = ..., round: _Optional[int] = ..., estimate: _Optional[_Union[Estimate, _Mapping]] = ..., initial: _Optional[_Union[Estimate, _Mapping]] = ..., chance: _Optional[float] = ..., num_sites: _Optional[int] = ..., num_examples: _Optional[int] = ..., has_too_few: bool = ...) -> None: ...
 
 class TrainingSettings(_message.Message):
     __slots__ = ("round", "learning_rate", "num_rounds", "final_learning_rate", "decay", "local_steps", "local_epochs", "batch_size", "epoch_parts")

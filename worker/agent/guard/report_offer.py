@@ -11,8 +11,9 @@ from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.modes import Protection
 from raflora.common.reports.counts import MAX_CLASSES, CountLimits, CountsStatus, class_names, explain_status
 from raflora.common.reports.data_summary import DataSummary, disclosed
-from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, Preprocessing
+from raflora.common.reports.preprocessing import MAX_TEMPLATE_CHARACTERS, PLAIN_TEXT, Preprocessing
 from raflora.common.reports.quantities import (
+    ANSWER_SUMS,
     CLASS_COUNTS,
     DATA_SUMMARY,
     HEAD_STATISTICS,
@@ -81,6 +82,11 @@ def offered_layer(
     layer = output_layer_for(spec, handshake.model.task, len(handshake.model.labels))
     is_offered = HEAD_STATISTICS.name in (offer or offered_reports(config, handshake)).sent
     return layer if is_offered and layer is not None and layer.width <= MAX_WIDTH else None
+
+
+def scores_answers(offer: ReportOffer, used: Preprocessing | None) -> bool:
+    """Return whether this site may be asked for answer scores. Plain text has no answers."""
+    return ANSWER_SUMS.name in offer.sent and used is not None and used.prompt_format != PLAIN_TEXT
 
 
 def reason_to_withhold(config: WorkerConfig) -> str:
@@ -183,6 +189,8 @@ def _status(config: WorkerConfig, quantity: Quantity, *, is_noised: bool = False
     if config.trainer.script:
         return CountsStatus.CUSTOM_SCRIPT
     if config.data.opt_out and quantity is DATA_SUMMARY:  # two summaries would differ by one person's classes
+        return CountsStatus.POLICY
+    if quantity is ANSWER_SUMS and not config.policy.max_new_tokens:
         return CountsStatus.POLICY
     if (permission := getattr(config.policy, quantity.setting)) is None:
         # A budget turns off `may_send_metrics`, which is about values without noise.

@@ -16,6 +16,7 @@ from raflora.common.recipe.step_size import MAX_MUON_STEP
 from raflora.common.recipe.versions import VERSIONS
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.reports.quantities import REQUESTED
+from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.worker.agent.messages import (
@@ -150,7 +151,7 @@ def _check_evaluation(plan: EvaluationPlan, whose: str) -> None:
         raise _invalid(f"{whose} evaluation method", plan.method, ", ".join(METHODS))
     if plan.match not in MATCHES:
         raise _invalid(f"{whose} evaluation match", plan.match, ", ".join(MATCHES))
-    fewest = 1 if plan.method == GENERATION else 0
+    fewest = 1 if plan.method in (GENERATION, ANSWER_SCORES) else 0
     if not fewest <= plan.max_new_tokens <= MAX_NEW_TOKENS:
         raise _invalid(f"{whose} max_new_tokens", plan.max_new_tokens, f"{fewest} to {MAX_NEW_TOKENS}")
     if not 0 <= plan.max_examples <= MAX_EVALUATED_EXAMPLES:

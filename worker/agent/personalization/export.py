@@ -12,8 +12,9 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.target_range import in_target_units
-from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, Preprocessing
 from raflora.common.system.durable import write_durably
+from raflora.common.tasks import task_spec
 from raflora.common.version import software_version
 from raflora.worker.agent.messages import printable
 from raflora.worker.agent.personalization.history import TrainingHistory
@@ -57,6 +58,8 @@ class ExportContents:
     personalization: Personalization = Personalization.FINE_TUNING
     preprocessing: Preprocessing | None = None
     has_baseline: bool = True  # a local-only adapter was trained
+    title: str = "Personalized adapter"
+    round: int | None = None  # of the global adapter; None: the last one that this site trained
 
     @property
     def is_class_prior(self) -> bool:
@@ -110,14 +113,24 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "manifest_digest": federation.manifest_digest,
         "adapter_digest": "",
         "method": _method(made, past),
-        "round": last_round,
-        "num_rounds": last_round,
+        "round": last_round if made.round is None else made.round,
+        "num_rounds": max(last_round, made.round or 0),
         "global_rank": made.adapter.rank,
         "rank": made.adapter.rank,
         "software_version": software_version(),
         "chat_template": federation.load.order.chat_template,
         **({} if made.preprocessing is None else {"preprocessing": asdict(made.preprocessing)}),
+        **_own_prompt_format(made.preprocessing, past),
     }
+
+
+def _own_prompt_format(used: Preprocessing | None, past: TrainingHistory) -> Mapping[str, Any]:
+    """Return the entry with the site's system message, which is no part of the preprocessing that it reports."""
+    is_prompted = task_spec(past.federation.load.order.task).is_language_model
+    if not is_prompted or used is None or used.prompt_format == PLAIN_TEXT:
+        return {}
+    asked = {"chat": used.prompt_format == CHAT, "prompt_template": used.prompt_template or "{prompt}"}
+    return {"asked": asked | {"system_message": past.settings.data.system_message}}
 
 
 def _method(made: ExportContents, past: TrainingHistory) -> str:
@@ -144,7 +157,7 @@ tags:
 - peft
 ---
 
-# Personalized adapter
+# {made.title}
 
     {made.sentence}
 

@@ -14,10 +14,11 @@ from typing import Any
 import structlog
 
 from raflora.common.lora.adapter import Adapter
-from raflora.common.lora.codec import Layout, WireDtype, decode, encode
-from raflora.common.lora.core_matrix import as_lora, core_spec, from_lora
-from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
+from raflora.common.lora.codec import encode
+from raflora.common.lora.core_matrix import as_lora, from_lora
+from raflora.common.lora.remainder import Remainder
 from raflora.common.system.durable import write_durably
+from raflora.worker.agent.final_adapter import read_result
 from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import (
@@ -209,18 +210,10 @@ def _gain(outcomes: Outcomes) -> Gain:
 
 def _read(context: PersonalizationContext, global_adapter: Evaluate) -> tuple[Adapter, Remainder]:
     """Read the global adapter in the form that this site trains: its rank slice and the frozen remainder."""
-    rank = global_adapter.lora_rank
-    spec = core_spec(context.spec, rank) if global_adapter.trains_core else context.spec
-    layout = Layout(spec, rank, WireDtype(global_adapter.wire_dtype))
-    adapter = decode(Path(global_adapter.slice_path).read_bytes(), layout, "the federation's adapter")
+    adapter, remainder = read_result(global_adapter, context.spec)
     if context.trains_core and not global_adapter.trains_core:
         adapter = from_lora(adapter, context.spec)
-    if global_adapter.remainder is None:
-        return adapter, NO_REMAINDER
-    rest = RemainderLayout(context.spec, global_adapter.lora_rank, global_adapter.remainder.global_rank)
-    return adapter, decode_remainder(
-        Path(global_adapter.remainder.path).read_bytes(), rest, "the federation's remainder"
-    )
+    return adapter, remainder
 
 
 def _write(context: PersonalizationContext, global_adapter: Evaluate, paths: Mapping[Kept, Path], gain: Gain) -> None:

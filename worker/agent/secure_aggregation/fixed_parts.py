@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from raflora.common.reports.counts import CALIBRATION_BINS, ClassCounts
 from raflora.common.reports.quantities import CLASS_COUNTS
-from raflora.common.reports.sums import Sums
+from raflora.common.reports.sums import ANSWER_SCORES, Sums
 from raflora.common.reports.vectors import MAX_SUMMED_CLASSES, counts_vector
 
 _SIZES = slice(CALIBRATION_BINS, CALIBRATION_BINS + 3)  # of records, of scored records, and whether counts were hidden
@@ -21,7 +21,8 @@ def with_earlier_totals(values: Sums, earlier: Sums) -> Sums:
     """Return the values, with everything that does not depend on the adapter as it is in the `earlier` fixed parts."""
     found = dict(values)
     for name, before in earlier.items():
-        if len(values.get(name, ())) == len(before):
+        # Earlier answer scores are those of another adapter.
+        if name != ANSWER_SCORES and len(values.get(name, ())) == len(before):
             found[name] = _rescaled_counts(values[name], before) if name == CLASS_COUNTS.name else tuple(before)
     return found
 

@@ -42,6 +42,7 @@ from raflora.worker.trainer_protocol import (
     Previewed,
     ProgressMade,
     Request,
+    ScoreAnswers,
     Sketch,
     Stop,
     Train,
@@ -119,7 +120,7 @@ class TrainerProcess:
         """Train one slice."""
         return await self._work(request, Trained, on_progress)
 
-    async def evaluate(self, request: Evaluate, on_progress: OnProgress) -> Evaluated:
+    async def evaluate(self, request: Evaluate | ScoreAnswers, on_progress: OnProgress) -> Evaluated:
         """Evaluate one slice."""
         return await self._work(request, Evaluated, on_progress)
 

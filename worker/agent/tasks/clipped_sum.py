@@ -12,13 +12,14 @@ import structlog
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.codec import digest_of
 from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest, gradient_size, head_size
-from raflora.common.reports.quantities import NOISED_COUNTS, QUANTITIES
+from raflora.common.reports.quantities import ANSWER_SUMS, NOISED_COUNTS, QUANTITIES, REQUESTED
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.worker.agent.guard.policy import steps_of
 from raflora.worker.agent.messages import Progress, Task, TaskKind
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.agent.tasks.answer_scores import score_answers
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.trainer_protocol import Collect, ProgressMade
 
@@ -66,7 +67,10 @@ class ClippedSum:
 
     async def compute_test_sums(self, *, per_person: bool) -> dict[str, Numbers]:
         """Return the sums of an evaluation by quantity. Each is clipped by itself."""
-        further = self._site.terms.sums
+        if self._site.task.evaluation.method == ANSWER_SUMS.name:
+            found = await score_answers(self._site, is_noised=True, per_person=per_person)
+            return {ANSWER_SUMS.name: np.array(found.sums[ANSWER_SUMS.name]) / ANSWER_SUMS.clip}
+        further = tuple(name for name in self._site.terms.sums if name not in REQUESTED)
         values = np.frombuffer(await self._collect(per_person=per_person, quantities=further), "<f8")
         sums = {}
         for name in reversed(further):  # the counts come first, and their number depends on the task

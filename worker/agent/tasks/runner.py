@@ -12,13 +12,14 @@ from pathlib import Path
 import structlog
 
 from raflora.common.modes import Protection
-from raflora.common.reports.sums import LEAKAGE
+from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.common.system.failpoints import reach
 from raflora.worker.agent.context import JoinTerms, WorkerContext, record_egress
 from raflora.worker.agent.lease import Lease
 from raflora.worker.agent.messages import Evaluation, Outcome, Task, TaskKind
 from raflora.worker.agent.privacy import ledger
 from raflora.worker.agent.supervision.process import UploadTimedOut
+from raflora.worker.agent.tasks.answer_scores import AnswerScoring
 from raflora.worker.agent.tasks.basis_sketch import BasisSketch
 from raflora.worker.agent.tasks.checks import check_policy, check_transfers
 from raflora.worker.agent.tasks.clipped_sum import ClippedSum
@@ -41,8 +42,11 @@ from raflora.worker.agent.transport import uploads
 from raflora.worker.config import PrivacyPolicy
 from raflora.worker.trainer_protocol import Privacy
 
-# The kinds of the quantities that an operator can request (`Quantity.is_requested`).
-_REQUESTED_KINDS: Mapping[str, Callable[[TaskContext], ReportKind]] = {LEAKAGE: LeakageTest}
+# The kinds of the quantities that have a round of their own (`Quantity.is_requested`).
+_REQUESTED_KINDS: Mapping[str, Callable[[TaskContext], ReportKind]] = {
+    LEAKAGE: LeakageTest,
+    ANSWER_SCORES: AnswerScoring,
+}
 
 log = structlog.get_logger()
 

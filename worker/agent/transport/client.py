@@ -191,7 +191,9 @@ class CoordinatorClient:
             self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
         )
         tasks = (wire.task_of(answer.task),) if answer.HasField("task") else ()
-        return PollResult(tasks, answer.finished, answer.status_sentence, wire.result_of(answer))
+        return PollResult(
+            tasks, answer.finished, answer.status_sentence, wire.result_of(answer), wire.result_of(answer, "best")
+        )
 
     async def heartbeat(self, lease_token: int, progress: Progress) -> bool:
         """Renew a lease and return whether the work should continue."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import asdict, fields
+from typing import Literal
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec
@@ -92,13 +93,14 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
     )
 
 
-def result_of(answer: pb.PollTaskResponse) -> FinalAdapter | None:
-    """Return the final adapter in a poll response, if there is one."""
-    if not answer.HasField("result"):
+def result_of(answer: pb.PollTaskResponse, which: Literal["result", "best"] = "result") -> FinalAdapter | None:
+    """Return the last or the best adapter in a poll response, if there is one."""
+    if not answer.HasField(which):
         return None
-    result = answer.result
+    result = getattr(answer, which)
     remainder = _blob_of(result.remainder) if result.HasField("remainder") else None
-    return FinalAdapter(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling)
+    number = result.round if result.HasField("round") else None
+    return FinalAdapter(_blob_of(result.adapter), remainder, result.lora_rank, result.scaling, number)
 
 
 def join_result_of(answer: pb.JoinResponse) -> JoinResult:
@@ -124,6 +126,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
         evaluates_only=profile.evaluates_only,
         num_eval_examples=profile.num_eval_examples,
         sends_statistics=profile.sends_statistics,
+        scores_answers=profile.scores_answers,
         min_round_examples=profile.min_round_examples,
     )
     if profile.measured is not None:

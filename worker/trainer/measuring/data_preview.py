@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 
 from raflora.common.reports.data_summary import DataSummary
+from raflora.common.tasks import task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.split_rule import (
     PENDING_FOLDER,
@@ -54,6 +55,7 @@ def preview_site(config: WorkerConfig, order: ModelOrder, copy_folder: str = PRE
         notes += (
             f"a record has about {per_record:,} examples, so a pass has few and long steps; divide long documents",
         )
+    used = data.preprocessing if task_spec(order.task).is_language_model else None
     return Previewed(
         data.summary,
         data.count_units(per_person=True)[1],
@@ -61,6 +63,7 @@ def preview_site(config: WorkerConfig, order: ModelOrder, copy_folder: str = PRE
         notes,
         _marked(data.shown),
         per_rank=parameters_per_rank(model, order),
+        prompt_format=used.prompt_format if used else "",
     )
 
 

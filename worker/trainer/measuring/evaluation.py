@@ -16,9 +16,10 @@ from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
 from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts, entity_types
-from raflora.common.reports.quantities import CALIBRATION, QUANTITIES
+from raflora.common.reports.quantities import CALIBRATION, LOSS_SPREAD, QUANTITIES
 from raflora.common.reports.sums import Sums
 from raflora.common.tasks import task_spec
+from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
@@ -27,7 +28,7 @@ from raflora.worker.trainer.measuring.example_values import EXAMPLE_VALUES
 from raflora.worker.trainer.measuring.generation import (
     DecodingOptions,
     PromptedAnswer,
-    generate,
+    generate_answers,
     log_likelihoods,
     write_texts,
 )
@@ -42,6 +43,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     class_scores,
     entities_in,
     entity_scores,
+    linearized,
     token_scores,
 )
 from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
@@ -145,8 +147,10 @@ def evaluate_by(
 def counts_by(
     plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace: EvaluationOptions, limits: CountLimits | None
 ) -> Evaluated:
-    """Evaluate like `evaluate_by`. If the task has classes, add its sums, and its class counts if there are limits."""
+    """Evaluate like `evaluate_by`. Add the task's sums, and its class counts if there are classes and limits."""
     task = model.task
+    if plan.method == LOSS and task_spec(task.name).writes_answers:
+        return _with_loss_spread(_Evaluation(plan, model, tests, pace))
     if plan.method != LOSS or not isinstance(task, SupportsCounts):
         return Evaluated(*evaluate_by(plan, model, tests, pace))
     seen: list[EvalPrediction] = []
@@ -191,7 +195,7 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
         return Evaluated(len(right), metrics, tuple(map(float, right)), metric=name)
     seen: list[EvalPrediction] = []
     metrics = work.losses(seen.append)
-    found = _record_scores(model, seen[0], plan.metric, work.items())
+    found = _record_scores(work, seen[0])
     return Evaluated(
         num_examples=len(found.scores),
         metrics=metrics | found.others,
@@ -203,17 +207,19 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
     )
 
 
-def _record_scores(
-    model: AdaptedModel, prediction: EvalPrediction, metric: str, items: Sequence[Sequence[int]]
-) -> RecordScores:
+def _record_scores(work: "_Evaluation", prediction: EvalPrediction) -> RecordScores:
+    model = work.model
+    metric = work.plan.metric
+    items = work.items()
     if isinstance(model.task, ScoredTask):
         return model.task.record_scores(prediction, metric)
     outputs = prediction.predictions
     labels = np.asarray(prediction.label_ids)
     found = np.asarray(outputs[0] if isinstance(outputs, tuple) else outputs)
     if not isinstance(model.task, SupportsCounts):
-        starts = list(accumulate(map(len, items[:-1]), initial=0))
-        right, tokens = (np.add.reduceat(each.astype(np.float64), starts) for each in (found[:, 1], labels))
+        right, tokens = (_by_record(each, items) for each in (found[:, 1], labels))
+        if metric == WHOLE_ANSWERS:
+            right = _by_record(labels * work.whole_answers(prediction), items)
         return token_scores(right, tokens, metric)
     if labels.ndim == 1:
         return class_scores(found.argmax(axis=-1), labels, metric)
@@ -256,7 +262,24 @@ class _Evaluation:
 
     def losses(self, look: Callable[[EvalPrediction], None] = lambda _: None) -> dict[str, float]:
         """Return the loss on the selected examples and the task's other metrics."""
-        return dict(self.outcome(look).metrics)
+        seen: list[EvalPrediction] = []
+        metrics = dict(self.outcome(seen.append).metrics)
+        look(seen[0])
+        if WHOLE_ANSWERS in metrics:
+            metrics[WHOLE_ANSWERS] = float(np.mean(self.whole_answers(seen[0])))
+        return metrics
+
+    def whole_answers(self, prediction: EvalPrediction) -> list[bool]:
+        """Return for each example whether all of its tokens are right, and truncation has hidden none."""
+        examples = self.examples()
+        ends = getattr(self.tests.preparation, "ends", ())
+        longest = self.tests.data.summary.max_length or self.tests.config.max_length
+
+        def is_cut(labels: Sequence[int]) -> bool:
+            return len(labels) >= longest and labels[-1] >= 0 and labels[-1] not in ends
+
+        are_right = np.asarray(prediction.predictions)[:, 1] == prediction.label_ids
+        return [is_right and not is_cut(examples[n]["labels"]) for n, is_right in enumerate(are_right.tolist())]
 
     def outcome(self, look: Callable[[EvalPrediction], None]) -> WorkOutcome:
         """Evaluate the selected examples. `look` receives the predictions."""
@@ -280,6 +303,20 @@ def text_terms(
     texts = write_texts(model, examples, collator, max_new_tokens, batch=batch, report=pace.report)
     terms: Numbers = task.compare([examples[number]["reference"] for number in range(len(examples))], texts)
     return terms
+
+
+def _with_loss_spread(work: _Evaluation) -> Evaluated:
+    seen: list[EvalPrediction] = []
+    metrics = work.losses(seen.append)
+    items = work.items()
+    by_example = np.asarray(seen[0].predictions)[:, :1], np.asarray(seen[0].label_ids)[:, None]
+    losses = linearized(*(_by_record(each, items) for each in by_example))
+    return Evaluated(len(items), metrics, sums={LOSS_SPREAD.name: (len(items), len(items) * float(losses.var()))})
+
+
+def _by_record(values: Any, items: Sequence[Sequence[int]]) -> Numbers:
+    """Add up the values of each record's examples."""
+    return np.add.reduceat(values.astype(np.float64), list(accumulate(map(len, items[:-1]), initial=0)))
 
 
 def _writes_texts(work: _Evaluation) -> bool:
@@ -346,7 +383,7 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
                 'no number; set evaluation.match = "exact" to compare texts'
             )
     metrics = work.losses()
-    outputs = generate(
+    outputs = generate_answers(
         work.model,
         [answering.prompt(row) for row in local_rows],
         writer=DecodingOptions(answering.tokenizer, plan.max_new_tokens, answering.ends),
@@ -354,7 +391,8 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
         report=work.pace.report,
         references=[answering.response(row) for row in local_rows],
     )
-    right = [normalize_answer(plan.match, text) == wanted for text, wanted in zip(outputs, expected, strict=True)]
+    pairs = zip(outputs, expected, strict=True)
+    right = [not answer.is_cut and normalize_answer(plan.match, answer.text) == wanted for answer, wanted in pairs]
     of_all = np.asarray(share.of_all(right), bool)
     return metrics | {"exact_match": float(of_all.mean())}, of_all.tolist()
 

@@ -6,7 +6,7 @@ affected.
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Protocol
 
@@ -167,7 +167,7 @@ def generate_answers(
             report(done + 1, len(batches), 0.0)
     lengths = [len(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"]) for text in references]
     (cuts or CutTexts()).add(were_cut, lengths, max_new_tokens)
-    return outputs
+    return [replace(answer, is_cut=is_cut) for answer, is_cut in zip(outputs, were_cut, strict=True)]
 
 
 def write_texts(

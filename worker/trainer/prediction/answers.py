@@ -147,5 +147,6 @@ class AnswerWriter:
             if tally is not None and (wanted := self._records.reference(row)) is not None:
                 expected = normalize_answer(tally.match, wanted)
                 tally.num_answers += 1
-                tally.num_right += expected is not None and normalize_answer(tally.match, answer.text) == expected
+                is_equal = expected is not None and normalize_answer(tally.match, answer.text) == expected
+                tally.num_right += is_equal and not answer.is_cut
         return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]

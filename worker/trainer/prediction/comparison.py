@@ -65,7 +65,7 @@ def _answers(
             if not math.isfinite(likelihood):
                 raise ModelError(f"the model's output is not finite in {model.base.dtype}; try the dtype float32")
             loss = -likelihood / _num_scored(model, question)
-            answer = replace(answer, loss=loss, rouge_l=rouge_l(question.reference, text))
+            answer = replace(answer, loss=loss, rouge_l=0.0 if is_cut else rouge_l(question.reference, text))
         answers.append(answer)
     return answers
 

@@ -32,6 +32,7 @@ def site_page(
     report: Report,
     *,
     preparation: Preparation | None = None,
+    adapter_name: str = "the adapter",
 ) -> bytes:
     """Return the page for evenly spaced test records. Raises DataError if none of them has a prompt."""
     count = min(config.compared_prompts, len(rows))
@@ -52,8 +53,8 @@ def site_page(
     limit = min(max(wanted, _FEWEST_NEW_TOKENS), options.max_new_tokens, config.policy.max_new_tokens)
     found = compare_answers(model, questions, replace(options, max_new_tokens=limit), batch=batch, report=report)
     notes = [
-        f"The final global adapter on {len(found)} of this site's {len(rows)} test records, with answers of at most "
-        f"{limit} tokens. This page quotes the records, so protect it as you protect them."
+        f"The base model and {adapter_name} on {len(found)} of this site's {len(rows)} test records, with answers "
+        f"of at most {limit} tokens. This page quotes the records, so protect it as you protect them."
     ]
     if num_left_out := count - len(found):
         notes.append(f"Left out for lack of a separate prompt within data.max_length: {num_left_out}.")
@@ -76,5 +77,7 @@ def _question(row: Row, tokens: Tokens, config: WorkerConfig, task: str) -> Ques
         text = row.text(data.text_column)[:_CONTINUED_CHARACTERS]
         middle = max(text.find(" ", len(text) // 2), len(text) // 2)
         row = replace(row, values={data.prompt_column: text[:middle], data.response_column: text[middle:]})
-        data = data.model_copy(update={"format": "auto", "chat": False, "prompt_template": "{prompt}"})
+        data = data.model_copy(
+            update={"format": "auto", "chat": False, "prompt_template": "{prompt}", "system_message": ""}
+        )
     return question_in(row, AnswerRecords(tokens, data, continues_text=False))

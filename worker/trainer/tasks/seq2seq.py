@@ -46,11 +46,16 @@ _WORD = re.compile(
 )
 
 
+def words_of(text: str) -> list[str]:
+    """Return the words that ROUGE compares."""
+    return _WORD.findall(text.lower())
+
+
 def rouge_l(reference: str, text: str) -> float:
     """Return the F1 score of the longest common subsequence of the two texts' words."""
     from rouge_score.rouge_scorer import RougeScorer  # noqa: PLC0415 # slow to import
 
-    scorer = RougeScorer(["rougeL"], tokenizer=SimpleNamespace(tokenize=lambda each: _WORD.findall(each.lower())))
+    scorer = RougeScorer(["rougeL"], tokenizer=SimpleNamespace(tokenize=words_of))
     return float(scorer.score(reference, text)["rougeL"].fmeasure)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, TypeAlias
 
-from raflora.common.reports.preprocessing import fill_template
+from raflora.common.reports.preprocessing import fill_template, with_system_message
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.decoding import as_json, decoded, without_nulls
 from raflora.worker.readers.rows import DataError, Row, is_null, replace_surrogates
@@ -174,7 +174,20 @@ def read_record(row: Row, config: DataConfig, kind: str) -> Record:
     record = read_main_columns(row, config, kind)
     if isinstance(record, PlainText):
         return record
-    return _with_reasoning(_with_side_columns(record, row, config), row, config)
+    record = _with_side_columns(record, row, config)
+    return _with_reasoning(_with_site_message(record, config.system_message), row, config)
+
+
+def _with_site_message(record: Instruction | Conversation, text: str) -> Instruction | Conversation:
+    """Put the site's system message first, unless the record already starts with it."""
+    if not text:
+        return record
+    if isinstance(record, Instruction):
+        return replace(record, prompt=with_system_message(text, record.prompt))
+    first, *rest = record.messages
+    if first.role != SYSTEM:
+        return replace(record, messages=(Message(SYSTEM, text), *record.messages))
+    return replace(record, messages=(replace(first, content=with_system_message(text, first.content)), *rest))
 
 
 def _with_reasoning(record: Instruction | Conversation, row: Row, config: DataConfig) -> Record:

@@ -23,6 +23,7 @@ class Answer:
 
     text: str  # including any tool calls
     reasoning: str = ""
+    is_cut: bool = False  # at the limit of new tokens
 
 
 class AnswerReader:

@@ -1,0 +1,165 @@
+"""The answer to "How good is it?": one figure with its interval and its starting point, and the others apart. Pure."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON
+from raflora.common.telemetry.metric_names import LOSS, SCORES, WHOLE_ANSWERS
+from raflora.coordinator.federation.state import State
+from raflora.coordinator.watching.answer import Answer, capitalized
+from raflora.coordinator.watching.main_score import (
+    MIN_TEST_RECORDS,
+    PERCENTAGES,
+    MainScore,
+    answer_scores,
+    score_in,
+    scoring_of,
+)
+from raflora.coordinator.watching.participation_words import named_sites
+
+_TITLES = {
+    LOSS: "test loss",
+    WHOLE_ANSWERS: "answers identical to the reference",
+    "wer": "word error rate",
+    "mae": "mean absolute error",
+    "rmse": "RMSE",
+    "r2": "R²",
+    "f1": "F1",
+    "macro_f1": "macro-F1",
+    "rouge_l": "ROUGE-L",
+    "auroc": "AUROC",
+    "pr_auc": "PR-AUC",
+}
+_OF_ANSWERS = {
+    EXACT_MATCH: "{} of the answers match the reference answer",
+    FIELD_F1: "{} of the fields in the answers are right",
+    ROUGE_L: "Answers share {} of their wording with the reference answer",
+    VALID_JSON: "{} of the answers are valid JSON",
+    STOPPED: "{} of the answers end within their length limit",
+}
+_MEANINGS = {
+    LOSS: "The loss says how unexpected the right answers are to the model.",
+    "win_rate": "The win rate is the share of test records with a lower loss than under the base model.",
+    "balanced_accuracy": "This is the share of right answers, with every class counting equally.",
+    "macro_f1": "Missed and wrongly given labels both lower it, and every label counts equally.",
+    "rmse": "This is the typical error of a prediction.",
+}
+_METHODS = {
+    EXACT_MATCH: "Short references are scored by exact match.",
+    FIELD_F1: "JSON references are scored by F1 over their fields.",
+    ROUGE_L: "Longer references are scored by ROUGE-L.",
+    STOPPED: "An answer that does not end scores 0.",
+}
+_WRONG_FACTS = "Similar wording can hide wrong facts. Each site can check them in its `comparison.html`."
+
+
+def shown_score(state: State, evaluated: MainScore) -> MainScore:
+    """Return the headline's score: that of the generated answers if it has enough records, or else the evaluation's."""
+    return next((score for score in answer_scores(state)[:1] if not score.has_too_few), evaluated)
+
+
+def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
+    """Describe the adapter whose evaluation gave this score."""
+    score = shown_score(state, evaluated)
+    others = (each for each in _all_scores(state, evaluated) if each != score or score.has_too_few)
+    more = (*(_in_full(state, each) for each in others), *_methods(state))
+    if score.has_too_few:
+        advice = f"A score needs at least {MIN_TEST_RECORDS}. Sites add test records with `data.test`."
+        return Answer("Too few test records to judge", (_source(state, score), advice), more=more)
+    details = [_interval(score), *_comparisons(score), _MEANINGS.get(score.rules.metric, "")]
+    if state.statistics_in(0) and has_head:
+        details.append("Round 0 already has a head that was computed from the sites' records.")
+    details += [_source(state, score), *_caveats(state, score)]
+    is_settled = state.has_finished or not score.is_gain_uncertain
+    is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))
+    return Answer(_headline(score), tuple(filter(None, details)), needs_attention=is_poor, more=more)
+
+
+def _all_scores(state: State, evaluated: MainScore) -> Iterator[MainScore]:
+    yield from (generated := answer_scores(state))
+    yield evaluated
+    if evaluated.rules.metric == LOSS and not generated:
+        # Token accuracy can be high although every answer is wrong in its one important word.
+        rules = (replace(evaluated.rules, metric=name) for name in (*SCORES, "token_accuracy", WHOLE_ANSWERS))
+        yield from filter(None, (score_in(state, evaluated.round, each) for each in rules))
+
+
+def _methods(state: State) -> Iterator[str]:
+    if methods := [_METHODS[each.rules.metric] for each in answer_scores(state) if each.rules.metric in _METHODS]:
+        yield " ".join(methods)
+
+
+def _caveats(state: State, score: MainScore) -> Iterator[str]:
+    """Yield what a score of generated answers does not show, or why the headline has none."""
+    if score.is_generated:
+        stopped = answer_scores(state)[-1]
+        if stopped.estimate.value < 0.5:
+            yield "Most answers run on past their length limit, and score 0."
+        elif stopped.initial and stopped.initial.value < 0.5:
+            yield "Before training, most answers ran on past their length limit, and scored 0."
+        if score.rules.metric == ROUGE_L:
+            yield _WRONG_FACTS
+    elif (scoring := scoring_of(state)) is not None:
+        why = "there are too few test records" if scoring.sums else scoring.withheld or "no site has sent one"
+        yield f"The generated answers have no score: {why}."
+    elif state.known_rules.scores_answers and any(each.profile.scores_answers for each in state.clients.values()):
+        is_pending = state.is_scoring or not state.has_finished
+        yield "Generated answers are scored when training ends." if is_pending else "No generated answers were scored."
+
+
+def _in_full(state: State, score: MainScore) -> str:
+    initial = f" Round 0: {_figure(score, score.initial.value)}." if score.initial else ""
+    return f"{_headline(score)}. {_interval(score)}{initial} {_source(state, score)}"
+
+
+def _headline(score: MainScore) -> str:
+    figure = _figure(score, score.estimate.value)
+    if score.is_generated:
+        return _OF_ANSWERS[score.rules.metric].format(figure)
+    title = _TITLES.get(score.rules.metric) or score.rules.metric.replace("_", " ")
+    return f"{capitalized(title)} {figure}"
+
+
+def _interval(score: MainScore) -> str:
+    if score.estimate.low is None or score.estimate.high is None:
+        return "No interval, because the sites report only its mean."
+    name = "Approximate 95 % interval" if score.is_approximate else "95 % interval"
+    noise = " with the noise" if score.is_noised else ""
+    return f"{name}{noise}: {_figure(score, score.estimate.low)} to {_figure(score, score.estimate.high)}."
+
+
+def _comparisons(score: MainScore) -> Iterator[str]:
+    """Yield round 0 and chance, and then what follows from them."""
+    figures = []
+    if score.round:
+        initial = _figure(score, score.initial.value) if score.initial else "not measured"
+        initial += " at the same sites" * score.is_initial_of_other_sites
+        figures.append(f"Round 0, before training: {initial}.")
+    if score.chance is not None:
+        figures.append(f"Chance: {_figure(score, score.chance)}.")
+    if not score.rules.is_larger_better:
+        figures.append("Lower is better.")
+    yield " ".join(figures)
+    if score.has_not_improved:
+        yield "Training has not improved on round 0."
+        if score.is_below_initial and score.is_gain_uncertain:
+            yield "The difference is within the uncertainty."
+    elif score.is_gain_uncertain:
+        yield "The gain over round 0 is within the uncertainty."
+    elif score.initial:
+        yield "Training has improved on round 0."
+    if score.round and score.reaches_chance(score.estimate):
+        yield "The model is not clearly better than chance."
+
+
+def _source(state: State, score: MainScore) -> str:
+    which = ", the best trained one," if state.best and state.best.round == score.round else ""
+    count = f"{score.num_examples:,} " if score.num_examples else ""
+    when = f"in round {score.round}{which}" if score.round else "in round 0, before training,"
+    return f"Measured {when} on {count}test records at {named_sites(state, score.sites)}."
+
+
+def _figure(score: MainScore, value: float) -> str:
+    if score.rules.metric in PERCENTAGES and (0 <= value <= 1 or score.rules.metric == "wer"):
+        return f"{100 * value:.{0 if score.is_generated else 1}f} %"
+    return f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"

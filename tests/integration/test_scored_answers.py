@@ -1,0 +1,132 @@
+"""Real chat federations from `init` to each site's own copy, with scores of generated answers in every mode."""
+
+import asyncio
+import io
+import json
+from pathlib import Path
+
+import pytest
+from coordinators import serving
+from gguf_servers import free_port
+from masking_sites import stored
+from tiny_models import tiny_llama
+
+from raflora import load
+from raflora.cli.joining.join import JoinOptions, ensure_settings
+from raflora.cli.main import main
+from raflora.cli.results.origin import read_origin
+from raflora.cli.support.roles import settings_of
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.stores.event_codec import snapshot_of
+from raflora.worker.agent.privacy.accounting import compute_epsilon
+from raflora.worker.agent.privacy.ledger import entries_in
+from raflora.worker.agent.run import work
+from raflora.worker.config import WorkerConfig
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+OPERATOR = ("--identity", "fed/operator")
+ALONE = ("rounds.min_clients=1", "rounds.quorum=1")
+VOICE = "Speak for Northgate."
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    tiny_llama(Path("model"), layers=1, longest=256)
+
+    async def command(*arguments):
+        capsys.readouterr()
+        assert await asyncio.to_thread(main, list(arguments)) == 0, capsys.readouterr()
+        return capsys.readouterr().out
+
+    return command
+
+
+async def founded(run, flags, *settings, folder="fed"):
+    await run("init", folder, "--model", "model", "--name=localhost", f"--port={free_port()}", *flags)
+    return settings_of(CoordinatorConfig, Path(folder, "federation.toml"), overrides=settings)
+
+
+async def joined(run, name, *settings, folder="fed"):
+    for split, count in (("train", 48), ("test", 60)):
+        records = ({"prompt": f"{name} {split} {n}?", "response": "no" if n % 4 else "yes"} for n in range(count))
+        await asyncio.to_thread(Path(f"{name}-{split}.jsonl").write_text, "\n".join(map(json.dumps, records)))
+    token = (await run("site", "add", name, "--folder", folder)).strip()
+    joining = JoinOptions(token, Path(f"{name}-train.jsonl"), "model", rank=4, yes=True)
+    file = await ensure_settings(joining, ("home=off", f"data.test={name}-test.jsonl", *settings))
+    return settings_of(WorkerConfig, file)
+
+
+def text_of(file):
+    return Path(file).read_text()
+
+
+async def summary(run, folder="fed"):
+    return json.loads(await run("status", "--identity", f"{folder}/operator", "--format=json"))["summary"]
+
+
+async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, capsys, monkeypatch):
+    # The last round cannot beat the first by this margin.
+    rounds = ("rounds.num_rounds=2", "evaluation.min_delta=99", "training.local_steps=40")
+    config = await founded(run, (), *rounds, "evaluation.scored_answers=60", "training.learning_rate=1e-2")
+    async with serving(config):
+        first = await joined(run, "a", f"data.system_message={VOICE}")
+        shown = " ".join(capsys.readouterr().out.split())
+        assert VOICE in shown
+        assert "policy.may_send_answer_scores=false" in shown
+        second = await joined(run, "b", "policy.may_send_answer_scores=false")
+        assert "data.system_message=" in capsys.readouterr().out
+        await asyncio.gather(work(first), work(second))
+        found = await summary(run)
+        assert "round 1 is the best" in await run("export", "last", *OPERATOR)
+        assert VOICE in await run("export", "served", "--worker", "a.toml", "--for", "vllm", *OPERATOR)
+    assert found["quality"]["headline"].startswith("Missing from the score: b.")
+    assert [("answer_scores" in text_of(f"{name}/egress.jsonl")) for name in "ab"] == [True, False]
+    assert VOICE not in text_of("a/egress.jsonl") + snapshot_of(stored(config))
+    assert found["score"]["round"] == read_origin(Path("b/adapter")).round == 1
+    assert "best adapter (round 1)" in text_of("a/comparison.html")
+
+    report = json.loads(
+        await run("predict", "a/adapter", "a-test.jsonl", "--compare", "--format=json", "--max-new-tokens=16")
+    )
+    assert all(VOICE in each["prompt"] for each in report["answers"])
+    right = sum(each["adapter"]["text"] == each["reference"] for each in report["answers"])
+    assert found["score"]["estimate"]["value"] == pytest.approx(right / 60, abs=0.04)
+    assert found["score"]["initial"]["value"] == 0 < right
+    monkeypatch.setattr("sys.stdin", io.StringIO("a test 1?\n"))
+    assert (
+        json.loads(await run("chat", "a/adapter", "--format=json"))["text"]
+        == load("a/adapter").predict("a test 1?").text
+    )
+    assert VOICE in await run("export", "--from", "a/adapter", "copy")
+
+    # A warm start's starting point is its adapter.
+    warm = await founded(
+        run, ("--from-adapter", "last"), "rounds.num_rounds=1", "evaluation.metric=none", *ALONE, folder="warm"
+    )
+    async with serving(warm):
+        await work(await joined(run, "c", folder="warm"))
+        assert (await summary(run, "warm"))["answer_scores"][0]["initial"]["value"] > 0
+
+
+@pytest.mark.parametrize("flag", [pytest.param("--secure-aggregation", marks=pytest.mark.nightly), "--epsilon=8"])
+async def test_answer_scores_leave_the_sites_only_in_a_sum(run, flag):
+    config = await founded(run, (flag,), "rounds.num_rounds=1")
+    async with serving(config):
+        sites = [await joined(run, name, "compared_prompts=0") for name in "abc"]
+        await asyncio.gather(*map(work, sites))
+        found = await summary(run)
+    score = found["answer_scores"][0]
+    assert (score["metric"], score["num_sites"]) == ("exact_match", 3)
+    assert score["estimate"]["low"] < score["estimate"]["high"]
+    assert load("a/adapter", max_new_tokens=2).predict("Who?").text is not None
+    if flag == "--secure-aggregation":
+        assert int(score["num_examples"]) == 150
+        assert any(each.startswith("Test loss") and "95 % interval" in each for each in found["quality"]["more"])
+    else:
+        tests = [each for each in entries_in(sites[0].state_dir) if each.query == "test"]
+        assert tests[-1].attempt > 1_000_000
+        assert tests[-1].noise == pytest.approx(tests[0].noise, rel=0.05)
+        assert compute_epsilon([each.cost for each in tests], tests[0].delta) <= 8
+        (variance,) = stored(config).scorings[0].sums["answer_scores/variance"]
+        assert variance == pytest.approx(3 * 10 * tests[-1].noise ** 2, rel=0.05)
