@@ -518,13 +518,10 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     """Build the state machine's rules from a manifest or from the settings."""
     rounds = source.rounds
     ranks = source.ranks
-    evaluation = source.evaluation
-    metric = evaluation.metric_of(source.model.task)
     is_private = source.aggregation.protection is Protection.PRIVATE
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
     exchanges = exchanges or source.adapter.has_data_bases
     counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
-    has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
     tries = source.recovery.max_rollbacks
     usual = source.recovery.usual_learning_rate
     passes = passes_of(source)
@@ -565,16 +562,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         memory_share=ranks.memory_share,
         masks_updates=source.aggregation.masked,
         trains_core=trained_parts_of(source) is TrainedParts.CORE,
-        stopping=StoppingRules(
-            # Noise would decide which adapter is the best one.
-            metric="" if is_private and evaluation.source != "central" else metric,
-            is_larger_better=evaluation.is_larger_better(source.model.task),
-            is_central=evaluation.source == "central",
-            min_delta=evaluation.min_delta,
-            patience=evaluation.patience,
-            tie_metric=LOSS if metric != LOSS else "",
-            fallback_metric=LOSS if has_fallback else "",
-        ),
+        stopping=_stopping_of(source),
     )
 
 
@@ -606,6 +594,23 @@ def uses_adapter_muon(source: Manifest | CoordinatorConfig) -> bool:
 def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
     planning = Planning(epoch_parts_of(source), "evaluate_every" not in source.rounds.model_fields_set)
     return replace(planning, min_blocks=1) if uses_adapter_muon(source) else planning
+
+
+def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:
+    evaluation = source.evaluation
+    metric = evaluation.metric_of(source.model.task)
+    is_private = source.aggregation.protection is Protection.PRIVATE
+    has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
+    return StoppingRules(
+        # Noise would decide which adapter is the best one.
+        metric="" if is_private and evaluation.source != "central" else metric,
+        is_larger_better=evaluation.is_larger_better(source.model.task),
+        is_central=evaluation.source == "central",
+        min_delta=evaluation.min_delta,
+        patience=evaluation.patience,
+        tie_metric=LOSS if metric != LOSS else "",
+        fallback_metric=LOSS if has_fallback else "",
+    )
 
 
 def _timing_of(rounds: RoundsConfig) -> Timing | None:

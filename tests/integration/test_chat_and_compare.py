@@ -164,7 +164,8 @@ def test_the_comparison_scores_the_last_answer_of_records_that_have_one(capsys):
         text, loss = stock(name, asked)
         assert (answered[name]["text"], answered[name]["loss"]) == (text, pytest.approx(loss, abs=1e-4))
         assert unanswered[name]["loss"] is None
-    assert echo["base"]["rouge_l"] < echo["adapter"]["rouge_l"] == 1
+    assert echo["adapter"]["text"] == echo["reference"]
+    assert (echo["adapter"]["is_cut"], echo["adapter"]["rouge_l"]) == (True, 0)
     assert report["comparison"]["num_references"] == 2
 
 

@@ -86,20 +86,6 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
     assert found["score"]["round"] == read_origin(Path("b/adapter")).round == 1
     assert "best adapter (round 1)" in text_of("a/comparison.html")
 
-    report = json.loads(
-        await run("predict", "a/adapter", "a-test.jsonl", "--compare", "--format=json", "--max-new-tokens=16")
-    )
-    assert all(VOICE in each["prompt"] for each in report["answers"])
-    right = sum(each["adapter"]["text"] == each["reference"] for each in report["answers"])
-    assert found["score"]["estimate"]["value"] == pytest.approx(right / 60, abs=0.04)
-    assert found["score"]["initial"]["value"] == 0 < right
-    monkeypatch.setattr("sys.stdin", io.StringIO("a test 1?\n"))
-    assert (
-        json.loads(await run("chat", "a/adapter", "--format=json"))["text"]
-        == load("a/adapter").predict("a test 1?").text
-    )
-    assert VOICE in await run("export", "--from", "a/adapter", "copy")
-
     # A warm start's starting point is its adapter.
     warm = await founded(
         run, ("--from-adapter", "last"), "rounds.num_rounds=1", "evaluation.metric=none", *ALONE, folder="warm"
@@ -107,6 +93,21 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
     async with serving(warm):
         await work(await joined(run, "c", folder="warm"))
         assert (await summary(run, "warm"))["answer_scores"][0]["initial"]["value"] > 0
+
+    report = json.loads(
+        await run("predict", "a/adapter", "a-test.jsonl", "--compare", "--format=json", "--max-new-tokens=16")
+    )
+    assert all(VOICE in each["prompt"] for each in report["answers"])
+    right = sum(each["adapter"]["text"] == each["reference"] for each in report["answers"])
+    assert found["score"]["estimate"]["value"] == pytest.approx(right / 60, abs=0.04)
+    assert report["comparison"]["adapter"]["rouge_l"] == pytest.approx(right / 60)
+    assert found["score"]["initial"]["value"] == 0 < right
+    monkeypatch.setattr("sys.stdin", io.StringIO("a test 1?\n"))
+    assert (
+        json.loads(await run("chat", "a/adapter", "--format=json"))["text"]
+        == load("a/adapter").predict("a test 1?").text
+    )
+    assert VOICE in await run("export", "--from", "a/adapter", "copy")
 
 
 @pytest.mark.parametrize("flag", [pytest.param("--secure-aggregation", marks=pytest.mark.nightly), "--epsilon=8"])

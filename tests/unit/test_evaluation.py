@@ -12,6 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER, PLAN, VIT_ORDER, random_adapter, save_vit, side_images, tiny_llama, word_problems
 from torch import nn
+from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter
@@ -19,10 +20,18 @@ from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer import process as trainer
-from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, WrongMethod, evaluate_by
+from raflora.worker.trainer.measuring.evaluation import (
+    EvaluationOptions,
+    TestData,
+    WrongMethod,
+    _Evaluation,
+    counts_by,
+    evaluate_by,
+)
 from raflora.worker.trainer.measuring.generation import DecodingOptions, PromptedAnswer, generate, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, set_dropout, write_adapter
 from raflora.worker.trainer.tasks.data import load_data
+from raflora.worker.trainer.tasks.language import replies
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import (
     CHOICE,
@@ -102,6 +111,19 @@ def test_loss_uses_all_examples_or_a_seeded_sample(site: Site) -> None:
     assert site.measure(EvaluationPlan(LOSS, max_examples=99), tests) == everything
 
 
+def test_the_spread_of_the_loss_is_that_of_the_records_own_losses(site: Site) -> None:
+    rows = [{"prompt": f"{number} + 0 =", "response": f"{number}"} for number in range(4)]
+    own = [site.measure(EvaluationPlan(), site.tests([row]))[1]["eval_loss"] for row in rows]
+    found = counts_by(EvaluationPlan(), site.model, site.tests(rows), PACE, None)
+    assert found.sums["loss_spread"] == pytest.approx((4, 4 * np.var(own)), rel=1e-2)
+
+
+def test_a_truncated_answer_is_not_whole_although_all_of_its_tokens_are_right(site: Site) -> None:
+    tests = site.tests([{"prompt": "short", "response": "yes"}, {"prompt": "long", "response": "yes " * 200}])
+    all_right = EvalPrediction(np.array([[0.0, 4], [0.0, 120]]), np.array([4, 120]))
+    assert _Evaluation(EvaluationPlan(), site.model, tests, PACE).whole_answers(all_right) == [True, False]
+
+
 def test_a_smaller_sample_is_a_subset_of_a_larger_one(site: Site) -> None:
     rows = [{"prompt": f"{number} + 0 =", "response": f"{number}"} for number in range(8)]
     tests = site.tests(rows)
@@ -139,7 +161,7 @@ class _Spying:
 # --- generation
 
 
-def test_exact_match_is_the_share_of_answers_that_are_the_response(site: Site) -> None:
+def test_an_answer_that_is_cut_where_the_response_ends_is_not_right(site: Site) -> None:
     rows = problems(6)
     said = site.answers(site.tests(rows), tokens=8)
     assert all(text.strip() for text in said)
@@ -147,7 +169,7 @@ def test_exact_match_is_the_share_of_answers_that_are_the_response(site: Site) -
         row["response"] = "  " + text.replace(" ", "  ") + "\n" if is_right else text + " no"
     num_examples, metrics = site.measure(EvaluationPlan(GENERATION, 8, EXACT), site.tests(rows))
     assert num_examples == 6
-    assert metrics["exact_match"] == pytest.approx(2 / 6)
+    assert metrics["exact_match"] == 0
     assert np.isfinite(metrics["eval_loss"])
 
 
@@ -160,10 +182,12 @@ def test_by_last_number_only_the_numbers_count(site: Site, monkeypatch: pytest.M
             {"prompt": "four", "response": "#### -4"},
         ]
     )
-    said = ["so 1 and 1 make 2.00", "#### 1000\n\nNext: 7", "three", "4"]
-    monkeypatch.setattr("raflora.worker.trainer.measuring.evaluation.generate", lambda *_, **__: said)
+    said = [replies.Answer(text) for text in ("so 1 and 1 make 2.00", "#### 1000\n\nNext: 7", "three", "4")]
+    monkeypatch.setattr("raflora.worker.trainer.measuring.evaluation.generate_answers", lambda *_, **__: said)
     _, metrics = site.measure(EvaluationPlan(GENERATION, 8, LAST_NUMBER), tests)
     assert metrics["exact_match"] == 0.5
+    said[2] = replies.Answer(" ####  3\n")
+    assert site.measure(EvaluationPlan(GENERATION, 8, EXACT), tests)[1]["exact_match"] == 0.25
 
 
 def test_generation_through_the_chat_template_asks_for_the_assistants_turn(site: Site) -> None:

@@ -24,11 +24,12 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         "has_data_bases": True,
         "timing": True,
         "planning": True,
+        "scores_answers": True,
         **dict.fromkeys(("has_momentum", "first_round_seconds", "continues_schedule", "is_warm"), True),
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},
     },
-    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings"), True),
+    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings", "scorings"), True),
     "history": {
         "__all__": {
             **dict.fromkeys(
@@ -39,7 +40,14 @@ UNUSED = {  # the fields that a federation without the newer features does not w
     },
     "clients": {
         "__all__": {
-            "profile": {"sends_statistics", "min_round_examples", "organisation", "data", "preprocessing"},
+            "profile": {
+                "sends_statistics",
+                "min_round_examples",
+                "scores_answers",
+                "organisation",
+                "data",
+                "preprocessing",
+            },
             "changed_preprocessing": True,
         }
     },

@@ -377,7 +377,7 @@ def test_a_fall_below_round_0_of_a_warm_start_is_unstable_at_once(num_rounds: in
     state = started(num_rounds=num_rounds, evaluate_every=1, stopping=StoppingRules("accuracy"), is_warm=True)
     state = after(*scored(1.0, accuracy=0.845), *trained(1.0), *scored(1.0, accuracy=0.3), start=state)
     verdict = verdict_of(state, 0.1)
-    assert verdict.sentence == "unstable: accuracy went from 0.845 in round 0 to 0.3 in round 1"
+    assert verdict.sentence == "unstable: accuracy went from 0.845 in round 0 to 0.3 in round 1 at ada, bob, cem"
     assert advice in verdict.next_step
 
 

@@ -78,7 +78,7 @@ def test_a_complete_federation_has_no_such_line(summary):
     state = after_rounds((0.9, EVERYBODY))
     quality = summary(state).quality
     assert (quality.headline, quality.needs_attention) == ("Accuracy 90.0 %", False)
-    assert quality.details[-1] == "Passes over the sites' records: 1 at each site."
+    assert quality.more[-1] == "Passes over the sites' records: 1 at each site."
     assert participation_warnings(state) == ()
 
 

@@ -199,6 +199,8 @@ LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the str
     "may_send_data_summary": (None, False, False),
     "may_send_calibration": (None, False, False),
     "may_send_leakage": (None, False, False),
+    "may_send_answer_scores": (None, False, False),
+    "may_send_loss_spread": (None, False, False),
     "may_send_own_results": (None, False, False),
     "may_send_preprocessing": (None, False, False),
     "min_cell_size": (1, 5, 5),

@@ -49,6 +49,7 @@ HANDSHAKE = HandshakeResult(
     wants_reports=True,
     wants_sums=("calibration", "leakage", "input_moments", "basis_sketch"),
 )
+OF_CHATS = replace(HANDSHAKE, model=replace(MODEL, task="causal-lm"), wants_sums=("answer_scores", "loss_spread"))
 SWITCHED_NAMES = tuple(one.name for one in SWITCHED)
 
 
@@ -59,17 +60,18 @@ def site(folder: Path, **policy: Any) -> WorkerConfig:
 
 @pytest.mark.parametrize("name", SWITCHED_NAMES)
 def test_a_declaration_yields_the_switch_the_consent_and_the_egress_mark(tmp_path: Path, name: str) -> None:
+    handshake = HANDSHAKE if name in HANDSHAKE.asked_sums else OF_CHATS
     key = f"may_send_{name}"
-    assert name in offered_reports(site(tmp_path), HANDSHAKE).sent
-    assert f"policy.{key}=false" in " ".join(upload_lines(site(tmp_path), HANDSHAKE))
-    assert f"policy.{key}=true" in consent_settings(site(tmp_path), HANDSHAKE)
+    assert name in offered_reports(site(tmp_path), handshake).sent
+    assert f"policy.{key}=false" in " ".join(upload_lines(site(tmp_path), handshake))
+    assert f"policy.{key}=true" in consent_settings(site(tmp_path), handshake)
     assert getattr(stricter(SitePolicy(**{key: True}), SitePolicy(**{key: False})), key) is False
-    assert name not in offered_reports(site(tmp_path, **{key: False}), HANDSHAKE).sent
-    assert name not in offered_reports(site(tmp_path, **{key: True}, privacy={"epsilon": 8}), HANDSHAKE).sent
+    assert name not in offered_reports(site(tmp_path, **{key: False}), handshake).sent
+    assert name not in offered_reports(site(tmp_path, **{key: True}, privacy={"epsilon": 8}), handshake).sent
     others = "".join(one.mark for one in QUANTITIES.values() if one.name != name)
     egress.record(tmp_path, egress.EgressEntry(kind="join", words=others), time="2026-01-01T00:00:00+00:00")
-    assert set(offered_reports(site(tmp_path), HANDSHAKE).sent) == set(SWITCHED_NAMES) - {name}
-    assert name in offered_reports(site(tmp_path, **{key: True}), HANDSHAKE).sent
+    assert set(offered_reports(site(tmp_path), handshake).sent) == set(handshake.asked_sums) - {name}
+    assert name in offered_reports(site(tmp_path, **{key: True}), handshake).sent
 
 
 @pytest.mark.parametrize("own_results", [None, True])
@@ -86,7 +88,7 @@ def test_a_site_that_consented_to_sums_sends_nothing_if_the_coordinator_stops_su
     config = site(tmp_path, may_send_own_results=False)
     assert "policy.may_send_own_results=false" in consent_settings(site(tmp_path), secure)
     assert "with each evaluation, a data summary" in " ".join(upload_lines(config, secure))
-    assert offered_reports(config, secure).sent == SWITCHED_NAMES
+    assert offered_reports(config, secure).sent == HANDSHAKE.asked_sums
     assert offered_reports(config, replace(secure, sums_reports=False)).sent == (
         "head_statistics",
         "input_moments",

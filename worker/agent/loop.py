@@ -255,14 +255,8 @@ class Agent:
 
     async def _join(self, handshake: HandshakeResult, settled: ResolvedConfig, loaded: Loaded) -> JoinTerms:
         config = settled.config
-        certificates = self._context.client.tls_credentials
-        if handshake.protection.is_masked and certificates is not None and certificates.key is not None:
-            private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
         spec = _spec_of(loaded)
-        if handshake.trained_parts is TrainedParts.CORE:
-            await self._refuse_unless(lambda: policy.check_core(config.policy, spec, handshake.model.global_rank))
-        if handshake.sums_reports and not is_summing(config, handshake):
-            await self._refuse_unless(lambda: check_is_in_no_group(config.state_dir))
+        await self._check_can_join(handshake, config, spec)
         is_private = handshake.protection is Protection.PRIVATE
         offer = await asyncio.to_thread(offered_reports, config, handshake)
         layer = offered_layer(config, handshake, spec, offer)
@@ -314,6 +308,15 @@ class Agent:
         )
         self._log_join(handshake, joined, terms, loaded)
         return terms
+
+    async def _check_can_join(self, handshake: HandshakeResult, config: WorkerConfig, spec: AdapterSpec) -> None:
+        certificates = self._context.client.tls_credentials
+        if handshake.protection.is_masked and certificates is not None and certificates.key is not None:
+            private_key(certificates.key)  # secure aggregation signs with this key; fail now rather than after training
+        if handshake.trained_parts is TrainedParts.CORE:
+            await self._refuse_unless(lambda: policy.check_core(config.policy, spec, handshake.model.global_rank))
+        if handshake.sums_reports and not is_summing(config, handshake):
+            await self._refuse_unless(lambda: check_is_in_no_group(config.state_dir))
 
     async def _count(self, handshake: HandshakeResult, config: WorkerConfig, loaded: Loaded) -> NoisedCounts | None:
         """Return the site's noised counts, if it has any. Raises PolicyRefused if it is too small for a secure sum."""
