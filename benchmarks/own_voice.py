@@ -1,7 +1,7 @@
 """Whether each of three clinics gets its own sign-off from one adapter: `python -m benchmarks.own_voice NEW-FOLDER`.
 
-A real federation trains SmolLM2-135M-Instruct on synthetic chats. The clinics are asked the same questions, and their
-answers differ only in the sign-off. Each then answers the test questions with its copy of the adapter, with and without
+A real federation trains SmolLM2-135M-Instruct on synthetic chats. The clinics train on the same questions, and their
+answers differ only in the sign-off. Each then answers its test questions with its copy of the adapter, with and without
 its system message. The rank and the rounds are lowered so that this takes minutes on one CPU core.
 """
 
@@ -16,8 +16,7 @@ from pathlib import Path
 import raflora
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-# No system message holds the sign-off, so the model must learn it from that clinic's records.
-SIGN_OFFS = {"north": "Warmly, Anna", "lake": "Take care, Omar", "hill": "Best wishes, Mei"}
+SIGN_OFFS = {clinic: f"Regards, {clinic.title()} Clinic" for clinic in ("north", "lake", "hill")}
 ADVICE = {
     "a cough": "Drink warm tea.",
     "a fever": "Rest and drink water.",
@@ -27,7 +26,11 @@ ADVICE = {
     "a burn": "Cool it with water.",
 }
 TRAINED = ("I have {}.", "What helps with {}?", "How do I treat {}?")
-TESTED = ("My son has {}.", "Any advice for {}?")
+TESTED = {
+    "north": ("My son has {}.", "Any advice for {}?"),
+    "lake": ("My wife has {}.", "Any tips for {}?"),
+    "hill": ("My father has {}.", "What is good for {}?"),
+}
 SETTINGS = (
     *("rounds.min_clients=3", "rounds.quorum=3", "rounds.num_rounds=6", "rounds.evaluate_every=6"),
     *("adapter.global_rank=16", "training.batch_size=4", "training.local_steps=3"),
@@ -40,8 +43,8 @@ def main(folder: str) -> None:
     Path(folder).mkdir(parents=True)
     with chdir(folder):
         train()
-        questions = [form.format(ailment) for form in TESTED for ailment in ADVICE]
         for clinic, sign_off in SIGN_OFFS.items():
+            questions = [form.format(ailment) for form in TESTED[clinic] for ailment in ADVICE]
             for title, data in (("with", {}), ("without", {"system_message": ""})):
                 answers = raflora.load(f"{clinic}/adapter", data=data, max_new_tokens=20).predict(questions)
                 own = sum(answer.text.endswith(sign_off) for answer in answers)
@@ -60,7 +63,7 @@ def train() -> None:
             run("site", "add", clinic, "--folder=fed", f"--out={clinic}.token")
             data = write_chats(clinic, "train", TRAINED)
             settings = (
-                f"data.test={write_chats(clinic, 'test', TESTED)}",
+                f"data.test={write_chats(clinic, 'test', TESTED[clinic])}",
                 f"data.system_message=You answer for {clinic.title()} Clinic.",
                 "home=off",
                 "compared_prompts=2",

@@ -120,7 +120,7 @@ def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[st
         yield "! data.system_message has no effect, because it needs a language model and records with prompts"
     if not config.data.system_message and found.prompt_format == CHAT and not config.evaluator:
         yield (
-            "if the answers have your own sign-off, hours or rules, name your site in a system message, or the model "
+            "if the answers have your own name, sign-off or hours, write these into a system message, or the model "
             "may give another site's: --set data.system_message='You answer for NAME.'"
         )
 

@@ -5,6 +5,7 @@ Clients with the same test records count once. The state keeps full reports only
 
 import json
 from base64 import b64decode
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from math import fsum
@@ -12,7 +13,7 @@ from math import fsum
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
 from raflora.common.reports.report import class_coverage, report_of
-from raflora.common.reports.sums import LEAKAGE, Sums, add_sums
+from raflora.common.reports.sums import Sums, add_sums
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import (
@@ -49,9 +50,9 @@ class EvaluationClosed:
         cls, state: State, now: float, secure: SecureSum | None = None, totals: Sequence[Evaluation] = ()
     ) -> "EvaluationClosed":
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
-        is_audit = state.open is not None and state.open.quantity == LEAKAGE
-        copies = () if is_audit else copies_in(state)  # their training records differ
-        sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
+        copies = () if state.open and state.open.quantity else copies_in(state)  # their other records differ
+        clear = _weighted_scores(state) if state.is_scoring else [result.sums for result in _readable(state, copies)]
+        sums = add_sums([*clear, *(total.sums for total in totals)])
         return cls(now, pooled_in(state, copies, totals), copies, sums, secure, _has_other_sites(state))
 
     def audit_in(self, state: State) -> Audit:
@@ -136,6 +137,17 @@ def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tupl
         else record
         for record in history
     )
+
+
+def _weighted_scores(state: State) -> list[Sums]:
+    """Let sites with the same test questions share one site's weight. Their answers can differ, so all must count."""
+    found = []
+    for assignment, result in _evaluated(state):
+        data = state.clients[assignment.client_id].profile.data
+        if result.sums:
+            found.append(((data and data.test_digest) or assignment.client_id, result.sums))
+    sharers = Counter(key for key, _ in found)
+    return [{name: tuple(value / sharers[key] for value in sums[name]) for name in sums} for key, sums in found]
 
 
 def _has_other_sites(state: State) -> bool:

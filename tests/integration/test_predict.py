@@ -220,7 +220,7 @@ def test_answers_are_generated_from_the_training_prompt(tmp_path: Path, capsys: 
         return
     records = [{"prompt": p, "response": r} for p, r in zip(prompts, [wanted[0], "wrong", None], strict=True)]
     _, report = predicted(tmp_path, written(tmp_path / "in.jsonl", records), capsys, "--max-new-tokens", "4")
-    assert report["metrics"]["exact_match"]["value"] == 0.5
+    assert report["metrics"]["exact_match"]["value"] == 0, "the first answer was cut where its reference ends"
 
 
 @pytest.mark.nightly

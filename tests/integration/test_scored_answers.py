@@ -102,6 +102,8 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
     assert found["score"]["estimate"]["value"] == pytest.approx(right / 60, abs=0.04)
     assert report["comparison"]["adapter"]["rouge_l"] == pytest.approx(right / 60)
     assert found["score"]["initial"]["value"] == 0 < right
+    scored = await run("predict", "a/adapter", "a-test.jsonl", "--out=out.csv", "--format=json", "--max-new-tokens=16")
+    assert json.loads(scored)["report"]["metrics"]["exact_match"]["value"] == pytest.approx(right / 60)
     monkeypatch.setattr("sys.stdin", io.StringIO("a test 1?\n"))
     assert (
         json.loads(await run("chat", "a/adapter", "--format=json"))["text"]

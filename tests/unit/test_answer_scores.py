@@ -10,6 +10,7 @@ from rounds import EVERYBODY, after, claims, evaluates, one_round, opened, start
 
 from raflora.common.reports import answer_scores
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade, record_vector, scores_from
+from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.quantities import ANSWER_SUMS
 from raflora.coordinator.federation.requests import AbortRound, RequestAudit
 from raflora.coordinator.federation.rounds import Evaluation
@@ -114,3 +115,14 @@ def test_a_failed_scoring_is_no_score_of_0_and_a_leakage_test_waits_for_it():
     assert after(AbortRound(2), start=state).phase is trained().phase is Phase.FINISHED
     assert quality(state).headline == "Test loss 1"
     assert quality(state).details[-1] == "The generated answers have no score: no site has sent one."
+
+
+def test_sites_with_the_same_questions_all_count_but_add_no_records():
+    state = trained("ada", "bob")
+    for name, result in (("ada", RIGHT), ("bob", Grade())):
+        client = state.clients[name]
+        state = state.with_client(replace(client, profile=replace(client.profile, data=DataSummary(test_digest="a"))))
+        sums = {ANSWER_SUMS.name: tuple(40 * each for each in record_vector(EXACT_MATCH, before=RIGHT, after=result))}
+        state = after(claims(name), evaluates(name, evaluation=Evaluation(40, sums=sums)), start=state)
+    assert quality(state).headline.startswith("50 %")
+    assert quality(state).details[-1].endswith("on 40 test records at ada, bob.")
