@@ -66,7 +66,7 @@ def train() -> None:
                 f"data.test={write_chats(clinic, 'test', TESTED[clinic])}",
                 f"data.system_message=You answer for {clinic.title()} Clinic.",
                 "home=off",
-                "compared_prompts=2",
+                "compared_prompts=0",
             )
             joining = ("worker", f"--join={clinic}.token", f"--data={data}", f"--rank={rank}", "--yes")
             workers.append(processes.enter_context(started(clinic, joining, settings)))
