@@ -67,8 +67,8 @@ async def summary(run, folder="fed"):
 
 async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, capsys, monkeypatch):
     # The last round cannot beat the first by this margin.
-    rounds = ("rounds.num_rounds=2", "evaluation.min_delta=99", "training.local_steps=40")
-    config = await founded(run, (), *rounds, "evaluation.scored_answers=60", "training.learning_rate=1e-2")
+    rounds = ("rounds.num_rounds=2", "evaluation.min_delta=99", "training.local_steps=40", "recovery.max_rollbacks=0")
+    config = await founded(run, (), *rounds, "evaluation.scored_answers=60", "training.learning_rate=3e-3")
     async with serving(config):
         first = await joined(run, "a", f"data.system_message={VOICE}")
         shown = " ".join(capsys.readouterr().out.split())
