@@ -24,6 +24,7 @@
     real_sources.py    the records of that benchmark
     testbed*.py        the small language model and the sites of these three
     bleu.py            BLEU of a simulated federation on E2E
+    own_voice.py       whether each site gets its own sign-off from the shared adapter
     large_model.py     what a rank-4 site needs for a 3B or 8B model
     theorem/           a numerical check of the paper's Theorem 4.4                  make theorem
     *_picture.py       plots for the documentation                                   make picture

@@ -36,6 +36,7 @@ from raflora.common.secure_aggregation.quantization import limit_of, steps_of
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
+from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import LOSS, POOLED
 from raflora.common.text.durations import parse_duration
 from raflora.common.text.text_files import read_text
@@ -518,13 +519,10 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     """Build the state machine's rules from a manifest or from the settings."""
     rounds = source.rounds
     ranks = source.ranks
-    evaluation = source.evaluation
-    metric = evaluation.metric_of(source.model.task)
     is_private = source.aggregation.protection is Protection.PRIVATE
     exchanges = isinstance(source, Manifest) and source.closed_form_layer is not None
     exchanges = exchanges or source.adapter.has_data_bases
     counts_organisations = (exchanges and source.aggregation.masked) or caps_rare_ranks(source) or sums_reports(source)
-    has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
     tries = source.recovery.max_rollbacks
     usual = source.recovery.usual_learning_rate
     passes = passes_of(source)
@@ -532,6 +530,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
     return Rules(
         planning=_planning_of(source) if passes else None,
         timing=_timing_of(rounds),
+        scores_answers=scores_answers(source),
         first_round_seconds=rounds.first_round_seconds,
         continues_schedule=rounds.continue_schedule,
         is_warm=isinstance(source, Manifest) and source.warm_start is not None,
@@ -564,16 +563,7 @@ def rules_of(source: Manifest | CoordinatorConfig) -> Rules:
         memory_share=ranks.memory_share,
         masks_updates=source.aggregation.masked,
         trains_core=trained_parts_of(source) is TrainedParts.CORE,
-        stopping=StoppingRules(
-            # Noise would decide which adapter is the best one.
-            metric="" if is_private and evaluation.source != "central" else metric,
-            is_larger_better=evaluation.is_larger_better(source.model.task),
-            is_central=evaluation.source == "central",
-            min_delta=evaluation.min_delta,
-            patience=evaluation.patience,
-            tie_metric=LOSS if metric != LOSS else "",
-            fallback_metric=LOSS if has_fallback else "",
-        ),
+        stopping=_stopping_of(source),
     )
 
 
@@ -607,6 +597,23 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
     return replace(planning, min_blocks=1) if uses_adapter_muon(source) else planning
 
 
+def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:
+    evaluation = source.evaluation
+    metric = evaluation.metric_of(source.model.task)
+    is_private = source.aggregation.protection is Protection.PRIVATE
+    has_fallback = metric in POOLED and source.model.task != "custom" and not is_private
+    return StoppingRules(
+        # Noise would decide which adapter is the best one.
+        metric="" if is_private and evaluation.source != "central" else metric,
+        is_larger_better=evaluation.is_larger_better(source.model.task),
+        is_central=evaluation.source == "central",
+        min_delta=evaluation.min_delta,
+        patience=evaluation.patience,
+        tie_metric=LOSS if metric != LOSS else "",
+        fallback_metric=LOSS if has_fallback else "",
+    )
+
+
 def _timing_of(rounds: RoundsConfig) -> Timing | None:
     timing = Timing(rounds.max_wait_seconds, parse_duration(rounds.finish_in))
     return timing if timing.max_wait_seconds or timing.finish_in_seconds else None
@@ -621,6 +628,12 @@ def trained_parts_of(source: Manifest | CoordinatorConfig) -> TrainedParts:
 def sums_reports(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether evaluations and data summaries are summed securely."""
     return source.aggregation.masked and source.aggregation.secure_reports
+
+
+def scores_answers(source: Manifest | CoordinatorConfig) -> bool:
+    """Return whether generated answers are scored at the end. Any other method than `loss` has a score of its own."""
+    is_wanted = source.evaluation.scored_answers > 0 and source.evaluation.method == "loss"
+    return is_wanted and source.rounds.evaluate_every > 0 and task_spec(source.model.task).writes_answers
 
 
 def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:

@@ -5,6 +5,7 @@ Clients with the same test records count once. The state keeps full reports only
 
 import json
 from base64 import b64decode
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from math import fsum
@@ -15,7 +16,16 @@ from raflora.common.reports.report import class_coverage, report_of
 from raflora.common.reports.sums import Sums, add_sums
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.leaving import NO_NAME
-from raflora.coordinator.federation.rounds import Assignment, Audit, Evaluation, Kind, Pooled, RoundRecord, SecureSum
+from raflora.coordinator.federation.rounds import (
+    Assignment,
+    Audit,
+    Evaluation,
+    Kind,
+    Pooled,
+    RoundRecord,
+    Scoring,
+    SecureSum,
+)
 from raflora.coordinator.federation.state import Membership, State
 
 MAX_ROUND_BYTES = 2 << 20  # of all clients' counts, which bounds the journal and the time to close an evaluation
@@ -40,8 +50,9 @@ class EvaluationClosed:
         cls, state: State, now: float, secure: SecureSum | None = None, totals: Sequence[Evaluation] = ()
     ) -> "EvaluationClosed":
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
-        copies = () if state.open and state.open.quantity else copies_in(state)  # their training records differ
-        sums = add_sums([result.sums for result in (*_readable(state, copies), *totals)])
+        copies = () if state.open and state.open.quantity else copies_in(state)  # their other records differ
+        clear = _weighted_scores(state) if state.is_scoring else [result.sums for result in _readable(state, copies)]
+        sums = add_sums([*clear, *(total.sums for total in totals)])
         return cls(now, pooled_in(state, copies, totals), copies, sums, secure, _has_other_sites(state))
 
     def audit_in(self, state: State) -> Audit:
@@ -52,6 +63,11 @@ class EvaluationClosed:
         tested = sorted({*clear, *secure.counted})
         values = tuple(self.sums.get(name, ()))
         return Audit(state.adapter_round, tuple(tested) if values else (), values, secure.withheld)
+
+    def scoring_in(self, state: State) -> Scoring:
+        """Return the outcome of the open scoring."""
+        found = self.audit_in(state)
+        return Scoring(state.result_round, state.round, found.tested, self.sums if found.values else {}, found.withheld)
 
     def evaluations_in(self, state: State) -> tuple[tuple[str, int, Evaluation], ...]:
         """Return the open round's evaluations as its record keeps them."""
@@ -121,6 +137,17 @@ def without_old_reports(history: Sequence[RoundRecord], best_round: int) -> tupl
         else record
         for record in history
     )
+
+
+def _weighted_scores(state: State) -> list[Sums]:
+    """Let sites with the same test questions share one site's weight. Their answers can differ, so all must count."""
+    found = []
+    for assignment, result in _evaluated(state):
+        data = state.clients[assignment.client_id].profile.data
+        if result.sums:
+            found.append(((data and data.test_digest) or assignment.client_id, result.sums))
+    sharers = Counter(key for key, _ in found)
+    return [{name: tuple(value / sharers[key] for value in sums[name]) for name in sums} for key, sums in found]
 
 
 def _has_other_sites(state: State) -> bool:

@@ -164,7 +164,8 @@ def test_the_comparison_scores_the_last_answer_of_records_that_have_one(capsys):
         text, loss = stock(name, asked)
         assert (answered[name]["text"], answered[name]["loss"]) == (text, pytest.approx(loss, abs=1e-4))
         assert unanswered[name]["loss"] is None
-    assert echo["base"]["rouge_l"] < echo["adapter"]["rouge_l"] == 1
+    assert echo["adapter"]["text"] == echo["reference"]
+    assert (echo["adapter"]["is_cut"], echo["adapter"]["rouge_l"]) == (True, 0)
     assert report["comparison"]["num_references"] == 2
 
 
@@ -224,7 +225,7 @@ async def test_a_site_gets_a_page_when_the_federation_ends(kind, tmp_path):
             rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
     page = site.state_dir / "comparison.html"
     before, after = map(float, re.search(r"base model (\d+\.\d+), adapter (\d+\.\d+)", page.read_text()).groups())
-    assert page.read_text().count("<section>") == 5
+    assert page.read_text().count("<section>") == 12
     assert page.stat().st_mode & 0o077 == 0
     assert after < before == pytest.approx(wanted, abs=1e-3)
     if kind in ("chat", "core"):

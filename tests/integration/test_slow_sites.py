@@ -55,7 +55,7 @@ async def federate(capsys, task, flags, *overrides, rounds="rounds.num_rounds=1"
             file = await ensure_settings(JoinOptions(token, data, model, rank=2, yes=True), settings)
             sites.append(settings_of(WorkerConfig, file))
         await asyncio.gather(*map(work, sites))
-        status = await run(capsys, "status", "--identity", "fed/operator")
+        status = await run(capsys, "status", "--more", "--identity", "fed/operator")
         await run(capsys, "export", "adapter", "--model", model, "--identity", "fed/operator")
     return (
         stored(config).history,
