@@ -12,12 +12,13 @@ from datetime import date
 from raflora.cli.reports.curves_svg import svg_of
 from raflora.cli.reports.metrics_text import MetricsText, baseline_verdict, text_of
 from raflora.cli.results.loading import ModelLocation, loading_lines
-from raflora.cli.results.origin import Level, Origin
+from raflora.cli.results.origin import AnswerResult, Level, Origin
 from raflora.cli.results.preprocessing import describe_preprocessing, preprocessing_warnings
 from raflora.cli.results.privacy_section import privacy_facts, privacy_tables
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
 from raflora.common.privacy import scores
+from raflora.common.reports.report import Estimate
 from raflora.common.tasks import Target, task_spec
 from raflora.common.telemetry.metric_names import CHANCE, LOW
 
@@ -173,11 +174,12 @@ def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
 def _evaluation(origin: Origin, details: ExportDetails) -> Iterator[str]:
     best = origin.best
     measured = origin.measured
-    if measured is None and best is None:
+    if measured is None and best is None and not origin.answer_scores:
         return
     yield from ("## Evaluation", "")
     if warning := truncation_warning(origin, details):
         yield from (f"**Warning:** {warning}.", "")
+    yield from _answers_table(origin.answer_scores)
     if measured is not None:
         when = "this adapter" if measured.round == origin.round else f"round {measured.round}"
         note = "" if measured.round == origin.round else ", the last round evaluated before this adapter"
@@ -213,6 +215,22 @@ def _reports(origin: Origin) -> Iterator[tuple[str, MetricsText, str]]:
 def _cell(text: str) -> str:
     """Escape a table cell, but keep the brackets of an interval readable."""
     return text if re.fullmatch(r"[0-9. %]+\([0-9.-]+\)", text) else escaped(text)
+
+
+def _answers_table(results: Sequence[AnswerResult]) -> Iterator[str]:
+    if not results:
+        return
+    yield from ("Scores of generated answers, with 95 % intervals. Similar wording can hide wrong facts.", "")
+    yield from _head("Metric", "Before training", "This adapter", "Sites", "Test records")
+    for each in results:
+        records = f"{each.num_examples or 'noised'}{', too few to judge' * each.has_too_few}"
+        yield _row(escaped(each.metric), _percentage(each.before), _percentage(each.after), each.num_sites, records)
+    yield ""
+
+
+def _percentage(share: Estimate) -> str:
+    interval = "" if share.low is None or share.high is None else f" ({100 * share.low:.0f}-{100 * share.high:.0f})"
+    return f"{100 * share.value:.0f} %{interval}"
 
 
 def _metrics_table(rows: Mapping[str, Mapping[str, float]]) -> Iterator[str]:

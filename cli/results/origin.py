@@ -22,6 +22,7 @@ from raflora.common.reports.preprocessing import (
     with_system_message,
 )
 from raflora.common.reports.protection import PrivacyRecord, ProtectionSummary, SiteRecord
+from raflora.common.reports.report import Estimate
 from raflora.common.system.durable import write_durably
 from raflora.common.version import software_version
 from raflora.v1 import federation_pb2, status_pb2
@@ -73,6 +74,18 @@ class RoundEvaluation:
     federated: Mapping[str, float]  # on the clients' data, weighted by num_examples
     central: Mapping[str, float]  # on the evaluators' data
     levels: tuple[Level, ...] = ()
+
+
+@dataclass(frozen=True)
+class AnswerResult:
+    """One metric of an adapter's generated answers."""
+
+    metric: str
+    before: Estimate
+    after: Estimate
+    num_sites: int
+    num_examples: int | None  # None: the score is from a noised sum
+    has_too_few: bool
 
 
 @dataclass(frozen=True)
@@ -149,11 +162,14 @@ class Origin:
     temperature: float | None = None  # by which the output layer's weight and bias are divided; None: not calibrated
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
+    answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
+    is_copy_of_best: bool = False  # a site's copy of the best adapter, whose scores only the coordinator has
 
     @property
     def is_evaluated(self) -> bool:
-        """Whether the record holds any score of the federation's adapters."""
-        return bool(self.best or (self.measured and (self.measured.federated or self.measured.central)))
+        """Whether the record shows that any of the federation's adapters was scored."""
+        has_metrics = self.measured and (self.measured.federated or self.measured.central)
+        return bool(self.best or has_metrics or self.answer_scores or self.is_copy_of_best)
 
     def __post_init__(self) -> None:
         used = self.preprocessing
@@ -218,6 +234,7 @@ def origin_of(
         chat_template=header.chat_template,
         temperature=header.temperature or None,
         privacy=_privacy_of(header, status, until, with_names=with_client_names),
+        answer_scores=tuple(_answer_result(one) for one in status.summary.answer_scores if one.round == header.round),
     )
 
 
@@ -346,6 +363,11 @@ def _measured(summary: status_pb2.RoundSummary) -> RoundEvaluation:
         Level(level.lora_rank, level.clients, level.num_examples, dict(level.metrics)) for level in summary.rank_levels
     )
     return RoundEvaluation(summary.round, federated, dict(summary.central_metrics), levels)
+
+
+def _answer_result(score: status_pb2.MainScore) -> AnswerResult:
+    before, after = (Estimate(each.value, each.low, each.high) for each in (score.initial, score.estimate))
+    return AnswerResult(score.metric, before, after, score.num_sites, score.num_examples or None, score.has_too_few)
 
 
 def _report_record(report: status_pb2.MetricsReport, *, with_client_names: bool) -> dict[str, Any]:

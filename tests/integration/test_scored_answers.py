@@ -47,9 +47,10 @@ async def founded(run, flags, *settings, folder="fed"):
     return settings_of(CoordinatorConfig, Path(folder, "federation.toml"), overrides=settings)
 
 
-async def joined(run, name, *settings, folder="fed"):
+async def joined(run, name, *settings, folder="fed", last_answer="no"):
     for split, count in (("train", 48), ("test", 60)):
-        records = ({"prompt": f"{name} {split} {n}?", "response": "no" if n % 4 else "yes"} for n in range(count))
+        records = [{"prompt": f"{name} {split} {n}?", "response": "no" if n % 4 else "yes"} for n in range(count)]
+        records[-1]["response"] = last_answer
         await asyncio.to_thread(Path(f"{name}-{split}.jsonl").write_text, "\n".join(map(json.dumps, records)))
     token = (await run("site", "add", name, "--folder", folder)).strip()
     joining = JoinOptions(token, Path(f"{name}-train.jsonl"), "model", rank=4, yes=True)
@@ -79,6 +80,11 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
         await asyncio.gather(work(first), work(second))
         found = await summary(run)
         assert "round 1 is the best" in await run("export", "last", *OPERATOR)
+        await run("export", "--best", "best", *OPERATOR)
+        assert [("exact\\_match | 0 % (0-6)" in text_of(f"{each}/README.md")) for each in ("best", "last")] == [
+            True,
+            False,
+        ]
         assert VOICE in await run("export", "served", "--worker", "a.toml", "--for", "vllm", *OPERATOR)
     assert found["quality"]["headline"].startswith("Missing from the score: b.")
     assert [("answer_scores" in text_of(f"{name}/egress.jsonl")) for name in "ab"] == [True, False]
@@ -87,12 +93,14 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
     assert "best adapter (round 1)" in text_of("a/comparison.html")
 
     # A warm start's starting point is its adapter.
-    warm = await founded(
-        run, ("--from-adapter", "last"), "rounds.num_rounds=1", "evaluation.metric=none", *ALONE, folder="warm"
-    )
+    once = ("rounds.num_rounds=1", "evaluation.metric=none", "evaluation.scored_answers=60")
+    warm = await founded(run, ("--from-adapter", "last"), *once, *ALONE, folder="warm")
     async with serving(warm):
-        await work(await joined(run, "c", folder="warm"))
-        assert (await summary(run, "warm"))["answer_scores"][0]["initial"]["value"] > 0
+        await work(await joined(run, "c", folder="warm", last_answer='{"a": 1}'))
+        scores = (await summary(run, "warm"))["answer_scores"]
+    assert scores[0]["initial"]["value"] > 0
+    counts = {each["metric"]: int(each["num_examples"]) for each in scores}
+    assert counts == {"exact_match": 59, "stopped_answers": 59}, "the one JSON record's score stays at the site"
 
     report = json.loads(
         await run("predict", "a/adapter", "a-test.jsonl", "--compare", "--format=json", "--max-new-tokens=16")
@@ -110,6 +118,7 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
         == load("a/adapter").predict("a test 1?").text
     )
     assert VOICE in await run("export", "--from", "a/adapter", "copy")
+    assert "never evaluated" not in text_of("copy/README.md")
 
 
 @pytest.mark.parametrize("flag", [pytest.param("--secure-aggregation", marks=pytest.mark.nightly), "--epsilon=8"])

@@ -10,6 +10,9 @@ import pytest
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.modes import Protection
+from raflora.common.reports.sums import ANSWER_SCORES
+from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.worker.agent.guard.policy import (
     PolicyRefused,
     check_base_model,
@@ -19,7 +22,8 @@ from raflora.worker.agent.guard.policy import (
     stricter,
 )
 from raflora.worker.agent.guard.policy_file import with_policy_file
-from raflora.worker.agent.messages import Blob, Task, TaskKind
+from raflora.worker.agent.messages import Blob, MaskedTask, Progress, Task, TaskKind
+from raflora.worker.agent.privacy.disclosure import reported_progress
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
 from raflora.worker.egress import EgressCount, EgressEntry, SentSoFar, record
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, EvaluationPlan
@@ -322,3 +326,19 @@ def test_sent_results_are_counted_from_the_egress_report_across_runs(tmp_path: P
 def test_a_truncated_line_counts_as_both_an_update_and_an_evaluation(tmp_path: Path) -> None:
     (tmp_path / "egress.jsonl").write_text(json.dumps({"kind": "update"})[:10] + "\n[]\n")
     assert EgressCount(tmp_path).spent(now_seconds=1e9) == SentSoFar(updates=2, evaluations=2, last_day=2)
+
+
+@pytest.mark.parametrize("protection", Protection)
+def test_answer_scores_of_too_small_a_sample_are_refused(protection: Protection) -> None:
+    task = replace(TASK, kind=TaskKind.EVALUATE, evaluation=EvaluationPlan(ANSWER_SCORES, max_examples=1))
+    policy = SitePolicy(min_examples=20)
+    with pytest.raises(PolicyRefused, match="max_examples 1; at least 20"):
+        check_task(policy, task, max_rank=8, num_examples=99, num_test_examples=99, protection=protection)
+
+
+def test_the_heartbeats_of_a_summed_scoring_do_not_count_the_references_of_each_length() -> None:
+    task = replace(TASK, kind=TaskKind.EVALUATE, evaluation=EvaluationPlan(ANSWER_SCORES))
+    summed = replace(task, masked=MaskedTask(MaskedStep.WORK, 3, ()))
+    progress = Progress("scoring answers", 1, 3)
+    assert reported_progress(SitePolicy(), task, progress) == progress
+    assert reported_progress(SitePolicy(), summed, progress) == Progress("scoring answers")

@@ -383,7 +383,7 @@ class Agent:
         await asyncio.to_thread(delete_drift_files, config.state_dir)
         await asyncio.to_thread(keep_checkpoints, config.state_dir, "")
         copy = SiteCopy(self._context, terms, loaded)
-        await copy.keep(polled, self._opt_outs)
+        await copy.keep(polled, self._opt_outs, will_personalize=self._personalization.is_wanted)
         await self._personalization.conclude(polled.result)
         if config.trainer.script:
             await deliver_final_adapter(self._context, terms, polled.result)

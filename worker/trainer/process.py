@@ -615,7 +615,8 @@ class _Trainer:
             session.records.note(Use.TESTED, request.given.round)
         with head_frozen(model):
             is_single = request.is_noised and needs_single_examples(model)
-        sample = AnswerSample(model, TestData(session.data, session.preparation, config.data, session.seed), request)
+        tests = TestData(session.data, session.preparation, config.data, session.seed)
+        sample = AnswerSample(model, tests, request, max(config.policy.min_class_records, config.policy.min_cell_size))
         progress = Progress(self._say, "scoring answers", self._stopping, model.device)
         answer_all = partial(
             session.evaluating.fit,

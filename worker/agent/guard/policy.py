@@ -15,6 +15,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
 from raflora.common.recipe.epoch_parts import examples_in_round
 from raflora.common.reports.quantities import SWITCHED
+from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.worker.agent.messages import HandshakeResult, Task, TaskKind
 from raflora.worker.config import PrivacyPolicy, SitePolicy, WorkerConfig
@@ -198,11 +199,8 @@ def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) ->
     allowed = policy.max_new_tokens
     if task.evaluation.method == GENERATION and asked > allowed:
         raise _refusal(task, "new tokens", asked, f"at most {allowed}")
-    # Metrics over only a few records reveal those records.
-    most = task.evaluation.max_examples
+    _check_sample_size(policy, task)
     fewest = policy.min_examples
-    if 0 < most < fewest:
-        raise _refusal(task, "an evaluation with max_examples", most, f"at least {fewest} (min_examples)")
     if num_test_examples < fewest:
         found = "too few" if policy.hides_num_examples else num_test_examples
         raise PolicyRefused(
@@ -211,9 +209,18 @@ def _check_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) ->
         )
 
 
+def _check_sample_size(policy: SitePolicy, task: Task) -> None:
+    """Metrics over only a few records reveal those records."""
+    most = task.evaluation.max_examples
+    if 0 < most < policy.min_examples:
+        raise _refusal(task, "an evaluation with max_examples", most, f"at least {policy.min_examples} (min_examples)")
+
+
 def _check_noised_evaluation(policy: SitePolicy, task: Task, num_test_examples: int) -> None:
     if not policy.sends_noised_counts:
         raise PolicyRefused(f"site policy: round {task.round} asks for an evaluation; no metrics leave this site")
+    if task.evaluation.method == ANSWER_SCORES:  # any other noised sum reads all records
+        _check_sample_size(policy, task)
     if num_test_examples < policy.min_examples:
         raise PolicyRefused(
             f"site policy: round {task.round} asks for an evaluation; it has fewer than {policy.min_examples} test "

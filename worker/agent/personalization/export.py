@@ -60,6 +60,7 @@ class ExportContents:
     has_baseline: bool = True  # a local-only adapter was trained
     title: str = "Personalized adapter"
     round: int | None = None  # of the global adapter; None: the last one that this site trained
+    is_copy_of_best: bool = False
 
     @property
     def is_class_prior(self) -> bool:
@@ -120,6 +121,7 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "software_version": software_version(),
         "chat_template": federation.load.order.chat_template,
         **({} if made.preprocessing is None else {"preprocessing": asdict(made.preprocessing)}),
+        **({"is_copy_of_best": True} if made.is_copy_of_best else {}),
         **_own_prompt_format(made.preprocessing, past),
     }
 

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from raflora.common.reports.combined_metrics import TARGET_MEAN, TARGET_SD
+from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.worker.agent.messages import PrivacyClaim, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.budget import delta_of, sum_delta
 from raflora.worker.config import SitePolicy
@@ -28,7 +29,9 @@ def reported_speed(policy: SitePolicy, measured: float) -> float:
 
 
 def reported_progress(policy: SitePolicy, task: Task, progress: Progress) -> Progress:
-    """Return the progress to report, without step counts if they would reveal the number of records."""
+    """Return the progress to report, without step counts if they would reveal the number or lengths of records."""
+    if task.masked and task.evaluation.method == ANSWER_SCORES:  # its steps count the references of each length
+        return replace(progress, step=0, total_steps=0)
     if not policy.hides_num_examples or (task.kind is TaskKind.TRAIN and task.plan.local_steps):
         return progress
     return replace(progress, step=0, total_steps=0)

@@ -27,7 +27,7 @@ class AnswerScoring(ReportKind):
         site = self._site
         found = await score_answers(site)
         sums = sums_to_send(found.sums, found.num_examples, site.terms.sums, limits_of(site.policy))
-        if not sums:
+        if not sums or found.num_examples < site.policy.min_examples:
             raise PolicyRefused("site policy: answer scores are requested, but of too few test records")
         return Report(found.num_examples, sums, logged=sums)
 

@@ -3,6 +3,7 @@
 A record's token limit and grade depend on no other record, as a noised sum requires.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random, SystemRandom
@@ -10,7 +11,7 @@ from random import Random, SystemRandom
 import numpy as np
 import structlog
 
-from raflora.common.reports.answer_scores import Grade, record_vector
+from raflora.common.reports.answer_scores import SIZE, Grade, record_vector
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.measuring.evaluation import SupportsAnswers, TestData, WrongMethod
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, LanguageModel, generate
@@ -35,14 +36,16 @@ class _Question:
 class AnswerSample:
     """The test records that both models answer."""
 
-    def __init__(self, model: LanguageModel, tests: TestData, request: ScoreAnswers) -> None:
-        """Raises WrongMethod or DataError."""
+    def __init__(self, model: LanguageModel, tests: TestData, request: ScoreAnswers, min_records: int) -> None:
+        """Without noise, each kind of reference needs `min_records`. Raises WrongMethod or DataError."""
         if not isinstance(tests.preparation, SupportsAnswers):
             raise WrongMethod("answer scores need a language model; set evaluation.scored_answers = 0")
         self._model = model
         self._answering = tests.preparation
         self._request = request
         self._questions = [self._question(row, tests) for row in _sampled_rows(tests, request)]
+        if not request.is_noised:
+            self._questions = _without_rare_kinds(self._questions, min_records)
         if num_long := sum(not each.has_room for each in self._questions):
             why = "they count as wrong; raise data.max_length, policy.max_new_tokens or evaluation.max_new_tokens"
             log.warning("test records too long to answer", records=num_long, of=len(self._questions), why=why)
@@ -67,7 +70,7 @@ class AnswerSample:
             record_vector(metric_for(each.reference), before=first, after=last, is_noised=self._request.is_noised)
             for each, first, last in zip(self._questions, before, after, strict=True)
         ]
-        return tuple(np.sum(vectors, axis=0).tolist())
+        return tuple(np.reshape(vectors, (-1, SIZE)).sum(axis=0).tolist())
 
     def _question(self, row: Row, tests: TestData) -> _Question:
         prompt = self._answering.prompt(row)
@@ -90,3 +93,13 @@ def _sampled_rows(tests: TestData, request: ScoreAnswers) -> list[Row]:
     records = data.test_units.records or range(len(data.test))
     chosen = random.sample(units, min(len(units), request.given.plan.max_examples or len(units)))
     return [data.test_rows[records[random.choice(unit)]] for unit in chosen]
+
+
+def _without_rare_kinds(questions: Sequence[_Question], min_records: int) -> list[_Question]:
+    """Each kind of reference has its own sums, so those of a rare kind would be the scores of single records."""
+    counts = Counter(metric_for(each.reference) for each in questions)
+    kept = [each for each in questions if counts[metric_for(each.reference)] >= min_records]
+    if num_rare := len(questions) - len(kept):
+        why = f"fewer than {min_records} have their kind of reference; see policy.min_class_records and min_cell_size"
+        log.info("test records left out of the answer scores", records=num_rare, of=len(questions), why=why)
+    return kept
