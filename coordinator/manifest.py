@@ -29,7 +29,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.defaults import defaults_of
-from raflora.common.recipe.rules import rate_below_head
+from raflora.common.recipe.rules import rate_below_head, rate_in_long_run
 from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
 from raflora.common.secure_aggregation.quantization import limit_of, steps_of
@@ -454,7 +454,7 @@ class Manifest:
         head = head or Head()
         training = training or training_of(self.training)
         rate = self.learning_rate(round_number, num_rounds=num_rounds, training=training)
-        factor = head.skew_factor
+        factor = rate_in_long_run(self.recipe, head.skew_factor, num_rounds or num_rounds_of(self))
         if head.statistics_digest and self.muon_ratio:
             factor = rate_below_head(self.recipe, factor, len(self.spec.modules))
         plan = build_plan(

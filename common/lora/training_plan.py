@@ -33,7 +33,7 @@ class TrainingPlan:
     freezes_head: bool = _since("0.4.0", False)
     # Muon's step size for the core matrices trained with a slice (step_size.py); 0: AdamW trains them.
     muon_step: float = _since("0.4.0", 0.0)
-    # The factor by which label skew or many layers have lowered learning_rate; 0: none.
+    # The factor by which label skew, many layers or many rounds have lowered learning_rate; 0: none.
     skew_factor: float = _since("0.4.0", 0.0)
     # Muon's steps follow the global adapter's last change (drift.py).
     corrects_drift: bool = _since("0.4.0", False)

@@ -40,6 +40,13 @@ def rate_below_head(recipe: Recipe, skew: float, num_layers: int) -> float:
     return max(recipe.min_skew_factor, skew * min(1.0, recipe.full_rate_layers / num_layers))
 
 
+def rate_in_long_run(recipe: Recipe, factor: float, num_rounds: int) -> float:
+    """Return this factor on the learning rate, lowered for a run of many rounds."""
+    if num_rounds <= recipe.full_rate_rounds:
+        return factor
+    return max(recipe.min_skew_factor, factor * sqrt(recipe.full_rate_rounds / num_rounds))
+
+
 def head_margin(recipe: Recipe, num_classes: int, skew: float, *, of_tokens: bool) -> float:
     """Return the largest margin of the published head. The less the sites will train, the more it keeps."""
     classes = (recipe.few_classes, recipe.many_classes)

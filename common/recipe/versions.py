@@ -93,6 +93,7 @@ class Recipe:
     weight_step: float = 0.0  # of lora_B, relative to the base model's weights
     direction_step: float = 0.0  # of lora_A, whose rows have unit length
     max_core_factor: float = 0.0  # a core's step over lora_B's is sqrt(global rank / rank), but at most this
+    full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
 
 
 FIRST = Recipe()
@@ -114,7 +115,14 @@ _FOURTH = replace(
     step_weights_for_all=0.0,
 )
 # Slices learn as fast as cores, without a sketch, moments, whitening or a slope. The steps are sized for one site.
-_FIFTH = replace(_FOURTH, weight_step=80.0, direction_step=40.0, max_core_factor=4.0, sites_without_momentum=1.0)
+_FIFTH = replace(
+    _FOURTH,
+    weight_step=80.0,
+    direction_step=40.0,
+    max_core_factor=4.0,
+    full_rate_rounds=32.0,
+    sites_without_momentum=1.0,
+)
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,
     "2": _SECOND,
@@ -131,6 +139,7 @@ _COORDINATOR_ONLY = (
     "size_power",
     "min_step_signal",
     "full_rate_layers",
+    "full_rate_rounds",
     "step_weights_for_all",
 )
 _KNOWN_TO_0_5 = ("1", "2", "3")

@@ -311,6 +311,5 @@ async def test_a_real_worker_gets_slice_and_remainder_from_the_store(tmp_path: P
         )
         site.state_dir.mkdir()
         await asyncio.gather(work(site, TRAINER, InstantClock().clock), observer.finished())
-    (slice_file,), (remainder,) = (list((site.state_dir / name).iterdir()) for name in ("slices", "remainders"))
-    assert reads_of(shelf, slice_file.stem)
-    assert reads_of(shelf, remainder.stem)
+    for name in ("slices", "remainders"):
+        assert {bool(reads_of(shelf, file.stem)) for file in (site.state_dir / name).iterdir()} == {True}

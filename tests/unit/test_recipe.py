@@ -97,6 +97,7 @@ def test_recipe_5_needs_new_workers_and_has_no_sketch_moments_or_slope(tmp_path)
     plan = manifest.plan(1, "ada")
     assert (plan.recipe_name, plan.uses_adapter_muon, plan.has_parts) == ("5", True, True)
     assert (manifest.rules.has_data_bases, manifest.adapter.merges_by_moments, plan.muon_step) == (False, False, 0)
+    assert manifest.plan(1, "ada", num_rounds=128).learning_rate == pytest.approx(plan.learning_rate / 2)
     for factors in manifest.slice_of(manifest.first_adapter(), 2).modules.values():
         np.testing.assert_allclose(np.linalg.norm(factors.lora_A, axis=1), 1, rtol=1e-5)
 
