@@ -438,7 +438,7 @@ class TrainingConfig(Section):
     """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
     optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the slices. `muon` also trains any core matrices, whatever `core_optimizer` says, with steps that
-    follow the scale of the base model's weights. `raflora init --recipe 5` writes it. Workers up to 0.6.0
+    follow the scale of the base model's weights. `init --recipe 5` writes it. Workers up to 0.6.0
     refuse it."""
     core_optimizer: Literal["adamw", "muon"] = "adamw"
     """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes

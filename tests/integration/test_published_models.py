@@ -71,8 +71,8 @@ def test_the_adapter_of_an_earlier_federation_is_renamed_and_computes_the_same(t
     assert torch.allclose(AutoModelForImageTextToText.from_pretrained("merged")(IDS).logits, wanted, atol=1e-3)
     (tmp_path / "in.csv").write_text("prompt,response\nWho?,Ada\nHow many does Ada have?,four\nWhy?,No\n")
     for name in ("adapter", "served"):
-        assert main(["predict", name, "in.csv", "--compare", "--max-new-tokens", "4", "--out", f"{name}.html"]) == 0
-    assert (tmp_path / "served.html").read_text() == (tmp_path / "adapter.html").read_text()
+        assert main(["predict", name, "in.csv", "--compare", "--max-new-tokens", "4", "--out", f"{name}.csv"]) == 0
+    assert (tmp_path / "served.csv").read_text() == (tmp_path / "adapter.csv").read_text()
     answers = {raflora.load(name, max_new_tokens=4).predict("Who?").text for name in ("adapter", "served", "merged")}
     assert len(answers) == 1
     assert main(["init", "fed", "--from-adapter", "served"]) == 0

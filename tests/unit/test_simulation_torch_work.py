@@ -211,7 +211,7 @@ def test_a_plan_has_all_of_the_settings() -> None:
     found = dict(vars(build_plan(training, learning_rate=1e-3, seed=7, freezes_lora_A=True)))
     assert (found.pop("learning_rate"), found.pop("seed"), found.pop("freezes_lora_A")) == (1e-3, 7, True)
     set_by_manifest = ("freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments")
-    set_by_manifest += ("epoch_parts", "part_number", "omits_step_weights")
+    set_by_manifest += ("epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon")
     assert not any(found.pop(name) for name in set_by_manifest)
     assert found == {name: getattr(training, name) for name in found}
     assert found["lora_dropout"] == 0.3
