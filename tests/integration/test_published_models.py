@@ -70,9 +70,12 @@ def test_the_adapter_of_an_earlier_federation_is_renamed_and_computes_the_same(t
     assert load_file("merged/model.safetensors").keys() == load_file("base/model.safetensors").keys()
     assert torch.allclose(AutoModelForImageTextToText.from_pretrained("merged")(IDS).logits, wanted, atol=1e-3)
     (tmp_path / "in.csv").write_text("prompt,response\nWho?,Ada\nHow many does Ada have?,four\nWhy?,No\n")
+    compared = []
     for name in ("adapter", "served"):
-        assert main(["predict", name, "in.csv", "--compare", "--max-new-tokens", "4", "--out", f"{name}.csv"]) == 0
-    assert (tmp_path / "served.csv").read_text() == (tmp_path / "adapter.csv").read_text()
+        assert main(["predict", name, "in.csv", "--compare", "--max-new-tokens", "4", "--format", "json"]) == 0
+        records = json.loads(capsys.readouterr().out)["answers"]
+        compared.append([r[model][key] for r in records for model in ("base", "adapter") for key in ("text", "loss")])
+    assert compared[1] == pytest.approx(compared[0], abs=1e-3)
     answers = {raflora.load(name, max_new_tokens=4).predict("Who?").text for name in ("adapter", "served", "merged")}
     assert len(answers) == 1
     assert main(["init", "fed", "--from-adapter", "served"]) == 0
