@@ -154,6 +154,10 @@ class AdapterConfig(Section):
     """Precision of the frozen ranks with `download = "whole"`. `coarse`: 2.7 bits per value. `fine`: 5.3 bits, with
     which low-rank sites train and score better. `ternary`: 1.6 bits. `rotated`: 1.6 bits, with less error for
     `bases = "data"`. `raflora init` writes `fine`, and one of the others for a large model."""
+    transfer: Literal["values", "changes"] = "values"
+    """What travels in each round. `values`: the factors themselves. `changes`: their changes in about 2 bits per value,
+    or 8 bits in a secure sum. `changes` applies only with `training.optimizer = "muon"`, `download = "whole"` and
+    `core_merge = "mean"`. `raflora init` writes it for recipe 5."""
     core: bool = False
     """Have every site, whatever its rank, also train a small core matrix that mixes all directions of the global
     adapter. Requires `download = "whole"`. `raflora init` enables it."""

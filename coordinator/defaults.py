@@ -54,6 +54,9 @@ wide_cores = true                 # with a large site, core matrices are summed 
 _WIRE_DTYPE = """\
 wire_dtype = "bfloat16"           # halves the traffic; adds an error of about 1e-3 to the product B @ A
 """
+_CHANGES = """\
+transfer = "changes"              # after the first download, only compressed changes travel
+"""
 _CLIPPING = """\
 max_change = 4.0                  # clip updates larger than this multiple of the median update
 """
@@ -154,6 +157,7 @@ def render(
         _DATA_BASES if has_moments and not is_warm else "",
         _HEAD if row.head else "",
         _WIRE_DTYPE,
+        _CHANGES if row.optimizer == "muon" else "",
     )
     aggregation = (
         f'method = "raflora-factors"\n{_MASKED}' if masked else "",

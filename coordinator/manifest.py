@@ -11,6 +11,8 @@ from typing import Any, Self
 
 from pydantic import TypeAdapter, ValidationError
 
+from raflora.common.changes.replica import ReplicaLayout, patch_bytes
+from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import ConfigError, CorruptStore, InvalidRequest
 from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape, TensorShape, initial_adapter, slice_adapter
 from raflora.common.lora.basis_sketch import sketch_layout
@@ -89,6 +91,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("model", "prefer_chat"): False,
     ("adapter", "download"): "slice",
     ("adapter", "remainder"): "coarse",
+    ("adapter", "transfer"): "values",
     ("adapter", "core"): False,
     ("adapter", "core_merge"): "mean",
     ("adapter", "bases"): "random",
@@ -360,7 +363,24 @@ class Manifest:
         if self.protection is Protection.PRIVATE:
             return WIDE_WORD_BYTES * gradient_size(self.spec, rank)
         layout = self.update_layout(rank, has_moments=has_moments)
+        if self.uploads_changes:
+            return ChangeLayout(layout).size_bytes
         return vector_bytes(layout.spec, rank) if self.protection.is_masked else layout.size_bytes
+
+    @property
+    def uploads_changes(self) -> bool:
+        """Whether an upload is a change that the coordinator can read (common/changes/upload.py)."""
+        return transfers_changes(self) and not self.protection.is_masked
+
+    @cached_property
+    def replica_layout(self) -> ReplicaLayout:
+        """The file layout of a replica."""
+        return ReplicaLayout(self.layout(self.adapter.global_rank))
+
+    @cached_property
+    def patch_bytes(self) -> int:
+        """The download of a client that has the replica of the round before, or 0 if there are no replicas."""
+        return patch_bytes(self.replica_layout.ordinary) if transfers_changes(self) else 0
 
     def remainder_layout(self, rank: int) -> RemainderLayout:
         """Return the file layout of the remainder that accompanies a slice at this rank."""
@@ -634,6 +654,13 @@ def scores_answers(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether generated answers are scored at the end. Any other method than `loss` has a score of its own."""
     is_wanted = source.evaluation.scored_answers > 0 and source.evaluation.method == "loss"
     return is_wanted and source.rounds.evaluate_every > 0 and task_spec(source.model.task).writes_answers
+
+
+def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
+    """Return whether `adapter.transfer = "changes"` applies."""
+    adapter = source.adapter
+    is_possible = adapter.gives_whole_adapter and not adapter.merges_by_moments
+    return adapter.transfer == "changes" and is_possible and uses_adapter_muon(source)
 
 
 def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:

@@ -8,6 +8,7 @@ from math import isfinite
 
 import structlog
 
+from raflora.common.changes.replica import ChangeTransfer
 from raflora.common.errors import (
     CorruptStore,
     CorruptTransfer,
@@ -43,7 +44,7 @@ from raflora.coordinator.federation.requests import (
     ReportGain,
     check_join,
 )
-from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
+from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, ReplicaRecord
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, State, part_of
 from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.federation.transitions.deadlines import time_limit_of
@@ -57,7 +58,7 @@ from raflora.coordinator.identity.security import Security, security_of
 from raflora.coordinator.incoming.intake import Intake
 from raflora.coordinator.incoming.limits import check_adapter_size
 from raflora.coordinator.initialization import CoordinatorContext, check_base_model, check_spec
-from raflora.coordinator.manifest import Manifest, caps_rare_ranks
+from raflora.coordinator.manifest import Manifest, caps_rare_ranks, transfers_changes
 from raflora.coordinator.membership.invitations import Invitations
 from raflora.coordinator.membership.loading import PendingJoins
 from raflora.coordinator.membership.preprocessing_check import PreprocessingDigests
@@ -123,6 +124,7 @@ class Task:
     quantity: str = field(default="", kw_only=True)  # as in RoundOpened
     time_limit_seconds: float = field(default=0.0, kw_only=True)  # see `time_limit_of`; 0: none
     continues_round: int | None = field(default=None, kw_only=True)  # see `continued_round`
+    transfer: ChangeTransfer | None = field(default=None, kw_only=True)  # None: slices and updates travel whole
 
 
 @dataclass(frozen=True)
@@ -347,7 +349,8 @@ class CoordinatorService:
         is_own = assignment is not None and (
             assignment.slice_digest == digest or await slices.goes_with(state.start_digest, assignment.rank, digest)
         )
-        if not is_own and not slices.owns(digest):
+        replica = await self._replica(state)
+        if not (is_own or slices.owns(digest) or (replica and digest in replica.blobs)):
             raise UnknownBlob(f"client {client_id!r}: {digest[:12]} is not a slice of the current adapter; poll again")
         return digest
 
@@ -459,9 +462,8 @@ class CoordinatorService:
         is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
         rest = partial(slices.remainder_of, state.start_digest, assignment.rank, takes_configured=takes_configured)
         remainder = None if is_exchange else await rest()
-        request = None
-        if manifest.protection is Protection.PRIVATE:
-            request = await asyncio.to_thread(self._sum_request, state, opened)
+        transfer = await self._transfer(state, opened, client_id)
+        request = await self._sum_request(state, opened) if manifest.protection is Protection.PRIVATE else None
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
             Claim(client_id, opened.kind, opened.number, opened.attempt, reference.digest, held_token, assignment.step)
@@ -503,13 +505,31 @@ class CoordinatorService:
             quantity=opened.quantity,
             time_limit_seconds=self._time_limit(transition.state, now_open),
             continues_round=continued_round(state, opened, client_id),
+            transfer=transfer,
         )
+
+    async def _transfer(self, state: State, opened: OpenRound, client_id: str) -> ChangeTransfer | None:
+        if (replica := await self._replica(state)) is None:
+            return None
+        inputs = state.history[-1].contributions if replica.patches else ()
+        accepted = next((each.update.digest for each in inputs if each.client_id == client_id), "")
+        return ChangeTransfer(replica.digest, replica.patches, accepted, opened.change_bounds)
+
+    async def _replica(self, state: State) -> ReplicaRecord | None:
+        """Return the replica of the open round, if any. Exchanges, scorings and leakage tests use the exact slice."""
+        opened = state.open
+        is_usual = opened is not None and opened.kind is not Kind.STATISTICS and not opened.quantity
+        if not (is_usual and transfers_changes(self.context.known_manifest)):
+            return None
+        if state.start_replica is not None:
+            return state.start_replica
+        return ReplicaRecord((await self.context.slices.first_replica_of(state.start_digest)).digest)
 
     def _time_limit(self, state: State, opened: OpenRound) -> float:
         seconds = time_limit_of(state, opened, self.engine.now)
         return max(_SHORTEST_LIMIT_SECONDS, seconds) if isfinite(seconds) else 0.0
 
-    def _sum_request(self, state: State, opened: OpenRound) -> SumRequest:
+    async def _sum_request(self, state: State, opened: OpenRound) -> SumRequest:
         digest = state.head.statistics_digest if state.head and opened.kind is Kind.STATISTICS else ""
-        whitening = self.blobs.verify(digest).read_bytes() if digest else b""
-        return sum_request(self.context.known_manifest, state, opened, whitening)
+        whitening = await asyncio.to_thread(lambda: self.blobs.verify(digest).read_bytes()) if digest else b""
+        return await asyncio.to_thread(sum_request, self.context.known_manifest, state, opened, whitening)

@@ -15,6 +15,8 @@ from raflora.cli.planning.footprint import (
     footprint_of,
     trained_spec,
 )
+from raflora.common.changes.replica import ReplicaLayout, patch_bytes
+from raflora.common.changes.upload import ChangeLayout
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
 from raflora.common.lora.basis_sketch import sketch_host_bytes, sketch_layout
 from raflora.common.lora.codec import Layout, WireDtype
@@ -27,6 +29,7 @@ from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size, head_siz
 from raflora.common.recipe import partial_training
 from raflora.common.recipe.epoch_parts import parts_of
 from raflora.common.recipe.round_plan import MAX_EPOCH_PARTS
+from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.secure_aggregation.training_roster import core_refinement, steps_in
 from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_bytes
@@ -36,7 +39,14 @@ from raflora.coordinator.aggregation.forecast import CollapseForecast, energy_fa
 from raflora.coordinator.aggregation.svd.iterated import is_large
 from raflora.coordinator.config import CoordinatorConfig, TrainingConfig
 from raflora.coordinator.federation.state import Profile, part_of
-from raflora.coordinator.manifest import Manifest, epoch_parts_of, num_rounds_of, remainder_bytes, rules_of
+from raflora.coordinator.manifest import (
+    Manifest,
+    epoch_parts_of,
+    num_rounds_of,
+    remainder_bytes,
+    rules_of,
+    transfers_changes,
+)
 from raflora.coordinator.secure_aggregation.relay import too_few_organizations_warning
 from raflora.worker.config import SitePolicy
 
@@ -88,6 +98,12 @@ class PlanInputs:
         """The shapes of the tensors that are transferred and aggregated (see Manifest)."""
         return slice_spec(self.spec, self.setting.trained_parts, self.config.adapter.global_rank)
 
+    @property
+    def cohort(self) -> int:
+        """The number of sites in a round."""
+        rounds = self.config.rounds
+        return min(len(self.sites), max(rounds.min_clients, part_of(rounds.fraction, len(self.sites))))
+
 
 @dataclass(frozen=True)
 class LevelPlan:
@@ -110,11 +126,13 @@ class LevelPlan:
     sketch_bytes: int = 0  # uploaded once, for bases from the data; exact
     drift_disk_bytes: int = 0  # the files of drift correction; exact
     sketch_host_bytes: int = 0  # the host memory in which the sketch is computed; estimated
+    replica_bytes: int = 0  # the first download, if changes are transferred; exact
+    patch_bytes: int = 0  # each later one; exact
 
     @property
     def download_bytes(self) -> int:
-        """The size of one adapter download at this rank: the slice plus the remainder."""
-        return self.slice_bytes + self.remainder_bytes
+        """The size of one adapter download at this rank: a patch, or the slice plus the remainder."""
+        return self.patch_bytes or self.slice_bytes + self.remainder_bytes
 
 
 @dataclass(frozen=True)
@@ -166,10 +184,8 @@ class FederationPlan:
 
 def plan_federation(inputs: PlanInputs) -> FederationPlan:
     """Compute the plan. Requires at least one site, and no site rank above the global rank."""
-    config = inputs.config
     sites = inputs.sites
-    rounds = config.rounds
-    cohort = min(len(sites), max(rounds.min_clients, part_of(rounds.fraction, len(sites))))
+    cohort = inputs.cohort
     ranks = sorted({site.rank for site in sites})
     cohort_bytes = (_cohort_bytes(inputs, cohort, _download_bytes), _cohort_bytes(inputs, cohort, _update_bytes))
     levels = tuple(_level(inputs, rank, cohort_bytes) for rank in ranks)
@@ -227,15 +243,23 @@ def _slice_bytes(inputs: PlanInputs, rank: int) -> int:
     return Layout(inputs.trained_spec, rank, WireDtype(inputs.config.adapter.wire_dtype)).size_bytes
 
 
-def _update_bytes(inputs: PlanInputs, rank: int) -> int:
+def _update_bytes(inputs: PlanInputs, rank: int, *, is_first: bool = False) -> int:
     spec = trained_spec(inputs.spec, rank, inputs.setting)
     if inputs.config.aggregation.protection is Protection.PRIVATE:
         return WIDE_WORD_BYTES * gradient_size(inputs.spec, rank)
     if inputs.config.adapter.merges_by_moments and not inputs.setting.is_private:
         spec = with_moments(spec, inputs.config.adapter.global_rank)
     if inputs.config.aggregation.masked:
-        return vector_bytes(spec if inputs.config.adapter.core else inputs.trained_spec, rank) + _wide_bytes(inputs)
-    return Layout(spec, rank, WireDtype(inputs.config.adapter.wire_dtype)).size_bytes
+        is_narrow = transfers_changes(inputs.config) and inputs.cohort <= MAX_NARROW_MEMBERS and not is_first
+        spec = spec if inputs.config.adapter.core else inputs.trained_spec
+        return vector_bytes(spec, rank, is_narrow=is_narrow) + _wide_bytes(inputs)
+    layout = Layout(spec, rank, WireDtype(inputs.config.adapter.wire_dtype))
+    return (ChangeLayout(layout) if transfers_changes(inputs.config) else layout).size_bytes
+
+
+def _replica_and_patch_bytes(inputs: PlanInputs) -> tuple[int, int]:
+    whole = Layout(inputs.spec, inputs.config.adapter.global_rank, inputs.config.adapter.wire_dtype)
+    return (ReplicaLayout(whole).size_bytes, patch_bytes(whole)) if transfers_changes(inputs.config) else (0, 0)
 
 
 def _wide_bytes(inputs: PlanInputs) -> int:
@@ -287,7 +311,8 @@ def _remainder_bytes(inputs: PlanInputs, rank: int) -> int:
 
 
 def _download_bytes(inputs: PlanInputs, rank: int) -> int:
-    return _slice_bytes(inputs, rank) + _remainder_bytes(inputs, rank)
+    _, patch = _replica_and_patch_bytes(inputs)
+    return patch or _slice_bytes(inputs, rank) + _remainder_bytes(inputs, rank)
 
 
 def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> LevelPlan:
@@ -299,6 +324,7 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
     update_spec = trained_spec(inputs.spec, rank, inputs.setting)
     update_bytes = _update_bytes(inputs, rank)
     frozen_ranks = inputs.config.adapter.global_rank - rank if remainder_bytes else 0
+    replica, patch = _replica_and_patch_bytes(inputs)
     links = inputs.links
     (all_down, all_up) = cohort_bytes
     step, one_by_one = (
@@ -314,6 +340,8 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         trained_parameters=count_trained_parameters(update_spec, rank, freezes_lora_A=inputs.setting.freezes_lora_A),
         slice_bytes=size_bytes,
         remainder_bytes=remainder_bytes,
+        replica_bytes=replica,
+        patch_bytes=patch,
         update_bytes=update_bytes,
         statistics_bytes=_statistics_bytes(inputs),
         sketch_bytes=(sketch_bytes := _sketch_bytes(inputs, rank)),
@@ -323,7 +351,7 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         least_bytes=one_by_one.total_bytes,
         measured_bytes=max((each.base_bytes + rank * each.bytes_per_rank for each in measured), default=0),
         memory_bytes=min(memories, default=0),
-        transfer_seconds=links.seconds(size_bytes + remainder_bytes, all_down) + links.seconds(update_bytes, all_up),
+        transfer_seconds=links.seconds(_download_bytes(inputs, rank), all_down) + links.seconds(update_bytes, all_up),
         training_seconds=slowest_training(inputs.config, sites),
     )
 
@@ -373,26 +401,32 @@ def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:
 
 
 def _traffic(inputs: PlanInputs, levels: Sequence[LevelPlan], cohort: int) -> Traffic:
-    rounds = inputs.config.rounds
-    number = len(inputs.sites)
-    drawn = cohort / number
-    every = rounds.evaluate_every
+    drawn = cohort / len(inputs.sites)
+    totals = [(len(level.sites), *site_traffic(inputs, level)) for level in levels]
+    return Traffic(
+        down_round=round(drawn * sum(len(level.sites) * level.download_bytes for level in levels)),
+        up_round=round(drawn * sum(len(level.sites) * level.update_bytes for level in levels)),
+        down_total=round(sum(count * down for count, down, _ in totals)),
+        up_total=round(sum(count * up for count, _, up in totals)),
+        is_exact=cohort == len(inputs.sites),
+    )
+
+
+def site_traffic(inputs: PlanInputs, level: LevelPlan) -> tuple[float, float]:
+    """Return the bytes that one site of this rank is expected to download and to upload in the whole run."""
+    drawn = inputs.cohort / len(inputs.sites)
+    every = inputs.config.rounds.evaluate_every
     last = num_rounds_of(inputs.config)
     evaluated = sum(done % every == 0 or done == last for done in range(1, last + 1)) if every else 0
     # The next round reuses the slice that was downloaded for evaluation. The final slice is only evaluated.
     only_trained = last - (evaluated - 1 if evaluated else 0)
-    everybody = sum(len(level.sites) * level.download_bytes for level in levels)
-    down = drawn * everybody
-    up = drawn * sum(len(level.sites) * level.update_bytes for level in levels)
-    for_sketches = sum(len(level.sites) * level.slice_bytes for level in levels if level.sketch_bytes)
-    return Traffic(
-        down_round=round(down),
-        up_round=round(up),
-        down_total=round(down * only_trained + everybody * evaluated) + for_sketches,
-        up_total=round(up * last)
-        + sum(len(each.sites) * (each.statistics_bytes + each.sketch_bytes) for each in levels),
-        is_exact=cohort == number,
-    )
+    downloads = drawn * only_trained + evaluated
+    down = downloads * level.download_bytes
+    if level.replica_bytes:  # a site also needs the patches of the rounds that it misses, and the exact result
+        by_patches = level.replica_bytes + (last - 1 + bool(evaluated)) * level.patch_bytes
+        down = min(by_patches, downloads * level.replica_bytes) + level.slice_bytes + level.remainder_bytes
+    up = drawn * (_update_bytes(inputs, level.rank, is_first=True) + (last - 1) * level.update_bytes)
+    return down + level.slice_bytes * bool(level.sketch_bytes), up + level.statistics_bytes + level.sketch_bytes
 
 
 def weights_of(sites: Sequence[PlannedSite]) -> tuple[int, ...]:
@@ -456,7 +490,8 @@ def _warnings(inputs: PlanInputs, partitions: Sequence[PlannedPartition], round_
 def _above_default_policy(levels: Sequence[LevelPlan]) -> Iterator[str]:
     limit = SitePolicy().max_update_bytes
     for level in levels:
-        if (size := max(level.download_bytes, level.update_bytes, level.statistics_bytes, level.sketch_bytes)) > limit:
+        download = max(level.slice_bytes + level.remainder_bytes, level.replica_bytes)
+        if (size := max(download, level.update_bytes, level.statistics_bytes, level.sketch_bytes)) > limit:
             yield (
                 f"rank {level.rank}: a transfer has {human_bytes(size)}, and a site refuses more than "
                 f"{human_bytes(limit)} unless it raises policy.max_update_bytes"

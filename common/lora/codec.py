@@ -105,7 +105,7 @@ def encoded_pieces(adapter: Adapter, dtype: WireDtype = WireDtype.FLOAT32) -> li
     """Encode an adapter as a list of its header and tensors. Tensors that already have this dtype are not copied."""
     layout = Layout(adapter.spec, adapter.rank, dtype)
     arrays = _by_wire_name(adapter)
-    return [layout.header, *(_to_wire(arrays[name], dtype, name) for name in layout.shapes)]
+    return [layout.header, *(to_wire(arrays[name], dtype, name) for name in layout.shapes)]
 
 
 def decode(content: bytes | memoryview, layout: Layout, whose: str) -> Adapter:
@@ -227,6 +227,20 @@ def read_tensor(path: Path, layout: Layout, name: str) -> Array:
     return _read(path, layout, name, whose=path.name)
 
 
+def to_wire(array: Array, dtype: WireDtype, name: str) -> memoryview:
+    """Return one tensor's bytes. Raises NotFinite."""
+    raw = _in_dtype(array, dtype)
+    _check_values(raw, name, _to_be_sent_in(dtype))
+    return _bytes_of(raw)
+
+
+def from_wire(content: memoryview, dtype: WireDtype, name: str, whose: str) -> Array:
+    """Return the values in one tensor's bytes, without a shape. Raises NotFinite or OutOfBounds."""
+    raw = np.frombuffer(content, _NUMPY[dtype])
+    _check_accepted(raw, name, whose, 0)
+    return raw.astype(np.float32)
+
+
 def digest_of(content: bytes | memoryview) -> str:
     """Return the hex SHA-256 that identifies these bytes."""
     return hashlib.sha256(content).hexdigest()
@@ -247,12 +261,6 @@ def _read(path: Path, layout: Layout, name: str, whose: str) -> Array:
     read_into(path, layout, name, array)
     _check_values(array.reshape(-1), name, whose)
     return array
-
-
-def _to_wire(array: Array, dtype: WireDtype, name: str) -> memoryview:
-    raw = _in_dtype(array, dtype)
-    _check_values(raw, name, _to_be_sent_in(dtype))
-    return _bytes_of(raw)
 
 
 def _bytes_of(raw: np.ndarray[Any, np.dtype[Any]]) -> memoryview:

@@ -13,7 +13,7 @@ values of its direction, as in QuIP (arXiv 2307.13304).
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import cached_property
 from hashlib import shake_128
 from math import ceil
 from types import MappingProxyType
@@ -32,6 +32,7 @@ Codes: TypeAlias = NDArray[np.uint8]
 Remainder: TypeAlias = Mapping[str, Factors]  # by module, the effective factors of the directions above a rank
 NO_REMAINDER: Remainder = MappingProxyType({})
 Precision: TypeAlias = Literal["coarse", "fine", "ternary", "rotated"]
+Ternary: TypeAlias = Literal["ternary", "rotated"]
 
 _LONGEST_BLOCK = 384  # values that share a scale; an outlier reduces the precision of its own block only
 _SCALE = np.dtype(ml_dtypes.bfloat16)
@@ -173,10 +174,9 @@ class QuantizedAdapter:
 def quantize_adapter(adapter: Adapter, precision: Precision = "coarse") -> QuantizedAdapter:
     """Quantize the adapter's factors. Non-LoRA tensors are left out because every slice includes them in full."""
     codes = {}
-    quantize = _quantize_twice if precision == "fine" else partial(_quantize, precision=precision)
     for name, factors in adapter.modules.items():
-        codes[name_of_lora_A(name)] = quantize(factors.lora_A)
-        codes[name_of_lora_B(name)] = quantize(factors.lora_B.T)
+        codes[name_of_lora_A(name)] = quantize_rows(factors.lora_A, precision)
+        codes[name_of_lora_B(name)] = quantize_rows(factors.lora_B.T, precision)
     return QuantizedAdapter(adapter.spec, codes, precision)
 
 
@@ -223,6 +223,27 @@ def lazy_remainder(
     )
 
 
+def quantize_rows(matrix: Array, precision: Precision) -> Codes:
+    """Quantize each row of the matrix to a row of a remainder."""
+    return _quantize_twice(matrix) if precision == "fine" else _quantize(matrix, precision)
+
+
+def quantized_row_bytes(width: int, precision: Ternary) -> int:
+    """Return the size of a quantized row."""
+    return _Blocks(width, precision).size_bytes
+
+
+def check_rows(codes: Codes, width: int, precision: Ternary, whose: str) -> None:
+    """Raise AdapterMismatch or a subclass if quantized rows hold an invalid scale or code."""
+    _check_codes(codes, _Blocks(width, precision), whose)
+
+
+def dequantize_rows(codes: Codes, width: int, precision: Ternary, whose: str) -> Array:
+    """Return the values of quantized rows. Raises the errors of `check_rows`."""
+    check_rows(codes, width, precision, whose)
+    return _dequantize(codes, _Blocks(width, precision))
+
+
 def _widths(spec: AdapterSpec) -> Iterable[tuple[str, int]]:
     for module in spec.modules:
         yield name_of_lora_A(module.name), module.in_features
@@ -238,7 +259,7 @@ def _quantize(matrix: Array, precision: Precision = "coarse") -> Codes:
     numbers = np.zeros((min(step, rows), blocks.count * blocks.numbers), np.float32)
     for start in range(0, rows, step):
         part = matrix[start : start + step]
-        numbers[: len(part), :width] = _rotate(part) if precision == "rotated" else part
+        numbers[: len(part), :width] = rotate(part) if precision == "rotated" else part
         numbers[:, width:] = 0.0
         _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), blocks.code, quantized[start : start + step])
     return quantized.reshape(rows, -1)
@@ -302,15 +323,16 @@ def _dequantize(codes: Codes, blocks: _Blocks) -> Array:
     numbers = np.concatenate([steps[packed] for steps in blocks.code.steps], axis=2)
     numbers *= scales
     rows = numbers.reshape(len(codes), -1)[:, : blocks.width]
-    return _rotate_back(rows) if blocks.precision == "rotated" else rows
+    return rotate_back(rows) if blocks.precision == "rotated" else rows
 
 
-def _rotate(rows: Array) -> Array:
+def rotate(rows: Array) -> Array:
     """Rotate each row. The result is clipped, so that its scale is valid whenever the row is."""
     return np.clip(_hartley(rows * _signs(rows.shape[1])), -MAX_MAGNITUDE, MAX_MAGNITUDE)
 
 
-def _rotate_back(rows: Array) -> Array:
+def rotate_back(rows: Array) -> Array:
+    """Invert `rotate`."""
     return _hartley(rows) * _signs(rows.shape[1])
 
 

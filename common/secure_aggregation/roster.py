@@ -105,6 +105,8 @@ class Roster:
     core_divisors: tuple[float, ...] = ()  # of each member's number of examples, as in Manifest.core_steps
     epoch_part: tuple[int, ...] = ()  # the plan's `part_number` and `epoch_parts`, if it has parts
     core_refinement: int = 1  # divides their quantization step; above 1, they have 32-bit words
+    # The longest change of a row of lora_A and of a column of lora_B, in narrow words. Empty: they have 16 bits.
+    change_bounds: tuple[float, ...] = ()
 
     @cached_property
     def digest(self) -> bytes:
@@ -114,6 +116,7 @@ class Roster:
         if self.core_limit:
             header += [self.core_limit.hex(), *(weight.hex() for weight in self.core_weights.values())]
         header += self.epoch_part
+        header += [f"change bound {bound.hex()}" for bound in self.change_bounds]
         header += [f"core refinement {self.core_refinement}"] * self.has_wide_cores
         header += [f"{m.client_id} has moments" for m in self.members if m.has_moments and self.sums_moments]
         header += [f"{m.client_id} {m.noise.hex()} {m.shares_noise}" for m in self.members if m.noise]

@@ -9,6 +9,7 @@ from raflora.common.lora.moments import LARGEST
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.adapter_steps import largest_change
 from raflora.common.recipe.step_size import core_divisor, muon_reach
+from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.quantization import MAX_REFINEMENT, limit_of, steps_of
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
@@ -40,6 +41,16 @@ def training_roster(
     # Whitening has already divided a core by the root of its moments. A smaller range gives finer words.
     is_whitened = plan.uses_moments and roster.sums_moments
     return replace(roster, core_limit=limit / sqrt(LARGEST)) if is_whitened else roster
+
+
+def with_narrow_words(roster: Roster, bounds: Sequence[float]) -> Roster:
+    """Return the roster with narrow words for the factors, unless it is too large or there are no bounds.
+
+    The bounds are multiples of the roster's limit, so that they follow the learning rate.
+    """
+    if len(roster.members) > MAX_NARROW_MEMBERS or not roster.limit:
+        return roster
+    return replace(roster, change_bounds=tuple(bound * roster.limit for bound in bounds))
 
 
 def core_refinement(plan: TrainingPlan, steps: int) -> int:

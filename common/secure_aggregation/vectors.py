@@ -9,8 +9,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from math import prod
 
-from raflora.common.lora.adapter import AdapterSpec, TensorShape, count_parameters
+from raflora.common.lora.adapter import AdapterSpec, TensorShape
 from raflora.common.lora.codec import name_of_lora_A, name_of_lora_B
+from raflora.common.secure_aggregation.narrow_words import narrow_words_of
 from raflora.common.secure_aggregation.quantization import WORD_BYTES
 
 # The upper bounds of the metrics that every client appends: the fraction of changes clipped to the limit (1 if the
@@ -26,6 +27,7 @@ class Piece:
     rows: tuple[int, int]
     columns: tuple[int, int]
     is_scaled: bool = False  # whether the client's scaling is folded in
+    is_factor: bool = False
 
     @property
     def shape(self) -> tuple[int, int]:
@@ -37,10 +39,19 @@ class Piece:
         """The number of values."""
         return self.shape[0] * self.shape[1]
 
+    @property
+    def width(self) -> int:
+        """The number of values in one direction of a factor."""
+        return self.shape[0 if self.is_scaled else 1]
 
-def vector_bytes(spec: AdapterSpec, rank: int) -> int:
+    def num_words(self, *, is_narrow: bool) -> int:
+        """Return the number of words. `is_narrow` says whether the sum has narrow words for the factors."""
+        return self.count // self.width * narrow_words_of(self.width) if is_narrow and self.is_factor else self.count
+
+
+def vector_bytes(spec: AdapterSpec, rank: int, *, is_narrow: bool = False) -> int:
     """Return the size in bytes of a vector of this rank."""
-    return WORD_BYTES * (len(METERS) + count_parameters(spec, rank))
+    return WORD_BYTES * segment_words(spec, (0, rank), is_narrow=is_narrow)
 
 
 def wide_core_bytes(spec: AdapterSpec, global_rank: int) -> int:
@@ -48,9 +59,10 @@ def wide_core_bytes(spec: AdapterSpec, global_rank: int) -> int:
     return WORD_BYTES * len(spec.modules) * global_rank**2
 
 
-def segment_words(spec: AdapterSpec, segment: tuple[int, int]) -> int:
+def segment_words(spec: AdapterSpec, segment: tuple[int, int], *, is_narrow: bool = False) -> int:
     """Return the number of words in a segment."""
-    return (len(METERS) if segment[0] == 0 else 0) + sum(piece.count for piece in pieces_of(spec, segment))
+    of_pieces = sum(piece.num_words(is_narrow=is_narrow) for piece in pieces_of(spec, segment))
+    return of_pieces + (len(METERS) if segment[0] == 0 else 0)
 
 
 def pieces_of(spec: AdapterSpec, segment: tuple[int, int], wide: Collection[str] = ()) -> Iterator[Piece]:
@@ -59,8 +71,8 @@ def pieces_of(spec: AdapterSpec, segment: tuple[int, int], wide: Collection[str]
     for tensor in tensors_in_order(spec, wide) if low == 0 else ():
         yield Piece(tensor.name, (0, 1), (0, prod(tensor.shape)))
     for module in spec.modules:
-        yield Piece(name_of_lora_A(module.name), (low, high), (0, module.in_features))
-        yield Piece(name_of_lora_B(module.name), (0, module.out_features), (low, high), is_scaled=True)
+        yield Piece(name_of_lora_A(module.name), (low, high), (0, module.in_features), is_factor=True)
+        yield Piece(name_of_lora_B(module.name), (0, module.out_features), (low, high), is_scaled=True, is_factor=True)
 
 
 def tensors_in_order(spec: AdapterSpec, wide: Collection[str]) -> list[TensorShape]:

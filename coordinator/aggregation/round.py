@@ -146,6 +146,7 @@ class AggregationResult:
     report: RoundReport  # covers the adapter only, not changes to the base model
     # By module, what every client adds to its frozen weight. Empty unless the method changes the base model.
     base_changes: Mapping[str, Factors] = field(default_factory=dict)
+    change_bounds: tuple[float, ...] = ()  # as in ReplicaRecord
 
 
 @dataclass(frozen=True)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
-from math import inf, prod
+from math import hypot, inf, prod, sqrt
 from pathlib import Path
 from typing import TypeVar
 
@@ -31,11 +31,12 @@ from raflora.common.lora.moments import LARGEST, core_from_means, name_of_moment
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
+from raflora.common.secure_aggregation.narrow_words import HEADROOM, MAX_BOUND, MIN_BOUND, from_narrow_words
 from raflora.common.secure_aggregation.quantization import Numbers, Words, from_words
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover
 from raflora.common.secure_aggregation.training_roster import summed_core_limit
-from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words
+from raflora.common.secure_aggregation.vectors import METERS, Piece, pieces_of, segment_words
 from raflora.common.secure_aggregation.wide_sum import WideWords
 from raflora.coordinator.aggregation.clipping import Clipping
 from raflora.coordinator.aggregation.factor_means import apply_changes
@@ -83,6 +84,7 @@ class MaskedSum:
     train_loss: float | None  # None if no client reported a loss
     members: tuple[Member, ...] = ()  # whose changes it holds
     lacks_cores: bool = False  # the federation has core matrices, but too few organizations trained theirs
+    change_bounds: tuple[float, ...] = ()  # as in ReplicaRecord
 
 
 def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
@@ -135,7 +137,7 @@ def apply_sum(
     has_cores = not mean.lacks_cores and any(name_of_core(name) in mean.changes for name in merged)
     result = assembled(merged, tensors, Participation(ranks, examples, tuple(levels), has_cores))
     report = replace(result.report, clipping=Clipping(clipped_share=mean.cut), lacks_cores=mean.lacks_cores)
-    return replace(result, report=report)
+    return replace(result, report=report, change_bounds=mean.change_bounds)
 
 
 def _with_core(
@@ -192,25 +194,18 @@ def dequantized(
     offset = 0
     meters = np.zeros(len(METERS))
     members = len(roster.members)
+    is_narrow = bool(roster.change_bounds)
     for segment, bounds in enumerate(roster.segments):
-        count = segment_words(spec, bounds) + _num_wide_words(roster, spec, global_rank) * (segment == 0)
+        count = segment_words(spec, bounds, is_narrow=is_narrow)
+        count += _num_wide_words(roster, spec, global_rank) * (segment == 0)
         if roster.opens(segment, arrived):
             words = total(segment, offset, count)
             at = 0
             sent = sum(weight for name, weight in roster.weights(segment).items() if name in arrived)
             for piece in pieces_of(spec, bounds, wide):
-                limit = roster.scaled_limit if piece.is_scaled else roster.limit
-                weight = sent
-                if piece.name in cores:
-                    limit = summed_core_limit(roster) * layer_factor(piece.name)
-                    weight = of_cores
-                elif piece.name in moments:
-                    limit = LARGEST
-                    weight = of_cores
-                size, refinement = (2 * piece.count, roster.core_refinement) if piece.name in wide else (piece.count, 1)
-                numbers = (
-                    from_words(words[at : at + size], limit=limit, members=members, refinement=refinement) / weight
-                )
+                size = piece.num_words(is_narrow=is_narrow) * (2 if piece.name in wide else 1)
+                numbers = _numbers_of(words[at : at + size], piece, roster, cores, moments)
+                numbers /= of_cores if piece.name in cores or piece.name in moments else sent
                 changes[piece.name][slice(*piece.rows), slice(*piece.columns)] = numbers.reshape(piece.shape)
                 at += size
             for place, limit in enumerate(METERS if segment == 0 else ()):
@@ -224,7 +219,39 @@ def dequantized(
     loss = train_loss / reporting_weight if reporting_weight > 0.0 else None
     cut /= sum(roster.clipping_weights[name] for name in arrived)
     lacks_cores = bool(cores) and of_cores == inf
-    return MaskedSum(changes, cut, loss, tuple(map(roster.member, sorted(arrived))), lacks_cores)
+    next_bounds = _next_bounds(roster, arrived, changes, spec)
+    return MaskedSum(changes, cut, loss, tuple(map(roster.member, sorted(arrived))), lacks_cores, next_bounds)
+
+
+def _numbers_of(
+    words: Words, piece: Piece, roster: Roster, cores: Collection[str], moments: Collection[str]
+) -> Numbers:
+    members = len(roster.members)
+    if piece.is_factor and roster.change_bounds:
+        rows = from_narrow_words(words, piece.width, roster.change_bounds[piece.is_scaled])
+        return rows.T if piece.is_scaled else rows
+    if piece.name in cores:
+        limit = summed_core_limit(roster) * layer_factor(piece.name)
+        return from_words(words, limit=limit, members=members, refinement=roster.core_refinement)
+    if piece.name in moments:
+        return from_words(words, limit=LARGEST, members=members)
+    return from_words(words, limit=roster.scaled_limit if piece.is_scaled else roster.limit, members=members)
+
+
+def _next_bounds(
+    roster: Roster, arrived: Collection[str], changes: Mapping[str, Numbers], spec: AdapterSpec
+) -> tuple[float, ...]:
+    """Return the bounds for the next round's narrow words, from the sum alone. Empty if they are out of range."""
+    longest = [0.0, 0.0]
+    for segment in (each for each in range(len(roster.segments)) if roster.opens(each, arrived)):
+        weights = [weight for name, weight in roster.weights(segment).items() if name in arrived]
+        shortening = hypot(*weights) / sum(weights)  # of a mean of unrelated changes
+        for piece in (each for each in pieces_of(spec, roster.segments[segment]) if each.is_factor):
+            mean = changes[piece.name][slice(*piece.rows), slice(*piece.columns)]
+            length = sqrt(np.einsum("ij,ij", mean, mean) * piece.width / piece.count) / shortening
+            longest[piece.is_scaled] = max(longest[piece.is_scaled], length)
+    bounds = tuple(length and HEADROOM * length / roster.limit for length in longest)
+    return bounds if all(MIN_BOUND <= bound <= MAX_BOUND for bound in bounds) else ()
 
 
 def wide_total(inputs: MaskedInputs, count: int) -> WideWords:

@@ -29,6 +29,7 @@ from raflora.coordinator.federation.rounds import (
     Evaluation,
     Kind,
     OpenRound,
+    ReplicaRecord,
     RoundRecord,
     SecureSum,
     Update,
@@ -203,6 +204,7 @@ class AdapterPublished:
     adapter_digest: str
     report_json: str
     published_at: float
+    replica: ReplicaRecord | None = None
 
 
 @dataclass(frozen=True)
@@ -485,6 +487,7 @@ def _opened(state: State, event: RoundOpened) -> State:
         num_rounds=state.known_rules.num_rounds,
         training=state.training,
         quantity=event.quantity,
+        change_bounds=state.change_bounds,
     )
     if opened.quantity:
         return replace(
@@ -547,6 +550,7 @@ def _published(state: State, event: AdapterPublished) -> State:
             state,
             adapter_digest=event.adapter_digest,
             round=opened.number,
+            replica=event.replica,
             last_abandoned="",
             accepted_members=(),
             attempt=0,
@@ -617,7 +621,7 @@ def _rolled_back(state: State, event: RolledBack) -> State:
         state = _evaluated(state, EvaluationClosed(event.at, secure=ended))
     state = with_retraining(state, event.retraining) if event.retraining else state
     before = state.adapter_round
-    state = _changed(state, event.change)
+    state = replace(_changed(state, event.change), replica=None)
     target = state.record_of(state.adapter_round)
     kept = state.lineage_of(state.adapter_round)
     if target is not None and target.number != before:

@@ -14,7 +14,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.gains import Gain
-from raflora.coordinator.federation.rounds import Evaluation, Kind, SecureSum, Update
+from raflora.coordinator.federation.rounds import Evaluation, Kind, ReplicaRecord, SecureSum, Update
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Profile, Rules
 
@@ -271,6 +271,7 @@ class Publish:
     attempt: int
     adapter_digest: str
     report_json: str
+    replica: ReplicaRecord | None = None
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Any, TypeAlias
 
+from raflora.common.changes.replica import MAX_PATCHES, Patch
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.sums import Sums
@@ -198,6 +199,7 @@ class OpenRound:
     num_rounds: int = 0  # at opening, for the learning rate schedule; 0 (older journals): the initial value
     training: Training | None = None  # at opening; None: the settings in the manifest
     quantity: str = ""  # as in RoundOpened
+    change_bounds: tuple[float, ...] = ()  # see ReplicaRecord
 
     def assignment_of(self, client_id: str) -> Assignment | None:
         """Return the client's assignment, if it has one."""
@@ -322,6 +324,24 @@ class RoundRecord:
     def pooled_of(self, *, is_central: bool) -> Pooled | None:
         """Return the pooled metrics of the evaluators or of the training clients, if any of them sent counts."""
         return next((one for one in self.pooled if one.is_central == is_central), None)
+
+
+@dataclass(frozen=True)
+class ReplicaRecord:
+    """What sites get of a global adapter with `adapter.transfer = "changes"` (common/changes/replica.py)."""
+
+    digest: str
+    patches: tuple[Patch, ...] = ()  # those that lead to it, oldest first
+    change_bounds: tuple[float, ...] = ()  # for the next secure sum; see `with_narrow_words`
+
+    @property
+    def blobs(self) -> frozenset[str]:
+        """The digests of the files that a site may download."""
+        return frozenset({self.digest, *(patch.digest for patch in self.patches)})
+
+    def after(self, patch: Patch, digest: str, change_bounds: tuple[float, ...]) -> "ReplicaRecord":
+        """Return the record of the next round."""
+        return ReplicaRecord(digest, (*self.patches, patch)[-MAX_PATCHES:], change_bounds)
 
 
 @dataclass(frozen=True)

@@ -29,6 +29,7 @@ from raflora.coordinator.federation.rounds import (
     Cohort,
     Kind,
     OpenRound,
+    ReplicaRecord,
     RoundRecord,
     Scoring,
 )
@@ -298,6 +299,7 @@ class State:
     retrainings: tuple[Retraining, ...] = ()
     finish_at: float | None = None  # when the last round should end; 0: at any time; None: no limit has started
     scorings: tuple[Scoring, ...] = ()
+    replica: ReplicaRecord | None = None  # of the global adapter, unless that is the initial one or a rollback's
 
     @property
     def known_rules(self) -> Rules:
@@ -438,6 +440,16 @@ class State:
         newer = self.head.adapter_digest if self.head is not None and not is_published else ""
         return newer or self.adapter_digest
 
+    @property
+    def start_replica(self) -> ReplicaRecord | None:
+        """The replica of the adapter that tasks start from, if a patch has led to it."""
+        return self.replica if self.start_digest == self.adapter_digest else None
+
+    @property
+    def change_bounds(self) -> tuple[float, ...]:
+        """The bounds for the next secure sum. The last one says nothing about a round with other settings."""
+        return self.replica.change_bounds if self.replica and self.history[-1].training == self.training else ()
+
     def status_of(self, client: Client) -> str:
         """Return a client's status for display. A client that goes silent after the last round is done, not lost."""
         is_done = self.phase is Phase.FINISHED and client.membership is Membership.LOST
@@ -499,6 +511,8 @@ class State:
         """The blobs that must be kept: the manifest, the adapters in use, the head's and the open round's."""
         required = {self.manifest_digest, self.adapter_digest, self.best.adapter_digest if self.best else ""}
         required.add(self.earlier_digest)
+        if self.replica is not None:
+            required |= self.replica.blobs
         if self.rules is not None:
             required |= {record.adapter_digest for record in (self.initial, *self.recovery_points) if record}
         if self.head is not None:

@@ -69,7 +69,14 @@ from raflora.coordinator.federation.requests import (
     Tick,
     Withdraw,
 )
-from raflora.coordinator.federation.rounds import Assignment, Contribution, Kind, OpenRound, kind_of_upload
+from raflora.coordinator.federation.rounds import (
+    Assignment,
+    Contribution,
+    Kind,
+    OpenRound,
+    ReplicaRecord,
+    kind_of_upload,
+)
 from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
 from raflora.coordinator.federation.transitions import audits, changes, operating
@@ -99,6 +106,7 @@ class Aggregate:
     training: Training | None = field(default=None, kw_only=True)  # as in OpenRound
     measures_change: bool = field(default=False, kw_only=True)  # automatic recovery will look at the round's change
     head: Head | None = field(default=None, kw_only=True, compare=False)  # its skew factor sets a secure sum's range
+    replica: ReplicaRecord | None = field(default=None, kw_only=True)  # see State.start_replica
 
 
 @dataclass(frozen=True)
@@ -180,6 +188,7 @@ def pending(state: State) -> tuple[Command, ...]:
             training=opened.training,
             measures_change=measures,
             head=state.head,
+            replica=state.start_replica,
         ),
     )
 
@@ -348,7 +357,7 @@ def _publish(state: State, request: Publish, now: float) -> Decision:
     is_awaited = is_awaited and opened is not None and opened.kind is not Kind.EVALUATE
     if state.phase is not Phase.AGGREGATING or not is_awaited:
         return Outcome.STALE, ()  # the round was aborted meanwhile
-    return Outcome.ACCEPTED, (AdapterPublished(request.adapter_digest, request.report_json, now),)
+    return Outcome.ACCEPTED, (AdapterPublished(request.adapter_digest, request.report_json, now, request.replica),)
 
 
 def _tick(_state: State, _request: Tick, _now: float) -> Decision:

@@ -43,11 +43,12 @@ from raflora.coordinator.aggregation.round import (
     initialize_pool,
 )
 from raflora.coordinator.federation.requests import DIVERGED
-from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.rounds import ReplicaRecord, RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
+from raflora.coordinator.global_adapter.change_files import store_replica, update_files
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.coordinator.secure_aggregation.merging import merge_masked
 from raflora.coordinator.secure_aggregation.roster import roster_of
 from raflora.coordinator.stores.blobs import FileBlobs
@@ -78,6 +79,7 @@ class MergedRound:
     seconds: float
     train_loss: float | None = None  # set under secure aggregation, where clients report no individual loss
     change: float | None = None  # see `relative_change`; measured only if automatic recovery may need it
+    replica: ReplicaRecord | None = None
 
     def to_json(self) -> str:
         """Serialize the report for the journal."""
@@ -135,7 +137,9 @@ def merge(
     train_loss = None
     try:
         if command.masked is None:
-            aggregated = _aggregate_unmasked(command, manifest, levels, blobs, pool, rule=rule)
+            with update_files(command, manifest, blobs) as paths:
+                job = replace(_job_of(command, manifest, levels, blobs, paths), rule=rule)
+                aggregated = _aggregate_verified(job, command, blobs, pool)
         else:
             aggregated, train_loss = merge_masked(command, command.masked, manifest, levels, blobs)
     except np.linalg.LinAlgError as error:
@@ -146,6 +150,7 @@ def merge(
     aggregated = finish_round(aggregated, command, manifest, levels, previous_tensor)
     digest = blobs.put_pieces(encoded_pieces(aggregated.adapter))
     reach("adapter.stored")
+    replica = store_replica(command, aggregated, manifest, blobs) if transfers_changes(manifest) else None
     report = _with_missing_moments(aggregated.report, command, manifest, blobs)
     seconds = time.perf_counter() - started
     log.info(
@@ -162,7 +167,7 @@ def merge(
     change = None
     if command.measures_change:
         change = relative_change(blobs.open(command.previous_digest), aggregated.adapter, manifest)
-    return MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change)
+    return MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change, replica)
 
 
 def finish_round(
@@ -215,26 +220,18 @@ def _with_missing_moments(report: RoundReport, command: Aggregate, manifest: Man
     return replace(report, lacks_moments=not senders, updates_without_moments=len(command.inputs) - len(senders))
 
 
-def _aggregate_unmasked(
-    command: Aggregate,
-    manifest: Manifest,
-    levels: tuple[int, ...],
-    blobs: FileBlobs,
-    pool: Executor,
-    *,
-    rule: ChangeRule | None,
-) -> AggregationResult:
-    digests = [command.previous_digest, *(c.update.digest for c in command.inputs)]
-    paths = {digest: blobs.open(digest) for digest in digests}
-    job = AggregationJob(
+def _job_of(
+    command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs, paths: Iterable[Path]
+) -> AggregationJob:
+    return AggregationJob(
         spec=manifest.update_spec,
         wire_dtype=manifest.adapter.wire_dtype,
         global_rank=manifest.adapter.global_rank,
-        previous=paths[command.previous_digest],
+        previous=blobs.open(command.previous_digest),
         inputs=tuple(
             AggregationInput(
                 client_id=c.client_id,
-                path=paths[c.update.digest],
+                path=path,
                 rank=c.rank,
                 scaling=manifest.scaling(c.rank),
                 num_examples=c.update.num_examples,
@@ -242,14 +239,17 @@ def _aggregate_unmasked(
                 core_steps=manifest.core_steps(c.update.num_examples, command.training),
                 has_moments=manifest.has_moments(c.rank, c.update.size_bytes),
             )
-            for c in command.inputs
+            for c, path in zip(command.inputs, paths, strict=True)
         ),
         options=manifest.aggregation.options,
         balances=manifest.balances_slices,
         levels=levels,
-        rule=rule,
         momentum=stored_momentum(command, manifest, blobs),
     )
+
+
+def _aggregate_verified(job: AggregationJob, command: Aggregate, blobs: FileBlobs, pool: Executor) -> AggregationResult:
+    digests = [command.previous_digest, *(c.update.digest for c in command.inputs)]
     verifying = [pool.submit(blobs.verify, digest) for digest in digests]  # concurrently with the aggregation
     try:
         return aggregate(job, _run_of(job, pool))

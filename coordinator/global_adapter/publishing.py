@@ -261,7 +261,7 @@ class Publisher:
 
     async def _publish(self, command: Aggregate, merged: MergedRound) -> None:
         reach("round.publishing")
-        publish = Publish(command.number, command.attempt, merged.adapter_digest, merged.to_json())
+        publish = Publish(command.number, command.attempt, merged.adapter_digest, merged.to_json(), merged.replica)
         outcome = (await self._context.engine.submit(publish)).outcome
         reach("round.published")
         if outcome is not Outcome.ACCEPTED:

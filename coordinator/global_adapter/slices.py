@@ -15,6 +15,7 @@ from typing import Any
 
 import structlog
 
+from raflora.common.changes.replica import first_replica
 from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.common.lora.codec import Layout, WireDtype, decode, encoded_pieces
@@ -48,11 +49,12 @@ class _SliceKey:
     is_remainder: bool = False
     is_as_lora: bool = False  # core matrices are converted to LoRA factors
     precision: Precision = "coarse"  # of a remainder
+    is_replica: bool = False
 
     @property
     def name(self) -> str:
         """The name of this kind of download in log messages."""
-        return "remainder" if self.is_remainder else "slice"
+        return "replica" if self.is_replica else "remainder" if self.is_remainder else "slice"
 
 
 class _LoadedAdapter:
@@ -118,6 +120,13 @@ class Slices:
         precision = self._manifest.adapter.remainder if takes_configured else "coarse"
         return await self._part(_SliceKey(adapter_digest, rank, is_remainder=True, precision=precision))
 
+    async def first_replica_of(self, adapter_digest: str) -> BlobReference:
+        """Return the replica of an adapter that no patch leads to."""
+        return await self._part(self._replica_key(adapter_digest))
+
+    def _replica_key(self, adapter_digest: str) -> _SliceKey:
+        return _SliceKey(adapter_digest, self._manifest.adapter.global_rank, is_replica=True)
+
     async def goes_with(self, adapter_digest: str, rank: int, digest: str) -> bool:
         """Return whether `digest` is this rank's remainder. After a restart, a resumed download rebuilds it here."""
         for takes_configured in (True, False):
@@ -164,9 +173,10 @@ class Slices:
         """
         await self._rebuild_if_corrupt(_SliceKey(adapter_digest, rank), slice_digest)
         coarse = _SliceKey(adapter_digest, rank, is_remainder=True)
-        for remainder in (coarse, replace(coarse, precision=self._manifest.adapter.remainder)):
-            if remainder in self._made and (digest := _digest_in(self._made[remainder])):
-                await self._rebuild_if_corrupt(remainder, digest)
+        configured = replace(coarse, precision=self._manifest.adapter.remainder)
+        for part in (coarse, configured, self._replica_key(adapter_digest)):
+            if part in self._made and (digest := _digest_in(self._made[part])):
+                await self._rebuild_if_corrupt(part, digest)
 
     async def _rebuild_if_corrupt(self, part: "_SliceKey", digest: str) -> None:
         try:
@@ -199,6 +209,7 @@ class Slices:
             return  # fast path: every claim gets here, and collecting the granted ranks scans all clients
         granted = self._granted_ranks()
         foreign = [part for part, task in self._made.items() if part.rank not in granted and task.done()]
+        foreign = [part for part in foreign if not part.is_replica]
         for part in [part for part in foreign if part != wanted][: max(0, len(foreign) - MAX_OBSERVER_SLICES)]:
             task = self._made.pop(part)
             digest = _digest_in(task)
@@ -210,6 +221,8 @@ class Slices:
             adapter = await asyncio.shield(reading.task)  # verified or produced by this process
             if part.is_remainder:
                 return await self._in_thread(self._make_remainder, reading, adapter, part)
+            if part.is_replica:
+                return await self._in_thread(self._store, first_replica(adapter, self._manifest.replica_layout))
             if self._is_the_adapter_itself(part):
                 return BlobReference(part.adapter_digest, self._manifest.layout(part.rank).size_bytes)
             return await self._in_thread(self._make, adapter, part)
@@ -245,14 +258,13 @@ class Slices:
             sliced = slice_adapter(published_form(manifest, adapter), rank, scaling=manifest.scaling(rank))
         else:
             sliced = manifest.slice_of(adapter, rank)
-        content = encoded_pieces(sliced, manifest.adapter.wire_dtype)
-        reach("slice.made")
-        reference = BlobReference(self._blobs.put_pieces(content), sum(map(len, content)))
-        reach("slice.stored")
-        return reference
+        return self._store(encoded_pieces(sliced, manifest.adapter.wire_dtype))
 
     def _make_remainder(self, reading: "_LoadedAdapter", adapter: Adapter, part: "_SliceKey") -> BlobReference:
-        content = reading.quantized(adapter, part.precision).remainder(part.rank)
+        return self._store(reading.quantized(adapter, part.precision).remainder(part.rank))
+
+    def _store(self, pieces: Iterable[bytes | memoryview]) -> BlobReference:
+        content = list(pieces)
         reach("slice.made")
         reference = BlobReference(self._blobs.put_pieces(content), sum(map(len, content)))
         reach("slice.stored")

@@ -18,6 +18,7 @@ from typing import Any, BinaryIO, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from raflora.common.changes.upload import check_change
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import CORE, AdapterSpec, ModuleShape, TensorShape
 from raflora.common.lora.codec import (
@@ -46,6 +47,7 @@ class Inspection:
     handed_out: Path | None = None  # the slice whose lora_A the update must leave unchanged
     bounds: tuple[int, ...] = ()  # ascending upper bounds of the rank partitions whose norms are needed
     scaling: float = 1.0  # the factor applied to lora_B @ lora_A
+    is_change: bool = False  # the file is the compressed change of an update with this layout
 
 
 InspectFunction: TypeAlias = Callable[[Inspection], tuple[float, ...]]
@@ -58,6 +60,9 @@ def inspect_file(inspection: Inspection) -> tuple[float, ...]:
 
     Raises AdapterMismatch, WrongSize, NotFinite or OutOfBounds if the file is invalid.
     """
+    if inspection.is_change:
+        check_change(inspection.path, inspection.layout, inspection.whose)
+        return ()
     check_file(inspection.path, inspection.layout, inspection.whose)
     if inspection.handed_out is not None:
         check_lora_A_is_kept(inspection.path, inspection.handed_out, inspection.layout, inspection.whose)
@@ -70,7 +75,7 @@ def passes_quick_check(inspection: Inspection) -> bool:
     False means only that the file needs a full inspection.
     """
     layout = inspection.layout
-    if inspection.handed_out is not None or inspection.bounds:
+    if inspection.handed_out is not None or inspection.bounds or inspection.is_change:
         return False
     try:
         with inspection.path.open("rb") as file:
@@ -167,6 +172,7 @@ def line_of(inspection: Inspection, *, seconds: float, memory_bytes: int) -> byt
         "handed_out": "" if inspection.handed_out is None else str(inspection.handed_out.absolute()),
         "bounds": inspection.bounds,
         "scaling": inspection.scaling,
+        "is_change": inspection.is_change,
     }
     return json.dumps(fields).encode() + b"\n"
 
@@ -194,6 +200,7 @@ def _inspection_of(fields: dict[str, Any]) -> Inspection:
         handed_out=Path(fields["handed_out"]) if fields["handed_out"] else None,
         bounds=tuple(fields["bounds"]),
         scaling=fields["scaling"],
+        is_change=fields["is_change"],
     )
 
 

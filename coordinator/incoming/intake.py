@@ -35,6 +35,7 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.incoming.inspectors import InspectionLimits, Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger
 from raflora.coordinator.incoming.updates import (
+    ChangeUploads,
     ExpectedUpdates,
     MaskedUpdates,
     SketchUploads,
@@ -42,6 +43,7 @@ from raflora.coordinator.incoming.updates import (
     UnmaskedUpdates,
 )
 from raflora.coordinator.initialization import CoordinatorContext
+from raflora.coordinator.manifest import transfers_changes
 from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
 
@@ -92,8 +94,9 @@ class Intake:
             if context.config.adapter.has_data_bases
             else StatisticsUploads(context)
         )
+        unmasked = ChangeUploads if transfers_changes(context.config) else UnmaskedUpdates
         self._updates: ExpectedUpdates = (
-            MaskedUpdates(context) if is_masked else UnmaskedUpdates(context, self.ledger, self._inspectors)
+            MaskedUpdates(context) if is_masked else unmasked(context, self.ledger, self._inspectors)
         )
         self._context = context
         self._engine = context.engine

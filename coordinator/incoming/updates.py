@@ -13,10 +13,12 @@ from raflora.common.secure_aggregation.vectors import vector_bytes, wide_core_by
 from raflora.common.secure_aggregation.wide_sum import WIDE_WORD_BYTES
 from raflora.coordinator.federation.requests import SubmitUpdate
 from raflora.coordinator.federation.rounds import Assignment
+from raflora.coordinator.global_adapter.change_files import write_update
 from raflora.coordinator.incoming.inspection import Inspection
 from raflora.coordinator.incoming.inspectors import Inspectors
 from raflora.coordinator.incoming.limits import UploadLedger, partition_bounds
 from raflora.coordinator.initialization import CoordinatorContext
+from raflora.coordinator.manifest import transfers_changes
 from raflora.coordinator.secure_aggregation.roster import roster_of
 
 
@@ -43,18 +45,24 @@ class MaskedUpdates:
     def check_size(self, assignment: Assignment, size_bytes: int) -> None:
         """See ExpectedUpdates."""
         manifest = self._context.known_manifest
-        if not manifest.has_moments(assignment.rank, size_bytes):
+        is_narrow = transfers_changes(manifest) and size_bytes == self._narrow_bytes(assignment)
+        if not (is_narrow or manifest.has_moments(assignment.rank, size_bytes)):
             _check_masked_size(assignment, size_bytes, manifest.update_bytes(assignment.rank))
 
     async def inspect(self, path: Path, _: SubmitUpdate, assignment: Assignment) -> int:
-        """See ExpectedUpdates. The roster decides whether all vectors of a sum hold input moments and wide cores."""
+        """See ExpectedUpdates. The roster decides whether a sum's vectors hold input moments, and their words."""
         manifest = self._context.known_manifest
-        roster = await self._roster() if manifest.adapter.merges_by_moments else None
+        roster = await self._roster() if manifest.adapter.merges_by_moments or transfers_changes(manifest) else None
         expected = manifest.update_bytes(assignment.rank, has_moments=bool(roster and roster.sums_moments))
+        if roster and roster.change_bounds:
+            expected = self._narrow_bytes(assignment)
         if roster and roster.has_wide_cores:
             expected += wide_core_bytes(manifest.spec, manifest.adapter.global_rank)
         _check_masked_size(assignment, (await asyncio.to_thread(path.stat)).st_size, expected)
         return expected
+
+    def _narrow_bytes(self, assignment: Assignment) -> int:
+        return vector_bytes(self._context.known_manifest.update_spec, assignment.rank, is_narrow=True)
 
     async def _roster(self) -> Roster | None:
         context = self._context
@@ -123,6 +131,32 @@ class UnmaskedUpdates:
             return ()
         clients = self._context.engine.state.clients.values()
         return partition_bounds([client.rank for client in clients if not client.profile.evaluates_only], rank)
+
+
+class ChangeUploads(UnmaskedUpdates):
+    """ExpectedUpdates for compressed changes. One is expanded on arrival only if its norms have a limit."""
+
+    def check_size(self, assignment: Assignment, size_bytes: int) -> None:
+        """See ExpectedUpdates."""
+        if size_bytes != (expected := self._context.known_manifest.update_bytes(assignment.rank)):
+            raise WrongSize(
+                f"client {assignment.client_id!r}: {size_bytes} bytes were announced, but a change of rank "
+                f"{assignment.rank} is exactly {expected} (adapter.transfer); is the worker older than the coordinator?"
+            )
+
+    async def inspect(self, path: Path, request: SubmitUpdate, assignment: Assignment) -> int:
+        """See ExpectedUpdates."""
+        context = self._context
+        manifest = context.known_manifest
+        rank = assignment.rank
+        whose = f"client {request.client_id!r}, round {request.number}"
+        await self._inspectors.inspect(Inspection(path, manifest.update_layout(rank), whose, is_change=True))
+        if self._bounds(rank):
+            previous = await context.path_of(context.engine.state.start_digest)
+            with context.blobs.temporary_files(1) as (update,):
+                await context.on_disk(write_update, manifest, previous, path, rank, update)
+                await super().inspect(update, request, assignment)
+        return manifest.update_bytes(rank)
 
 
 class StatisticsUploads:

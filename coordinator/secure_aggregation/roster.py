@@ -5,7 +5,7 @@ from raflora.common.secure_aggregation.messages import Offer, Shares, read_offer
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import member_of, signer_of
-from raflora.common.secure_aggregation.training_roster import sketch_roster, training_roster
+from raflora.common.secure_aggregation.training_roster import sketch_roster, training_roster, with_narrow_words
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.coordinator.federation.head import Head
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound
@@ -35,13 +35,14 @@ def roster_of(manifest: Manifest, opened: OpenRound, blobs: BlobStore, head: Hea
     plan = manifest.plan(
         opened.number, "", num_rounds=num_rounds, head=head, training=opened.training, num_sites=num_sites
     )
-    return training_roster(
+    roster = training_roster(
         attempt,
         members,
         plan,
         manifest.aggregation.min_organisations,
         has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE,
     )
+    return with_narrow_words(roster, opened.change_bounds)
 
 
 def attempt_of(manifest: Manifest, opened: OpenRound) -> Attempt:

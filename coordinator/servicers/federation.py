@@ -457,6 +457,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             deadline_seconds=task.deadline_seconds,
             time_limit_seconds=task.time_limit_seconds,
             continues_round=task.continues_round,
+            transfer=None if task.transfer is None else pb.ChangeTransfer(**asdict(task.transfer)),
             steps_changed=task.steps_changed,
             rank_reason=task.rank_reason,
             discarded_rounds=discarded[-_MAX_DISCARDED:],

@@ -312,7 +312,8 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         clipped_share=report.clipping.clipped_share,
         # The cost of one transfer per client. The running totals in the status also include retries.
         bytes_sent=sum(
-            manifest.layout(c.rank).size_bytes + manifest.remainder_bytes(c.rank) for c in record.contributions
+            manifest.patch_bytes or manifest.layout(c.rank).size_bytes + manifest.remainder_bytes(c.rank)
+            for c in record.contributions
         ),
         bytes_received=sum(c.update.size_bytes for c in record.contributions),
         training_seconds=record.closed_at - record.opened_at,

@@ -6,12 +6,13 @@ Blobs are opaque bytes here. The interface is small so that an object store can 
 import hashlib
 import os
 import threading
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
 from typing import Protocol, TypeAlias
+from uuid import uuid4
 
 from raflora.common.errors import CorruptStore, TooBusy, UnknownBlob
 from raflora.common.lora.codec import digest_of
@@ -126,6 +127,16 @@ class FileBlobs:
             raise
         reach("blob.stored")
         return digest
+
+    @contextmanager
+    def temporary_files(self, count: int) -> Iterator[list[Path]]:
+        """Yield unused paths on the store's disk. Their files are deleted afterwards, or by `sweep` after a crash."""
+        paths = [self._root / f"{uuid4().hex}.part" for _ in range(count)]
+        try:
+            yield paths
+        finally:
+            for path in paths:
+                path.unlink(missing_ok=True)
 
     def is_here(self, digest: str) -> bool:
         """Return whether the blob is on the local disk, so that `open` does not have to fetch it."""

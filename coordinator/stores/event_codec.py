@@ -87,6 +87,8 @@ _OMITTED_DEFAULTS = (
     ',"has_other_sites":false',
     ',"scores_answers":false',
     ',"scorings":[]',
+    ',"replica":null',
+    ',"change_bounds":[]',
     ',"quantity":""',
     f',"quantity":"{LEAKAGE}"',  # see `_with_quantity`
 )

@@ -10,7 +10,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import cache, lru_cache, reduce
+from functools import cache, cached_property, lru_cache, reduce
 from math import inf
 from typing import Any
 
@@ -34,10 +34,11 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.partial_training import partial_weight
+from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
-from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
+from raflora.coordinator.aggregation.round import AggregationResult, EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, apply_sum
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.requests import (
@@ -56,7 +57,7 @@ from raflora.coordinator.federation.requests import (
     SubmitUpdate,
     Tick,
 )
-from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, Update
+from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, ReplicaRecord, Update
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
 from raflora.coordinator.federation.transitions.deadlines import upload_by
@@ -66,7 +67,7 @@ from raflora.coordinator.global_adapter.head_exchange import NoHead, publication
 from raflora.coordinator.global_adapter.merging import change_rule, finish_round
 from raflora.coordinator.global_adapter.noised_sums import after_head_sum, step_of, sum_request
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
 from raflora.simulation.clients.local_work import (
     BaseChange,
@@ -89,6 +90,7 @@ from raflora.simulation.engine.noised_sum import claim_of, noised_sum, share_of_
 from raflora.simulation.engine.secure_sum import Trained, secure_sketch_sum, secure_sum
 from raflora.simulation.engine.timing import RoundTiming, Speed, timing_of
 from raflora.simulation.engine.traffic import BaseDownloads, download_bytes, upload_bytes
+from raflora.simulation.engine.transfers import RoundTransfers, TransferFiles
 from raflora.simulation.experiment import PrivacySection
 from raflora.simulation.seeds import seeded_generator
 from raflora.worker.agent.privacy.accounting import noise_for
@@ -147,6 +149,7 @@ class Checkpoint:
     earlier: Adapter | None = None  # the global adapter before `adapter`, while server momentum needs it
     drifts: Drifts = field(default_factory=dict)  # of the clients that trained in the last round
     positions: Mapping[str, float] = field(default_factory=dict)  # with `rounds.passes`, in each client's records
+    transfers: TransferFiles | None = None  # with `adapter.transfer = "changes"`
 
     @property
     def freezes_head(self) -> bool:
@@ -241,6 +244,15 @@ class _FederationDriver:
         self._whitening = b""  # between the sums of a private head, which all precede the first checkpoint
         self._started = time.perf_counter()
         self._cpu_started = time.process_time()
+
+    @cached_property
+    def _transfers(self) -> RoundTransfers | None:
+        """The transfers of changes in this driver's round. They are first needed after any exchange."""
+        manifest = self._setup.manifest
+        at = self.checkpoint
+        if not transfers_changes(manifest):
+            return None
+        return RoundTransfers(manifest, at.adapter, at.state.start_replica, at.transfers)
 
     def advance(self) -> CheckpointUpdate:
         return CheckpointUpdate(self.checkpoint, tuple(self._events))
@@ -437,7 +449,7 @@ class _FederationDriver:
             except DIVERGENCES as error:
                 self.ask(Fail(assignment.client_id, token, _failure_reason(error)))
                 continue
-            self._upload_bytes += upload_bytes(setup.manifest, rank, has_moments=task.sends_moments)
+            self._upload_bytes += self._upload_size(opened, task, rank)
             if rank < assignment.rank:
                 shrunk[assignment.client_id] = rank
         self._timings = {}
@@ -450,7 +462,7 @@ class _FederationDriver:
         manifest = setup.manifest
         clients = {client.client_id: client for client in setup.population}
         state = self.checkpoint.state
-        handout = AdapterDistributor(manifest, self.checkpoint.adapter)
+        handout = self._transfers or AdapterDistributor(manifest, self.checkpoint.adapter)
         handed_out = dict[int, ReceivedAdapter]()
         tasks = {}
         for assignment in order:
@@ -493,7 +505,7 @@ class _FederationDriver:
         manifest = self._setup.manifest
         name = task.client.client_id
         rank = task.adapter.rank
-        sizes = download_bytes(manifest, rank), upload_bytes(manifest, rank, has_moments=task.sends_moments)
+        sizes = self._download_size(opened, name, rank), self._upload_size(opened, task, rank)
         speed = self._setup.speeds[name]
         speed = replace(speed, uploads_partial_updates=False) if task.privacy else speed
         time_limit = upload_by(self.checkpoint.state, opened) - opened.opened_at
@@ -509,6 +521,15 @@ class _FederationDriver:
         self._timings[name] = timing
         return replace(task, stops_after=timing.partial.steps if timing.partial else 0)
 
+    def _download_size(self, opened: OpenRound, client_id: str, rank: int) -> int:
+        if opened.kind is Kind.TRAIN and self._transfers:
+            return self._transfers.download_bytes(client_id)
+        return download_bytes(self._setup.manifest, rank)
+
+    def _upload_size(self, opened: OpenRound, task: LocalTask, rank: int) -> int:
+        is_narrow = bool(opened.change_bounds) and len(opened.assignments) <= MAX_NARROW_MEMBERS
+        return upload_bytes(self._setup.manifest, rank, has_moments=task.sends_moments, is_narrow=is_narrow)
+
     def _advance_to(self, moment: float, opened: OpenRound) -> None:
         """Advance time to a moment, through the deadlines before it, unless one of them ends the round."""
         while self._is_open(opened) and (deadline := next_deadline(self.checkpoint.state)) is not None:
@@ -519,7 +540,9 @@ class _FederationDriver:
 
     def _claim(self, opened: OpenRound, assignment: Assignment, digest: str) -> int:
         client_id = assignment.client_id
-        self._download_bytes += download_bytes(self._setup.manifest, assignment.rank)
+        self._download_bytes += self._download_size(opened, client_id, assignment.rank)
+        if opened.kind is Kind.TRAIN and self._transfers:
+            self._transfers.note_download(client_id)
         self._download_bytes += self.checkpoint.downloads.missed_bytes(client_id, self.checkpoint.base)
         self.ask(Claim(client_id, opened.kind, opened.number, opened.attempt, digest))
         return self.checkpoint.state.last_lease_token
@@ -543,6 +566,8 @@ class _FederationDriver:
         content = encode(trained.adapter, manifest.adapter.wire_dtype)
         check_numbers(content, layout, client_id)
         received = decode(content, layout, client_id)
+        if self._transfers and manifest.uploads_changes:
+            content, received = self._transfers.upload(task, received)
         timing = self._timings.get(client_id)
         cut = timing.partial if timing else None
         examples = task.client.num_examples
@@ -606,7 +631,8 @@ class _FederationDriver:
             momentum = momentum_of(command, setup.manifest, lambda _: earlier or previous)
             if setup.manifest.protection.is_masked:
                 trained = {each.client_id: self._trained[each.client_id] for each in inputs}
-                total = total or secure_sum(setup.manifest, Attempt("", command.number, command.attempt), trained)
+                attempt = Attempt("", command.number, command.attempt)
+                total = total or secure_sum(setup.manifest, attempt, trained, state.change_bounds)
                 merged = apply_sum(previous, total, options, state.rank_levels, momentum, balances=balances)
             else:
                 merged = aggregate_adapters(
@@ -622,6 +648,7 @@ class _FederationDriver:
         except (RafloraError, np.linalg.LinAlgError) as error:
             self.ask(AbortRound(command.number, f"the aggregation failed: {_failure_reason(error)}"))
             return
+        replica = self._finish_transfers(command, merged)
         seconds = time.perf_counter() - started
         cpu_seconds = None if isinstance(setup.work, ParallelWork) else time.process_time() - self._cpu_started
         first = Evaluations() if state.round else callbacks.measure(Candidate(0, previous, self.checkpoint.base))
@@ -641,7 +668,14 @@ class _FederationDriver:
         earlier = previous if state.known_rules.has_momentum and state.round else None
         self.checkpoint = replace(self.checkpoint, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
         self.checkpoint = replace(self.checkpoint, positions={**self.checkpoint.positions, **self._positions})
-        self.ask(Publish(command.number, command.attempt, digest, json.dumps(record)))
+        self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
+
+    def _finish_transfers(self, command: Aggregate, merged: AggregationResult) -> ReplicaRecord | None:
+        if self._transfers is None:
+            return None
+        replica, files = self._transfers.finish(command, merged)
+        self.checkpoint = replace(self.checkpoint, transfers=files)
+        return replica
 
     def _simulation_record(self, newest_change_bytes: int, base: BaseChange, drifts: Drifts) -> "SimulatedRecord":
         return SimulatedRecord(
@@ -651,6 +685,7 @@ class _FederationDriver:
             base_digest=digest_of(base_content(base)) if base else "",
             seconds=time.perf_counter() - self._started,
             drifts_digest=digest_of(drifts_content(drifts)) if drifts else "",
+            transfers_digest=digest_of(files.content) if (files := self.checkpoint.transfers) else "",
         )
 
 
@@ -664,6 +699,7 @@ class SimulatedRecord:
     base_digest: str  # the digest of the accumulated base model change; empty if there is none
     seconds: float  # wall-clock time on this machine; informational only
     drifts_digest: str = ""  # the digest of the clients' drifts for the next round; empty if there are none
+    transfers_digest: str = ""  # likewise, of the TransferFiles
 
 
 def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:

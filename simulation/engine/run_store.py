@@ -2,7 +2,7 @@
 
     RUN/settings.json     the run's settings; a folder with other settings is rejected
     RUN/journal.sqlite    every event, with one commit per round; the rows can be derived from it
-    RUN/blobs/            the latest global adapter (two with momentum), the change to the base model, clients' drifts
+    RUN/blobs/            the latest global adapter (two with momentum), the change to the base model, clients' state
     RUN/*.csv             the result rows, once the run has finished
     RUN/finished          written last: the digests of the CSV files
     RUN/coordinator.lock  held by the process that executes the run
@@ -33,6 +33,7 @@ from raflora.simulation.engine.base_change import base_content, base_of
 from raflora.simulation.engine.drift import drifts_content, drifts_of
 from raflora.simulation.engine.federation import Checkpoint, CheckpointUpdate
 from raflora.simulation.engine.traffic import BaseDownloads
+from raflora.simulation.engine.transfers import TransferFiles
 from raflora.simulation.results import FILE_NAMES, Results, read_results, write_results
 
 SETTINGS_FILE = "settings.json"
@@ -103,6 +104,7 @@ class RunStore:
 
         measured = json.loads(state.history[-1].report_json)["simulation"] if state.history else {}
         drifts = measured.get("drifts_digest", "")
+        transfers = measured.get("transfers_digest", "")
         return Checkpoint(
             state=state,
             now=now,
@@ -111,6 +113,7 @@ class RunStore:
             downloads=downloads,
             earlier=adapter_of(state.earlier_digest) if state.earlier_digest else None,
             drifts=drifts_of(self._blobs.verify(drifts).read_bytes()) if drifts else {},
+            transfers=TransferFiles.from_content(self._blobs.verify(transfers).read_bytes()) if transfers else None,
         )
 
     def commit(self, advance: CheckpointUpdate) -> None:
@@ -121,6 +124,8 @@ class RunStore:
             keep.add(self._blobs.put(base_content(checkpoint.base)))
         if checkpoint.drifts:
             keep.add(self._blobs.put(drifts_content(checkpoint.drifts)))
+        if checkpoint.transfers:
+            keep.add(self._blobs.put(checkpoint.transfers.content))
         entries = [
             entry_of(event, self._sequence + position, at)
             for position, (at, event) in enumerate(advance.events, start=1)

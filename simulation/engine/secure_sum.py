@@ -11,7 +11,12 @@ from raflora.common.recipe.adapter_steps import unclipped_change
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
-from raflora.common.secure_aggregation.training_roster import sketch_roster, steps_in, training_roster
+from raflora.common.secure_aggregation.training_roster import (
+    sketch_roster,
+    steps_in,
+    training_roster,
+    with_narrow_words,
+)
 from raflora.coordinator.aggregation.round import blas
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, dequantized
 from raflora.coordinator.manifest import Manifest
@@ -22,7 +27,9 @@ from raflora.worker.agent.secure_aggregation.vector import KeptTraining, Quantiz
 Trained = tuple[LocalTask, Adapter]  # with the update as the client stores it
 
 
-def secure_sum(manifest: Manifest, attempt: Attempt, trained: Mapping[str, Trained]) -> MaskedSum:
+def secure_sum(
+    manifest: Manifest, attempt: Attempt, trained: Mapping[str, Trained], change_bounds: Sequence[float] = ()
+) -> MaskedSum:
     """Return what a coordinator would unmask. Each client is an organization. Raises InvalidRequest for too few."""
     members = [_member(manifest, *trained[client_id]) for client_id in sorted(trained)]
     plan = next(iter(trained.values()))[0].plan
@@ -31,7 +38,7 @@ def secure_sum(manifest: Manifest, attempt: Attempt, trained: Mapping[str, Train
         attempt, members, plan, fewest, has_cores=manifest.trained_parts is TrainedParts.FACTORS_AND_CORE
     )
     kept = {client_id: _kept(manifest, task, update) for client_id, (task, update) in trained.items()}
-    return _summed(roster, kept, manifest.update_spec, manifest.adapter.global_rank)
+    return _summed(with_narrow_words(roster, change_bounds), kept, manifest.update_spec, manifest.adapter.global_rank)
 
 
 def secure_sketch_sum(manifest: Manifest, sketches: Sequence[tuple[SimulatedClient, Adapter]]) -> MaskedSum:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from math import prod
 
+from raflora.common.secure_aggregation.vectors import vector_bytes
 from raflora.coordinator.federation.events import AdapterPublished, Event, TaskClaimed
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import BaseChange
@@ -26,8 +27,12 @@ def download_bytes(manifest: Manifest, rank: int) -> int:
     return traffic_bytes(manifest, rank) + manifest.remainder_bytes(rank)
 
 
-def upload_bytes(manifest: Manifest, rank: int, *, has_moments: bool = False) -> int:
+def upload_bytes(manifest: Manifest, rank: int, *, has_moments: bool = False, is_narrow: bool = False) -> int:
     """Return the number of bytes that a client of this rank uploads, including any core matrices."""
+    if is_narrow:
+        return vector_bytes(manifest.update_spec, rank, is_narrow=True)
+    if manifest.uploads_changes:
+        return manifest.update_bytes(rank)
     update_bytes = manifest.update_layout(rank, has_moments=has_moments).size_bytes
     return traffic_bytes(manifest, rank) + update_bytes - manifest.layout(rank).size_bytes
 

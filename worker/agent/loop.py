@@ -93,6 +93,7 @@ from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_scr
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
 from raflora.worker.agent.tasks.runner import TaskRunner
+from raflora.worker.agent.transport.replicas import delete_change_files
 from raflora.worker.config import WorkerConfig
 from raflora.worker.egress import CLAIMS_BUDGET, NOISED
 from raflora.worker.trainer_protocol import Load, Loaded
@@ -381,6 +382,7 @@ class Agent:
         config = self._context.config
         log.info("the federation is over", why=polled.status_sentence)
         await asyncio.to_thread(delete_drift_files, config.state_dir)
+        await asyncio.to_thread(delete_change_files, config.state_dir)
         await asyncio.to_thread(keep_checkpoints, config.state_dir, "")
         copy = SiteCopy(self._context, terms, loaded)
         await copy.keep(polled, self._opt_outs, will_personalize=self._personalization.is_wanted)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
+from raflora.common.changes.replica import ChangeTransfer
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
@@ -270,6 +271,7 @@ class Task:
     sum_request: SumRequest | None = None  # in a private federation
     time_limit_seconds: float = field(default=0.0, kw_only=True)  # for training and upload, or a sample; 0: none
     continues_round: int | None = field(default=None, kw_only=True)  # see positions.py; None: no cursor
+    transfer: ChangeTransfer | None = field(default=None, kw_only=True)  # None: slices and updates travel whole
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "manifest_digest", printable(self.manifest_digest))

@@ -35,7 +35,7 @@ _NEWER_COLUMNS |= {"reasoning_column", "option_columns", "json_columns", "answer
 _VOLATILE_FIELDS = (
     *("lease_token", "attempt", "evaluation", "num_rounds", "masked", "max_change", "deadline_seconds"),
     *("steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason"),
-    *("time_limit_seconds", "continues_round"),
+    *("time_limit_seconds", "continues_round", "transfer"),
 )
 # Plan fields that older releases lack. They are left out of the work digest when unset.
 _NEWER_PLAN_FIELDS = fields_after("0.1.0")
@@ -96,6 +96,7 @@ def _data_files(data: Path, task: str) -> list[Path]:
 def work_digest(task: Task, stamp: str) -> str:
     """Return a digest of everything that determines an update's bytes: the task and the data."""
     order = {name: value for name, value in asdict(task).items() if name not in _VOLATILE_FIELDS}
+    order |= {"replica": task.transfer.replica_digest} if task.transfer else {}
     order["plan"] = {name: value for name, value in order["plan"].items() if value or name not in _NEWER_PLAN_FIELDS}
     return hashlib.sha256(json.dumps([order, stamp], sort_keys=True, default=str).encode()).hexdigest()
 

@@ -430,7 +430,7 @@ class Result(_message.Message):
     def __init__(self, adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., round: _Optional[int] = ...) -> None: ...
 
 class Task(_message.Message):
-    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds", "continues_round")
+    __slots__ = ("kind", "round", "attempt", "lease_token", "lora_rank", "scaling", "adapter", "plan", "deadline_seconds", "manifest_digest", "evaluation", "remainder", "num_rounds", "masked", "max_change", "steps_changed", "discarded_rounds", "reference", "reference_remainder", "rank_reason", "sum_request", "time_limit_seconds", "continues_round", "transfer")
     KIND_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -454,6 +454,7 @@ class Task(_message.Message):
     SUM_REQUEST_FIELD_NUMBER: _ClassVar[int]
     TIME_LIMIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     CONTINUES_ROUND_FIELD_NUMBER: _ClassVar[int]
+    TRANSFER_FIELD_NUMBER: _ClassVar[int]
     kind: TaskKind
     round: int
     attempt: int
@@ -477,7 +478,28 @@ class Task(_message.Message):
     sum_request: SumRequest
     time_limit_seconds: float
     continues_round: int
-    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ..., continues_round: _Optional[int] = ...) -> None: ...
+    transfer: ChangeTransfer
+    def __init__(self, kind: _Optional[_Union[TaskKind, str]] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_token: _Optional[int] = ..., lora_rank: _Optional[int] = ..., scaling: _Optional[float] = ..., adapter: _Optional[_Union[BlobReference, _Mapping]] = ..., plan: _Optional[_Union[TrainingPlan, _Mapping]] = ..., deadline_seconds: _Optional[float] = ..., manifest_digest: _Optional[str] = ..., evaluation: _Optional[_Union[EvaluationPlan, _Mapping]] = ..., remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., num_rounds: _Optional[int] = ..., masked: _Optional[_Union[MaskedTask, _Mapping]] = ..., max_change: _Optional[float] = ..., steps_changed: bool = ..., discarded_rounds: _Optional[_Iterable[int]] = ..., reference: _Optional[_Union[BlobReference, _Mapping]] = ..., reference_remainder: _Optional[_Union[BlobReference, _Mapping]] = ..., rank_reason: _Optional[str] = ..., sum_request: _Optional[_Union[SumRequest, _Mapping]] = ..., time_limit_seconds: _Optional[float] = ..., continues_round: _Optional[int] = ..., transfer: _Optional[_Union[ChangeTransfer, _Mapping]] = ...) -> None: ...
+
+class ChangeTransfer(_message.Message):
+    __slots__ = ("replica_digest", "patches", "accepted_digest", "change_bounds")
+    REPLICA_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    PATCHES_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    CHANGE_BOUNDS_FIELD_NUMBER: _ClassVar[int]
+    replica_digest: str
+    patches: _containers.RepeatedCompositeFieldContainer[ReplicaPatch]
+    accepted_digest: str
+    change_bounds: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, replica_digest: _Optional[str] = ..., patches: _Optional[_Iterable[_Union[ReplicaPatch, _Mapping]]] = ..., accepted_digest: _Optional[str] = ..., change_bounds: _Optional[_Iterable[float]] = ...) -> None: ...
+
+class ReplicaPatch(_message.Message):
+    __slots__ = ("base_digest", "digest")
+    BASE_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    base_digest: str
+    digest: str
+    def __init__(self, base_digest: _Optional[str] = ..., digest: _Optional[str] = ...) -> None: ...
 
 class MaskedTask(_message.Message):
     __slots__ = ("step", "min_organisations", "members", "offers_confirmation", "offers_wide_cores")

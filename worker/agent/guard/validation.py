@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Sequence
 
+from raflora.common.changes.replica import ChangeTransfer
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
@@ -17,6 +18,7 @@ from raflora.common.recipe.versions import VERSIONS
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.reports.quantities import REQUESTED
 from raflora.common.reports.sums import ANSWER_SCORES
+from raflora.common.secure_aggregation.narrow_words import MAX_BOUND, MIN_BOUND
 from raflora.common.transport.transfer import check_digest
 from raflora.common.version import PROTOCOL, PROTOCOL_OLDEST
 from raflora.worker.agent.messages import (
@@ -94,6 +96,8 @@ def check_task(task: Task) -> None:
     for blob, usual in ((task.reference, task.adapter), (task.reference_remainder, task.remainder)):
         if blob is not None and (usual is None or blob.size_bytes != usual.size_bytes):
             raise _invalid(f"round {task.round}: size of the reference", blob.size_bytes, "that of the task's adapter")
+    if task.transfer is not None:
+        _check_transfer(task.transfer, f"round {task.round}:")
     if not 0 < task.scaling <= MAX_SCALING:
         raise _invalid(f"round {task.round}: scaling", task.scaling, f"up to {MAX_SCALING:g}, above 0")
     if not (task.max_change == 0 or 1 <= task.max_change < math.inf):
@@ -111,6 +115,16 @@ def check_result(result: FinalAdapter) -> None:
         check_digest(result.remainder.digest, "result: remainder")
     if not 0 < result.scaling <= MAX_SCALING:
         raise _invalid("result: scaling", result.scaling, f"up to {MAX_SCALING:g}, above 0")
+
+
+def _check_transfer(transfer: ChangeTransfer, whose: str) -> None:
+    check_digest(transfer.replica_digest, f"{whose} replica")
+    for patch in transfer.patches:
+        check_digest(patch.base_digest, f"{whose} replica")
+        check_digest(patch.digest, f"{whose} patch")
+    bounds = transfer.change_bounds
+    if len(bounds) not in (0, 2) or not all(MIN_BOUND <= bound <= MAX_BOUND for bound in bounds):
+        raise _invalid(f"{whose} change_bounds", bounds, f"none, or two from {MIN_BOUND:g} to {MAX_BOUND:g}")
 
 
 def _check_epsilon(handshake: HandshakeResult) -> None:

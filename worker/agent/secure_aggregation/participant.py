@@ -29,7 +29,12 @@ from raflora.common.secure_aggregation.quantization import MAX_MEMBERS, Numbers,
 from raflora.common.secure_aggregation.report_roster import report_attempt, report_roster
 from raflora.common.secure_aggregation.roster import Attempt, Roster
 from raflora.common.secure_aggregation.signatures import has_confirmed, member_of, sign_arrivals, sign_offer, signer_of
-from raflora.common.secure_aggregation.training_roster import sketch_roster, steps_in, training_roster
+from raflora.common.secure_aggregation.training_roster import (
+    sketch_roster,
+    steps_in,
+    training_roster,
+    with_narrow_words,
+)
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
 from raflora.common.transport.channel import Pem
 from raflora.worker.agent.guard import policy
@@ -228,7 +233,8 @@ class Participant:
         if self.task.kind is TaskKind.STATISTICS or self.task.sum_request is not None:
             return statistics_roster(self.attempt, members, self.asked.min_organisations)
         fewest = self.asked.min_organisations
-        return training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)
+        roster = training_roster(self.attempt, members, self.task.plan, fewest, has_cores=self.has_cores)
+        return with_narrow_words(roster, self.task.transfer.change_bounds if self.task.transfer else ())
 
     @cached_property
     def _arrived(self) -> tuple[str, ...]:

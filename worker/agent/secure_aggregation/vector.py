@@ -23,6 +23,7 @@ from raflora.common.lora.moments import (
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.versions import Recipe
 from raflora.common.secure_aggregation.crypto import MaskStream
+from raflora.common.secure_aggregation.narrow_words import to_narrow_words
 from raflora.common.secure_aggregation.quantization import WORD_BYTES, Numbers, Words, to_words
 from raflora.common.secure_aggregation.roster import Roster
 from raflora.common.secure_aggregation.training_roster import summed_core_limit
@@ -158,14 +159,26 @@ class QuantizedUpdate:
         for module in trained.spec.modules:
             lora_A, lora_B = changes.of_module(module.name)
             for place, (low, high) in enumerate(self.segments):
-                yield place, "", self._words(lora_A[low:high], self._weights[place], roster.limit)
-                yield place, "", self._words(lora_B[:, low:high], self._weights[place], roster.scaled_limit)
+                for words in self._factor_words(lora_A[low:high], lora_B[:, low:high], self._weights[place]):
+                    yield place, "", words
         clipped_fraction = 1.0 if self.are_clipped else self._num_clipped / self._count
         loss = trained.train_loss if roster.sums_loss and roster.member(self._client_id).has_loss else None
         meters = clipped_fraction, loss or 0.0, float(loss is not None)
         weights = roster.clipping_weights[self._client_id], self._weights[0], self._weights[0]
         for value, weight, limit in zip(meters, weights, METERS, strict=True):
             yield 0, "", self._words(np.array([value]), weight, limit)
+
+    def _factor_words(self, lora_A: Numbers, lora_B: Numbers, weight: float) -> Iterator[Words]:
+        roster = self._roster
+        if not roster.change_bounds:
+            yield self._words(lora_A, weight, roster.limit)
+            yield self._words(lora_B, weight, roster.scaled_limit)
+            return
+        for rows, bound in zip((lora_A, lora_B.T), roster.change_bounds, strict=True):
+            words, cut_share = to_narrow_words(np.ascontiguousarray(rows), weight, bound)
+            self._count += rows.size
+            self._num_clipped += round(cut_share * rows.size)
+            yield words
 
     def _tensor_words(self, name: str) -> Words:
         roster = self._roster
@@ -194,7 +207,8 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
     """Write the masked vector and return whether the changes were clipped. The same arguments give the same bytes."""
     update = QuantizedUpdate(trained, roster, kept.client_id)
     masks = [masks_of(kept, roster, sharers, place) for place in range(len(update.segments))]
-    sizes = [segment_words(update.spec, bounds) * WORD_BYTES for bounds in update.segments]
+    is_narrow = bool(roster.change_bounds)
+    sizes = [segment_words(update.spec, bounds, is_narrow=is_narrow) * WORD_BYTES for bounds in update.segments]
     sizes[0] += wide_core_bytes(update.spec, trained.core_rank) * roster.has_wide_cores
     ends = [sum(sizes[:place]) for place in range(len(sizes))]  # each segment's next write offset
     # A frozen head's sum would otherwise be the head update of the one site whose older worker still trains it. Nobody

@@ -62,7 +62,7 @@ def check_transfers(site: TaskContext, upload_bytes: int) -> None:
             f"round {task.round}: the slice has {task.adapter.size_bytes} bytes, but rank {task.lora_rank} in "
             f"{terms.wire_dtype} is exactly {slice_bytes}"
         )
-    policy.check_size(site.policy, task, max(slice_bytes + _remainder_bytes(site), upload_bytes))
+    policy.check_size(site.policy, task, max(slice_bytes + _remainder_bytes(site), _replica_bytes(site), upload_bytes))
 
 
 async def _check_egress_limits(site: TaskContext) -> None:
@@ -87,6 +87,17 @@ def _check_offered(site: TaskContext) -> None:
         raise PolicyRefused(f"site policy: a {quantity.title} test is requested, but this site does not send one")
     if site.worker.config.trainer.script and not terms.num_test_examples:
         raise TaskFailed(NOTHING_TO_EVALUATE, "this site's custom training script does not evaluate")
+
+
+def _replica_bytes(site: TaskContext) -> int:
+    """Return the size of the task's replica, if any. Raises AdapterMismatch if this federation cannot have one."""
+    task = site.task
+    terms = site.terms
+    if task.transfer is None:
+        return 0
+    if task.lora_rank > terms.global_rank or terms.trained_parts is TrainedParts.CORE or terms.sends_moments:
+        raise AdapterMismatch(f"round {task.round}: the task has a replica, which this federation's terms rule out")
+    return site.replicas.layout.size_bytes
 
 
 def _remainder_bytes(site: TaskContext) -> int:

@@ -9,6 +9,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from raflora.common.changes.replica import ChangeTransfer, ReplicaLayout
 from raflora.common.lora.codec import Layout
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
@@ -21,10 +22,11 @@ from raflora.worker.agent.progress_log import ProgressLog
 from raflora.worker.agent.result_cache import checkpoint_name, keep_checkpoints, work_digest
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.agent.transport.downloads import SliceCache
+from raflora.worker.agent.transport.downloads import SliceCache, cached_blob
+from raflora.worker.agent.transport.replicas import ReplicaCache
 from raflora.worker.config import SitePolicy
 from raflora.worker.egress import EgressEntry
-from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, to_line
+from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, ProgressMade, RemainderFile, Train, to_line
 
 Result = TypeVar("Result")
 _INTERRUPTIONS = ("time_limit", "script_failed")  # the failures that count as a kill
@@ -80,8 +82,23 @@ class TaskContext:
         """The file layout of an update of the task's rank."""
         return self.terms.update_layout(self.task.lora_rank)
 
+    @cached_property
+    def replicas(self) -> ReplicaCache:
+        """The site's replicas, for a task that has one."""
+        layout = ReplicaLayout(self.terms.layout(self.terms.global_rank))
+        return ReplicaCache(self.state_dir, layout, self.worker.transfers, self.worker.retrier)
+
+    def as_received(self, given: Evaluate | Train) -> Task:
+        """Return the task with the cached files that the trainer got, which differ if they come from a replica."""
+        if self.task.transfer is None:
+            return self.task
+        remainder = given.remainder and cached_blob(Path(given.remainder.path))
+        return replace(self.task, adapter=cached_blob(Path(given.slice_path)), remainder=remainder)
+
     async def fetch_slice(self) -> Evaluate:
         """Download only the task's slice, and return its location."""
+        if self.task.transfer is not None:
+            return await self._from_replica(self.task.transfer, has_remainder=False)
         return await self._fetch((self.worker.slices, self.task.adapter), (self.worker.remainders, None))
 
     async def fetch_adapter(self) -> Evaluate:
@@ -93,6 +110,8 @@ class TaskContext:
             cache = SliceCache(file.parent, worker.transfers, worker.retrier, "reference")
             reference = await self._fetch((cache, task.reference), (cache, task.reference_remainder))
             await asyncio.to_thread(write_durably, file, to_line(reference))
+        if task.transfer is not None:
+            return await self._from_replica(task.transfer, has_remainder=task.remainder is not None)
         return await self._fetch((worker.slices, task.adapter), (worker.remainders, task.remainder))
 
     @asynccontextmanager
@@ -169,12 +188,26 @@ class TaskContext:
         remainders, remainder = rest
         began_at = self.worker.clock.now()
         slice_path = await self.within_time_limit(slices.fetch(adapter), "download")
-        remainder_file = None
-        if remainder is not None:
-            path = await self.within_time_limit(remainders.fetch(remainder), "download")
-            remainder_file = RemainderFile(str(path.absolute()), self.terms.global_rank)
+        remainder_path = remainder and await self.within_time_limit(remainders.fetch(remainder), "download")
         size_bytes = adapter.size_bytes + (remainder.size_bytes if remainder else 0)
         self.worker.link.note_download(size_bytes, self.worker.clock.now() - began_at)
+        return self._located(slice_path, remainder_path)
+
+    async def _from_replica(self, offer: ChangeTransfer, *, has_remainder: bool) -> Evaluate:
+        worker = self.worker
+        began_at = worker.clock.now()
+        before = self.replicas.downloaded_bytes
+        replica = await self.within_time_limit(self.replicas.fetch(offer), "download")
+        if size_bytes := self.replicas.downloaded_bytes - before:
+            worker.link.note_download(size_bytes, worker.clock.now() - began_at)
+        own = await asyncio.to_thread(worker.slices.add, replica.rank_slice(self.slice_layout, self.task.scaling))
+        if not has_remainder:
+            return self._located(own, None)
+        rest = await asyncio.to_thread(worker.remainders.add, replica.remainder(self.task.lora_rank))
+        return self._located(own, rest)
+
+    def _located(self, slice_path: Path, remainder_path: Path | None) -> Evaluate:
+        remainder_file = remainder_path and RemainderFile(str(remainder_path.absolute()), self.terms.global_rank)
         return Evaluate(
             slice_path=str(slice_path.absolute()),
             lora_rank=self.task.lora_rank,

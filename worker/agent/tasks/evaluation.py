@@ -88,7 +88,7 @@ class SliceEvaluation(ReportKind):
         )
         async with site.trainer("evaluate", "evaluating") as trainer:
             evaluated = await trainer.evaluate(await within_time(site, request, trainer), site.on_progress)
-        await asyncio.to_thread(history.record_task, site.state_dir, task)
+        await asyncio.to_thread(history.record_task, site.state_dir, site.as_received(request))
         check_finite(evaluated.metrics)
         site.worker.curve_logger.done(task, evaluated.metrics, {"examples": float(evaluated.num_examples)})
         site.worker.meter.done(task)

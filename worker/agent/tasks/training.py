@@ -9,8 +9,10 @@ from typing import TypeAlias
 
 import structlog
 
+from raflora.common.changes.replica import ChangeTransfer
+from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import AdapterMismatch
-from raflora.common.lora.codec import check_file, read_tensor
+from raflora.common.lora.codec import StoredAdapter, check_file, read_tensor
 from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import TrainedParts
@@ -26,6 +28,7 @@ from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.secure_aggregation.vectors import wide_core_bytes
 from raflora.common.system.failpoints import reach
 from raflora.worker import egress
+from raflora.worker.agent.change_store import ChangeStore
 from raflora.worker.agent.drift_store import DriftStore
 from raflora.worker.agent.guard.policy import has_builtin_steps, steps_of
 from raflora.worker.agent.personalization import history
@@ -34,6 +37,7 @@ from raflora.worker.agent.privacy.disclosure import reported_examples, reported_
 from raflora.worker.agent.result_cache import (
     TrainingResult,
     blob_of,
+    checkpoint_name,
     load_result,
     save_result,
     work_digest,
@@ -43,7 +47,7 @@ from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.kinds import Description, Summand, UploadKind
 from raflora.worker.config import PrivacyPolicy
-from raflora.worker.trainer_protocol import Privacy, Train, Trained
+from raflora.worker.trainer_protocol import Evaluate, Privacy, Train, Trained
 
 # Records one round of DP-SGD in the ledger, and returns its parameters and the digest of the entry. It is given
 # the folder of the round's checkpoints, in which each subfolder is named after the entry that paid for it.
@@ -64,20 +68,28 @@ class Training(UploadKind):
     def upload_bytes(self) -> int:
         """See UploadKind."""
         site = self._site
+        if site.task.transfer is not None and site.task.masked is None:
+            return ChangeLayout(site.update_layout).size_bytes
         may_be_wide = site.task.masked is not None and site.task.masked.offers_wide_cores
         return site.update_layout.size_bytes + wide_core_bytes(site.terms.spec, site.terms.global_rank) * may_be_wide
 
     async def compute(self) -> tuple[Path, Description]:
         """See UploadKind."""
-        done = await self._train_or_reuse()
+        site = self._site
+        given = await site.fetch_adapter()
+        done = await self._train_or_reuse(given)
         await self._keep_position(done)
         words = egress.PRIVATE if done.trained.is_private else ""
-        return self._path, self._describe(done, words, reported_metrics(self._site.policy, done.trained.metrics))
+        description = self._describe(done, words, reported_metrics(site.policy, done.trained.metrics))
+        if site.task.transfer is None:
+            return self._path, description
+        path = await asyncio.to_thread(self._write_change, site.task.transfer, Path(given.slice_path))
+        return path, replace(description, entry=replace(description.entry, dtype="ternary"))
 
     async def compute_summand(self) -> Summand:
         """See UploadKind."""
         site = self._site
-        done = await self._train_or_reuse()
+        done = await self._train_or_reuse(await site.fetch_adapter())
         trained_cores = True
         if self._has_extra_core:
             trained_cores = await asyncio.to_thread(has_trained_cores, self._path, site.update_layout)
@@ -114,6 +126,13 @@ class Training(UploadKind):
         )
         return trained, self._describe(done, egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED, {})
 
+    def _write_change(self, offer: ChangeTransfer, slice_path: Path) -> Path:
+        site = self._site
+        terms = site.terms
+        stamp = checkpoint_name(f"{site.task.lora_rank} {terms.data_stamp}", site.worker.config, terms.num_examples)
+        store = ChangeStore(site.state_dir, site.replicas, offer, stamp)
+        return store.write(StoredAdapter(slice_path, site.slice_layout), StoredAdapter(self._path, site.update_layout))
+
     async def _keep_position(self, done: TrainingResult) -> None:
         if done.trained.position:
             await asyncio.to_thread(record_position, self._site.state_dir, self._site.task, done.trained.position)
@@ -140,11 +159,10 @@ class Training(UploadKind):
         shown = {"round": site.task.round, "rank": site.task.lora_rank, "seconds": round(done.trained.seconds, 1)}
         return Description(entry, "trained", shown, reported_speed(site.policy, trained.seconds), partial_steps)
 
-    async def _train_or_reuse(self) -> TrainingResult:
-        """Download the slice and train it, or reuse the unsent result of the same task from before a restart."""
+    async def _train_or_reuse(self, given: Evaluate) -> TrainingResult:
+        """Train the slice, or reuse the unsent result of the same task from before a restart."""
         site = self._site
         task = site.task
-        given = await site.fetch_adapter()
         cursor = await asyncio.to_thread(self._cursor)
         stamp = site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments)
         work = work_digest(task, f"{stamp}{cursor or ''}")
@@ -234,7 +252,7 @@ class Training(UploadKind):
             reach("task.training")
             trained = await trainer.train(replace(request, time_limit=self._time_limit()), site.on_progress)
             steps = trained.steps or int(steps_of(task.plan, trained.num_examples))
-            as_trained = replace(task, plan=request.plan)
+            as_trained = replace(site.as_received(request), plan=request.plan)
             await asyncio.to_thread(history.record_task, site.state_dir, as_trained, steps, trained.seconds)
             reach("task.trained")
         if trained.planned_steps:

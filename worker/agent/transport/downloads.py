@@ -7,17 +7,21 @@ import asyncio
 import contextlib
 import hashlib
 import os
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from uuid import uuid4
 
 import structlog
 
 from raflora.common.errors import CorruptTransfer, Unavailable
+from raflora.common.system.durable import named_failures
 from raflora.common.system.failpoints import reach
 from raflora.common.transport.prefetch import OneBehind
 from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest
 from raflora.worker.agent.messages import Blob
+from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.transport.client import CoordinatorClient
 from raflora.worker.agent.transport.object_store import Transfers
 from raflora.worker.agent.transport.retry import Retrier
@@ -36,6 +40,11 @@ log = structlog.get_logger()
 def file_of(folder: Path, digest: str) -> Path:
     """Return the path of a completely downloaded blob."""
     return folder / f"{digest}{_WHOLE}"
+
+
+def cached_blob(path: Path) -> Blob:
+    """Return the blob that a cache holds at this path."""
+    return Blob(path.stem, path.stat().st_size)
 
 
 class SliceCache:
@@ -63,6 +72,25 @@ class SliceCache:
             except CorruptTransfer as error:
                 log.warning("a download arrived damaged", error=str(error), attempt=attempt)
         raise CorruptTransfer(f"{self._what} {blob.digest[:12]}: damaged {MAX_CORRUPT_DOWNLOADS} times in a row")
+
+    def find(self, blob: Blob) -> Path | None:
+        """Return a blob's path if it is cached and intact. Blocking."""
+        path = file_of(self._folder, blob.digest)
+        return path if _is_intact(path, blob) else None
+
+    def add(self, pieces: Iterable[bytes | memoryview]) -> Path:
+        """Cache a file that the site has computed, and return its path. Blocking."""
+        self._folder.mkdir(parents=True, exist_ok=True)
+        part = self._folder / f"{uuid4().hex}{_PART}"
+        with named_failures(part):
+            with part.open("wb") as file:
+                file.writelines(pieces)
+            blob = blob_of(part)
+            target = file_of(self._folder, blob.digest)
+            part = part.replace(target.with_suffix(_PART))
+            if not target.exists():
+                self._make_room(blob)
+            return part.replace(target)
 
     async def _complete(self, blob: Blob, target: Path) -> None:
         expected = ExpectedBlob(blob.digest, blob.size_bytes, whose=f"{self._what} {blob.digest[:12]}")

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, fields
 from typing import Literal
 
+from raflora.common.changes.replica import ChangeTransfer, Patch
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import WireDtype
@@ -227,7 +228,13 @@ def task_of(task: pb.Task) -> Task:
         reference=_blob_of(task.reference) if task.HasField("reference") else None,
         reference_remainder=_blob_of(task.reference_remainder) if task.HasField("reference_remainder") else None,
         sum_request=_sum_request(task.sum_request) if task.HasField("sum_request") else None,
+        transfer=_transfer(task.transfer) if task.HasField("transfer") else None,
     )
+
+
+def _transfer(transfer: pb.ChangeTransfer) -> ChangeTransfer:
+    patches = tuple(Patch(patch.base_digest, patch.digest) for patch in transfer.patches)
+    return ChangeTransfer(transfer.replica_digest, patches, transfer.accepted_digest, tuple(transfer.change_bounds))
 
 
 def _sum_request(request: pb.SumRequest) -> SumRequest:

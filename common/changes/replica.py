@@ -1,0 +1,174 @@
+"""The replica: an 8-bit approximation of the global adapter, of which the coordinator and all sites hold equal bytes.
+
+A patch turns one round's replica into the next. Each SVD rotates and reorders the directions, so a patch predicts a
+factor's rows from those of the replica, and holds the rest in 1.6 bits per value:
+
+    next replica = M replica + ternary(adapter - M replica)        M is [rank, rank], by least squares
+
+The rest is taken against the exact adapter, so a patch also corrects the errors of those before it. M and the replica
+are integers, whose product is exact in float64 with any BLAS. Rows stay rotated (remainder.py) until a site uses them.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+
+from raflora.common.changes.row_file import (
+    SCALE_BYTES,
+    Content,
+    Matrix,
+    Piece,
+    RowFile,
+    RowLayout,
+    from_integers,
+    to_integers,
+)
+from raflora.common.lora.adapter import Adapter, Array
+from raflora.common.lora.codec import Layout, tensor_in
+from raflora.common.lora.remainder import (
+    Codes,
+    RemainderLayout,
+    dequantize_rows,
+    quantize_rows,
+    quantized_row_bytes,
+    rotate,
+    rotate_back,
+)
+from raflora.common.system.blas import single_threaded_blas
+
+MAX_PATCHES = 4  # are kept for sites that have missed rounds; more are larger than the replica
+_VALUE = "i1"
+_WEIGHT = "<i2"
+_RIDGE = 1e-4  # relative to a row's squared length; it bounds M if rows are nearly dependent
+
+
+@dataclass(frozen=True)
+class Patch:
+    """The digests of a patch and of the replica to which it applies."""
+
+    base_digest: str
+    digest: str
+
+
+@dataclass(frozen=True)
+class ChangeTransfer:
+    """What a task says about the transfer of changes. The fields mirror raflora.v1.ChangeTransfer."""
+
+    replica_digest: str
+    patches: tuple[Patch, ...] = ()
+    accepted_digest: str = ""
+    change_bounds: tuple[float, ...] = ()
+
+
+class ReplicaLayout(RowLayout):
+    """A row is a scale and one byte per value."""
+
+    whats = "a replica"
+
+    def row_bytes(self, matrix: Matrix) -> int:
+        """See RowLayout."""
+        return SCALE_BYTES + matrix.width
+
+
+class PatchLayout(RowLayout):
+    """A row is that of M, followed by the ternary rest."""
+
+    whats = "a patch"
+
+    def row_bytes(self, matrix: Matrix) -> int:
+        """See RowLayout."""
+        return _weights_bytes(matrix) + quantized_row_bytes(matrix.width, "ternary")
+
+
+class Replica:
+    """A replica's file. Its methods yield other files in pieces, with one matrix in memory at a time."""
+
+    def __init__(self, content: Content, layout: ReplicaLayout) -> None:
+        """Raise AdapterMismatch or WrongSize unless the file has this layout."""
+        self._file = RowFile(content, layout, "the replica")
+        self._layout = layout
+
+    def patch_to(self, adapter: Adapter) -> Iterator[Piece]:
+        """Yield the patch that brings this replica close to an effective global adapter."""
+
+        def codes_of(matrix: Matrix) -> Codes:
+            _, held = self._integers(matrix.name)
+            wanted = rotate(matrix.rows_in(adapter))
+            weights = to_integers(_least_squares(wanted, held), _WEIGHT)
+            return np.hstack([weights, quantize_rows(wanted - _predicted(weights, held), "ternary")])
+
+        return PatchLayout(self._layout.ordinary).pieces(codes_of, partial(tensor_in, adapter))
+
+    def patched(self, content: Content) -> Iterator[Piece]:
+        """Yield the next replica. Raises AdapterMismatch or a subclass for an invalid patch."""
+        patch = RowFile(content, PatchLayout(self._layout.ordinary), "the patch")
+
+        def codes_of(matrix: Matrix) -> Codes:
+            _, held = self._integers(matrix.name)
+            weights, rest = np.hsplit(patch.codes(matrix.name), [_weights_bytes(matrix)])
+            rows = _predicted(weights, held) + dequantize_rows(rest, matrix.width, "ternary", patch.whose)
+            return to_integers(rows, _VALUE)
+
+        return self._layout.pieces(codes_of, patch.tensor)
+
+    def rank_slice(self, layout: Layout, scaling: float) -> Iterator[Piece]:
+        """Yield the ordinary slice of a client with this layout and scaling."""
+        own = slice(layout.rank)
+        return self._file.as_ordinary(layout, lambda matrix: matrix.scaled(self._rows(matrix.name, own), scaling))
+
+    def remainder(self, rank: int) -> Iterator[Piece]:
+        """Yield the remainder of a slice. It is not transferred, so it is always a fine one."""
+        whole = self._layout.ordinary
+        layout = RemainderLayout(whole.spec, rank, whole.rank, "fine")
+        yield layout.header
+        for name in layout.shapes:
+            yield quantize_rows(self._rows(name, slice(rank, None)), "fine").tobytes()
+
+    def cosines(self, earlier: "Replica", name: str, rank: int) -> Array:
+        """Return the cosines between the first directions of a factor here (rows) and in an earlier replica."""
+        now, before = (each._integers(name, slice(rank))[1] for each in (self, earlier))
+        lengths = np.outer(np.linalg.norm(now, axis=1), np.linalg.norm(before, axis=1))
+        return np.asarray(now @ before.T / np.maximum(lengths, 1), np.float32)
+
+    def _rows(self, name: str, which: slice) -> Array:
+        return rotate_back(np.multiply(*self._integers(name, which)))
+
+    def _integers(self, name: str, which: slice = slice(None)) -> tuple[Array, Array]:
+        return from_integers(self._file.codes(name)[which], _VALUE, f"the replica's {name}")
+
+
+def first_replica(adapter: Adapter, layout: ReplicaLayout) -> Iterator[Piece]:
+    """Yield the replica of an adapter that no patch leads to: the initial one, or the target of a rollback."""
+    return layout.pieces(lambda each: to_integers(rotate(each.rows_in(adapter)), _VALUE), partial(tensor_in, adapter))
+
+
+def patches_to_apply(
+    patches: Sequence[Patch], is_held: Callable[[str], bool], layout: ReplicaLayout
+) -> Sequence[Patch]:
+    """Return the patches since the latest replica that a site holds. Empty if it must or should download all."""
+    most = layout.size_bytes // PatchLayout(layout.ordinary).size_bytes
+    counts = range(1, min(len(patches), most) + 1)
+    return next((patches[-count:] for count in counts if is_held(patches[-count].base_digest)), ())
+
+
+def patch_bytes(whole: Layout) -> int:
+    """Return the download of a site that holds the last round's replica. For narrow layers, that is the next one."""
+    return min(PatchLayout(whole).size_bytes, ReplicaLayout(whole).size_bytes)
+
+
+def _weights_bytes(matrix: Matrix) -> int:
+    return SCALE_BYTES + np.dtype(_WEIGHT).itemsize * matrix.rows
+
+
+def _least_squares(wanted: Array, held: Array) -> Array:
+    with single_threaded_blas():  # a round that is aggregated again must give the same patch
+        gram = (held @ held.T).astype(np.float64)
+        gram += _RIDGE * max(1.0, gram.max()) * np.eye(len(gram))
+        return np.linalg.solve(gram, held @ wanted.T).T.astype(np.float32)
+
+
+def _predicted(weights: Codes, held: Array) -> Array:
+    scales, integers = from_integers(weights, _WEIGHT, "the patch")
+    return np.asarray((integers.astype(np.float64) @ held.astype(np.float64)).astype(np.float32) * scales)

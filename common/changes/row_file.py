@@ -1,0 +1,164 @@
+"""What the files of this package share: each matrix is stored as bytes, with one row per direction.
+
+lora_B is therefore transposed. Fully trained tensors are not compressed, and keep the wire dtype.
+"""
+
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from math import prod
+from pathlib import Path
+from typing import TypeAlias
+
+import numpy as np
+
+from raflora.common.errors import OutOfBounds
+from raflora.common.lora.adapter import Adapter, Array
+from raflora.common.lora.codec import (
+    MAX_MAGNITUDE,
+    Layout,
+    StoredAdapter,
+    extreme_of,
+    from_wire,
+    name_of_lora_A,
+    name_of_lora_B,
+    tensor_in,
+    to_wire,
+)
+from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.lora.remainder import Codes
+from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
+from raflora.common.recipe.adapter_steps import Role
+
+Piece: TypeAlias = bytes | memoryview
+Content: TypeAlias = bytes | Path
+
+SCALE_BYTES = 4
+_SMALLEST_SCALE = 1e-20  # a row with a smaller one is zero, because processors differ on subnormal numbers
+
+
+@dataclass(frozen=True)
+class Matrix:
+    """A factor or a core matrix."""
+
+    name: str  # the wire name
+    module: str
+    role: Role
+    rows: int
+    width: int
+
+    def rows_in(self, adapter: Adapter | StoredAdapter) -> Array:
+        """Return its values in an adapter of this or a higher rank, [rows, width]."""
+        if isinstance(adapter, StoredAdapter) or self.role is Role.CORE:
+            values = tensor_in(adapter, self.name)
+        else:
+            factors = adapter.modules[self.module]
+            values = factors.lora_A if self.role is Role.LORA_A else factors.lora_B
+        return np.ascontiguousarray(self.oriented(values)[: self.rows])
+
+    def oriented(self, values: Array) -> Array:
+        """Convert between an adapter's tensor and one row per direction, in either direction."""
+        return values.T if self.role is Role.LORA_B else values
+
+    def scaled(self, rows: Array, scaling: float) -> Array:
+        """Convert effective rows to those of a client with this scaling."""
+        return rows / np.float32(scaling) if self.role is Role.LORA_B else rows
+
+
+@dataclass(frozen=True)
+class RowLayout(TensorFile):
+    """The layout of a compressed file. It has the tensor names of the ordinary file that it stands for."""
+
+    ordinary: Layout
+
+    @abstractmethod
+    def row_bytes(self, matrix: Matrix) -> int:
+        """Return the size of one row."""
+
+    @cached_property
+    def matrices(self) -> Mapping[str, Matrix]:
+        """The compressed tensors by name."""
+        shapes = self.ordinary.shapes
+        found = []
+        for module in (each.name for each in self.ordinary.spec.modules):
+            found.append(Matrix(name := name_of_lora_A(module), module, Role.LORA_A, *shapes[name]))
+            found.append(Matrix(name := name_of_lora_B(module), module, Role.LORA_B, *reversed(shapes[name])))
+            if (name := name_of_core(module)) in shapes:
+                found.append(Matrix(name, module, Role.CORE, *shapes[name]))
+        return {matrix.name: matrix for matrix in found}
+
+    @cached_property
+    def shapes(self) -> Mapping[str, tuple[int, ...]]:
+        """See TensorFile."""
+        whole = {name: (1, prod(shape) * self.ordinary.number_bytes) for name, shape in self.ordinary.shapes.items()}
+        return whole | {name: (matrix.rows, self.row_bytes(matrix)) for name, matrix in self.matrices.items()}
+
+    @property
+    def dtype_code(self) -> str:
+        """See TensorFile."""
+        return "U8"
+
+    @property
+    def number_bytes(self) -> int:
+        """See TensorFile."""
+        return 1
+
+    def pieces(self, codes_of: Callable[[Matrix], Codes], tensor_of: Callable[[str], Array]) -> Iterator[Piece]:
+        """Yield the header and the tensors of a file with this layout."""
+        yield self.header
+        for name in self.shapes:
+            matrix = self.matrices.get(name)
+            yield codes_of(matrix).tobytes() if matrix else to_wire(tensor_of(name), self.ordinary.dtype, name)
+
+
+class RowFile:
+    """A compressed file in memory or on disk, which is read one tensor at a time."""
+
+    def __init__(self, content: Content, layout: RowLayout, whose: str) -> None:
+        """Raise AdapterMismatch or WrongSize unless the file has this layout."""
+        self.layout = layout
+        self.whose = whose
+        self._content = content
+        size_bytes = content.stat().st_size if isinstance(content, Path) else len(content)
+        check_header(self._read(0, start_bytes(layout)), size_bytes, layout, whose)
+
+    def codes(self, name: str) -> Codes:
+        """Return a tensor's bytes, by row."""
+        shape = self.layout.shapes[name]
+        return np.frombuffer(self._read(self.layout.offsets[name], prod(shape)), np.uint8).reshape(shape)
+
+    def tensor(self, name: str) -> Array:
+        """Return the values of a fully trained tensor. Raises NotFinite or OutOfBounds."""
+        return from_wire(self.codes(name).data, self.layout.ordinary.dtype, name, self.whose)
+
+    def as_ordinary(self, layout: Layout, rows_of: Callable[[Matrix], Array]) -> Iterator[Piece]:
+        """Yield an ordinary file with these rows, and with this file's fully trained tensors."""
+        yield layout.header
+        for name in layout.shapes:
+            matrix = self.layout.matrices.get(name)
+            values = matrix.oriented(rows_of(matrix)) if matrix else self.tensor(name)
+            yield to_wire(np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE), layout.dtype, name)
+
+    def _read(self, start: int, length: int) -> bytes:
+        if not isinstance(self._content, Path):
+            return self._content[start : start + length]
+        with self._content.open("rb") as file:
+            file.seek(start)
+            return file.read(length)
+
+
+def to_integers(rows: Array, dtype: str) -> Codes:
+    """Encode each row as a float32 scale followed by integers. Every machine computes the same bytes."""
+    scales = np.abs(rows).max(axis=1, keepdims=True) / np.float32(np.iinfo(dtype).max)
+    scales[scales < _SMALLEST_SCALE] = 0.0
+    integers = np.rint(rows / np.where(scales > 0, scales, np.float32(1))).astype(dtype, order="C")
+    return np.hstack([scales.astype("<f4").view(np.uint8), integers.view(np.uint8)])
+
+
+def from_integers(codes: Codes, dtype: str, whose: str) -> tuple[Array, Array]:
+    """Return the scales [rows, 1] and the integers that `to_integers` has encoded. Raises OutOfBounds."""
+    scales = codes[:, :SCALE_BYTES].copy().view("<f4")
+    if not extreme_of(scales) <= MAX_MAGNITUDE:
+        raise OutOfBounds(f"{whose} holds a scale of {extreme_of(scales):g}; at most {MAX_MAGNITUDE:g} is accepted")
+    return scales, codes[:, SCALE_BYTES:].copy().view(dtype).astype(np.float32)

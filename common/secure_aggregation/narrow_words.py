@@ -1,0 +1,52 @@
+"""The changes of LoRA factors in 8 bits per value. Two values share a word, so masks and sums work as for any other.
+
+Each direction is rotated, which makes its values nearly normal, and is no longer than a public bound. Rounding is
+stochastic, so the sum is unbiased, and no error is carried from one sum into another.
+"""
+
+from hashlib import sha256, shake_128
+from math import ceil, sqrt
+
+import numpy as np
+
+from raflora.common.lora.remainder import rotate, rotate_back
+from raflora.common.secure_aggregation.quantization import Numbers, Words
+
+MAX_NARROW_MEMBERS = 16  # with more, their rounding errors would be a large part of the sum
+HEADROOM = 1.5  # the bound over the length that the last sum suggests for a site's directions
+MIN_BOUND = 1e-6  # this and the next are multiples of a roster's limit
+MAX_BOUND = 1e3
+_STEPS = 28  # the root mean square at the bound; a sum wraps around only beyond 4.5 times that
+
+
+def narrow_words_of(width: int) -> int:
+    """Return the number of words for one direction."""
+    return ceil(width / 2)
+
+
+def to_narrow_words(rows: Numbers, weight: float, bound: float) -> tuple[Words, float]:
+    """Return the weighted words of some directions, and the mean share of their length that was above the bound.
+
+    A long direction is scaled down. If its values were clipped, a small bound would leave a sum of weighted signs,
+    which could be taken apart.
+    """
+    width = rows.shape[1]
+    kept = bound / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), bound)
+    steps = np.zeros((len(rows), 2 * narrow_words_of(width)), np.float32)
+    steps[:, :width] = rotate((rows * (kept * weight / _step(bound, width))).astype(np.float32))
+    # The values are the seed. Whoever knew the thresholds could tell which member has crossed one.
+    drawn = np.frombuffer(shake_128(sha256(steps.data).digest()).digest(steps.size), np.uint8)
+    values = np.rint(steps.reshape(-1) + (drawn - np.float32(127.5)) / 256).astype(np.int16).view(np.uint16)
+    return values[0::2] + (values[1::2] << 8), float(1 - kept.mean())
+
+
+def from_narrow_words(words: Words, width: int, bound: float) -> Numbers:
+    """Return the directions that a sum of words stands for."""
+    first = words.astype(np.int8)
+    second = ((words - first.astype(np.uint16)) >> 8).astype(np.int8)
+    steps = np.stack([first, second], axis=1).reshape(-1, 2 * narrow_words_of(width))[:, :width]
+    return rotate_back(steps.astype(np.float32)).astype(np.float64) * _step(bound, width)
+
+
+def _step(bound: float, width: int) -> float:
+    return bound / sqrt(width) / _STEPS
