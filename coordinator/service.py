@@ -8,7 +8,7 @@ from math import isfinite
 
 import structlog
 
-from raflora.common.changes.replica import ChangeTransfer
+from raflora.common.changes.references import ChangeTransfer
 from raflora.common.errors import (
     CorruptStore,
     CorruptTransfer,

@@ -54,6 +54,8 @@ from raflora.worker.config import SitePolicy
 AGGREGATION_FLOPS = 10e9
 _FLOPS_OF_VALUES = 8 / 3  # the singular values of an n x n matrix cost this factor times n^3
 _HALF_PASSES = 4  # needed by the iterative SVD on trained factors; the FLOP rate already covers its panels
+_PATCH_SECONDS = 48e-9  # per value; this and the next are from `python -m benchmarks.run_traffic --time`
+_DECODING_SECONDS = 14e-9
 FEW_OWNERS = 2  # a rank partition with fewer sites than this causes a warning
 MAX_SITES = 100_000
 
@@ -387,7 +389,17 @@ def aggregation_seconds(inputs: PlanInputs, cohort: int) -> float:
     total = sum(_aggregation_flops(module, width, rank) for module in inputs.trained_spec.modules)
     if inputs.setting.trained_parts is TrainedParts.CORE:  # only the singular values are computed, for the report
         total = _FLOPS_OF_VALUES * rank**3 * len(inputs.spec.modules)
-    return total / AGGREGATION_FLOPS / max(1, inputs.config.aggregation.processes)
+    return total / AGGREGATION_FLOPS / max(1, inputs.config.aggregation.processes) + _coding_seconds(inputs, width)
+
+
+def _coding_seconds(inputs: PlanInputs, uploaded_directions: int) -> float:
+    """Estimate the time in which one thread decodes a round's changes or their sum, and computes its patch."""
+    config = inputs.config
+    if not transfers_changes(config):
+        return 0.0
+    rank = config.adapter.global_rank
+    decoded = rank if config.aggregation.masked else uploaded_directions
+    return inputs.spec.per_rank * (rank * _PATCH_SECONDS + decoded * _DECODING_SECONDS)
 
 
 def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:

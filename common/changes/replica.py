@@ -10,11 +10,11 @@ are integers, whose product is exact in float64 with any BLAS. Rows stay rotated
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
 
+from raflora.common.changes.references import Patch
 from raflora.common.changes.row_file import (
     SCALE_BYTES,
     Content,
@@ -38,28 +38,9 @@ from raflora.common.lora.remainder import (
 )
 from raflora.common.system.blas import single_threaded_blas
 
-MAX_PATCHES = 4  # are kept for sites that have missed rounds; more are larger than the replica
 _VALUE = "i1"
 _WEIGHT = "<i2"
 _RIDGE = 1e-4  # relative to a row's squared length; it bounds M if rows are nearly dependent
-
-
-@dataclass(frozen=True)
-class Patch:
-    """The digests of a patch and of the replica to which it applies."""
-
-    base_digest: str
-    digest: str
-
-
-@dataclass(frozen=True)
-class ChangeTransfer:
-    """What a task says about the transfer of changes. The fields mirror raflora.v1.ChangeTransfer."""
-
-    replica_digest: str
-    patches: tuple[Patch, ...] = ()
-    accepted_digest: str = ""
-    change_bounds: tuple[float, ...] = ()
 
 
 class ReplicaLayout(RowLayout):

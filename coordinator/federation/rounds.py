@@ -6,7 +6,7 @@ from enum import StrEnum
 from functools import cached_property
 from typing import Any, TypeAlias
 
-from raflora.common.changes.replica import MAX_PATCHES, Patch
+from raflora.common.changes.references import MAX_PATCHES, Patch
 from raflora.common.reports.counts import CountsStatus
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.sums import Sums

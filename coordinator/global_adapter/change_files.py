@@ -6,7 +6,8 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.changes.replica import Patch, Replica, first_replica
+from raflora.common.changes.references import Patch
+from raflora.common.changes.replica import Replica, first_replica
 from raflora.common.changes.upload import expand_change
 from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.codec import Layout, StoredAdapter

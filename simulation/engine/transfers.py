@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 import numpy as np
 from safetensors.numpy import load, save
 
-from raflora.common.changes.replica import Patch, Replica, first_replica, patches_to_apply
+from raflora.common.changes.references import Patch
+from raflora.common.changes.replica import Replica, first_replica, patches_to_apply
 from raflora.common.changes.upload import CarriedError, encode_change, expand_change
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import decode, digest_of

@@ -45,6 +45,7 @@ class Setting:
     is_masked: bool = False  # secure aggregation
     masks_all: bool = False  # with it, core matrices, server momentum and secure reports
     has_partial_updates: bool = False  # of the sites of rank 2, which continue where they stopped
+    transfers_changes: bool = False
 
     @property
     def ranks_of(self) -> Mapping[str, int]:
@@ -386,6 +387,9 @@ def write_settings(folder: Path, setting: Setting) -> None:
         federation["adapter"] |= {"core": True}
         federation["aggregation"] |= {"secure_reports": True, "momentum": "auto"}
         federation["training"] |= {"core_optimizer": "muon"}
+    if setting.transfers_changes:
+        federation["adapter"] |= {"core": True, "transfer": "changes", "global_rank": max(setting.ranks)}
+        federation["training"] |= {"optimizer": "muon"}
     if setting.has_partial_updates:
         federation["rounds"]["passes"] = federation["rounds"].pop("num_rounds")
         federation["training"] |= {"local_steps": 0, "batch_size": 2}

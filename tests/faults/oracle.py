@@ -203,6 +203,8 @@ def _needed(state: State) -> set[str]:
     """The blobs that the journal refers to; slices can be made again."""
     needed = {state.manifest_digest, state.adapter_digest, *(r.adapter_digest for r in state.history[-KEEP_ROUNDS:])}
     needed.add(state.earlier_digest)
+    if state.replica is not None:
+        needed |= {state.replica.digest, *(patch.digest for patch in state.replica.patches)}
     if state.best is not None:
         needed.add(state.best.adapter_digest)
     if state.open is not None:

@@ -109,14 +109,20 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
     assert "input moments, a basis sketch" in await run(capsys, "privacy", "--config", "b.toml")
 
 
-async def test_recipe_5_learns_in_a_secure_sum_without_a_sketch_or_moments(tmp_path, monkeypatch, capsys):
+@MODES
+async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     sites = {"a": (), "b": (), "c": (), "d": BUDGET}
-    consents, status, rounds = await federate(capsys, ("--recipe", "5", "--secure-aggregation"), sites, records=96)
+    consents, status, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, records=96)
     assert (sent_by("a"), "sketch" in consents["a"], "clipped" in status) == ((0, 0), False, False)
     assert [(plan.uses_adapter_muon, plan.local_steps) for plan in read_history(Path("a")).rounds] == [(True, 4)] * 2
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
+    first, second = (each for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update")
+    assert second["size_bytes"] < first["size_bytes"] if flags else second["dtype"] == "ternary"
+    assert (tmp_path / "a/adapter/adapter_config.json").exists()
+    assert (tmp_path / f"a/slices/{read_history(Path('a')).newest.adapter.digest}.safetensors").exists()
+    assert not (tmp_path / "a/changes").exists()
 
     private = "init private --name localhost --model model --task causal-lm --recipe 5 --epsilon 8"
     assert await asyncio.to_thread(main, private.split()) != 0

@@ -38,7 +38,7 @@ WHOLE = {"method": "raflora", "shrinkage": "sqrt-share", "download": "whole"}
 CORRECTED = {"preset": "init", "drift_correction": True}
 TERNARY = {**CORRECTED, "preset": "init-secure", "set": {"adapter.remainder": "ternary"}}
 MOMENTS = {"adapter.head": "trained", "adapter.core_merge": "moments", "adapter.bases": "data"}
-MUON = {"adapter.head": "trained", "training.optimizer": "muon"}
+MUON = {"adapter.head": "trained", "training.optimizer": "muon", "adapter.transfer": "changes"}
 JOIN_SECONDS = 200.0  # for processes that import torch; a bound, not an expectation
 
 

@@ -55,6 +55,29 @@ async def test_a_kill_at_every_step_changes_nothing(tmp_path: Path, place: Nurse
     assert steps - killed_at == NEVER_KILLED.keys() | killed_elsewhere()
 
 
+@pytest.mark.search
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("is_masked", [False, True], ids=["plain", "secure"])
+async def test_kills_change_nothing_when_changes_are_transferred(
+    is_masked: bool, tmp_path: Path, place: Nursery
+) -> None:
+    setting = Setting(rounds=4, ranks=(2, 4, 4), evaluate_every=2, is_masked=is_masked, transfers_changes=True)
+    steps = {  # from round 2 on, when there are patches and errors
+        COORDINATOR: ["round.publishing:2", "round.published", "update.stored"],
+        "site-1": ["update.submitting:2", "update.submitted", "download.completed"],
+        "site-2": ["download.dropped", "task.trained"],
+    }
+
+    def plan_of(key: str, life: int) -> str:
+        return "".join(f"kill@{step}" for step in steps.get(key, [])[life : life + 1])
+
+    for name in ("undisturbed", "killed"):
+        (tmp_path / name).mkdir()
+    expected = await undisturbed(place, tmp_path / "undisturbed", setting)
+    outcome = await play(place, tmp_path / "killed", setting, expected, plan_of)
+    assert (outcome.breaches, len(outcome.kills)) == ([], 8)
+
+
 def test_every_step_is_accounted_for_once() -> None:
     assert NEVER_KILLED.keys() | killed_elsewhere() <= set(STEPS)
     assert not NEVER_KILLED.keys() & killed_elsewhere()

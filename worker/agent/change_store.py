@@ -9,7 +9,7 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.changes.replica import ChangeTransfer
+from raflora.common.changes.references import ChangeTransfer
 from raflora.common.changes.upload import CarriedError, encode_change
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import StoredAdapter, digest_of

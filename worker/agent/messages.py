@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
-from raflora.common.changes.replica import ChangeTransfer
+from raflora.common.changes.references import ChangeTransfer
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts

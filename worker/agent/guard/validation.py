@@ -7,7 +7,7 @@ import math
 import re
 from collections.abc import Sequence
 
-from raflora.common.changes.replica import ChangeTransfer
+from raflora.common.changes.references import ChangeTransfer
 from raflora.common.errors import InvalidRequest, ProtocolTooOld
 from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan

@@ -9,7 +9,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from raflora.common.changes.replica import ChangeTransfer, ReplicaLayout
+from raflora.common.changes.references import ChangeTransfer
+from raflora.common.changes.replica import ReplicaLayout
 from raflora.common.lora.codec import Layout
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.secure_aggregation.roster import MIN_BATCHES

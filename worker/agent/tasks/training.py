@@ -9,7 +9,7 @@ from typing import TypeAlias
 
 import structlog
 
-from raflora.common.changes.replica import ChangeTransfer
+from raflora.common.changes.references import ChangeTransfer
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.codec import StoredAdapter, check_file, read_tensor

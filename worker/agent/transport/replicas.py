@@ -7,7 +7,8 @@ from pathlib import Path
 
 import structlog
 
-from raflora.common.changes.replica import ChangeTransfer, Patch, PatchLayout, Replica, ReplicaLayout, patches_to_apply
+from raflora.common.changes.references import ChangeTransfer, Patch
+from raflora.common.changes.replica import PatchLayout, Replica, ReplicaLayout, patches_to_apply
 from raflora.common.errors import AdapterMismatch, CorruptTransfer, UnknownBlob
 from raflora.worker.agent.messages import Blob
 from raflora.worker.agent.transport.downloads import SliceCache

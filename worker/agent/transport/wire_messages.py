@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, fields
 from typing import Literal
 
-from raflora.common.changes.replica import ChangeTransfer, Patch
+from raflora.common.changes.references import ChangeTransfer, Patch
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import AdapterSpec
 from raflora.common.lora.codec import WireDtype

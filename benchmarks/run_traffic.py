@@ -1,0 +1,109 @@
+"""The bytes that a site moves in a run of recipe 5, over those of recipe 4: `python -m benchmarks.run_traffic`.
+
+Nothing is trained. Sizes and rounds are those of `raflora plan` for Llama 3.1 8B with the settings of `raflora init`.
+Six equal sites make three passes, three at rank 4 and three at the global rank. The rounds depend on speeds and links.
+At the lowest speed, only the number of records limits them, which is the worst case.
+With --time, it also measures the CPU time of the compression on one block with random values, times 32 blocks.
+"""
+
+import argparse
+import time
+from collections.abc import Callable, Iterator, Sequence
+from itertools import product
+from typing import TypeVar
+
+from benchmarks.common.report import print_table
+from raflora.cli.planning.cost import Links, PlanInputs, PlannedSite, plan_federation, site_traffic
+from raflora.cli.planning.footprint import BaseFacts, StepSetting
+from raflora.cli.planning.rounds import with_planned_rounds
+from raflora.common.changes.replica import Replica, ReplicaLayout, first_replica
+from raflora.common.changes.upload import CarriedError, encode_change, expand_change
+from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, WireDtype
+from raflora.common.lora.core_matrix import directions
+from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5, Defaults
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.defaults import parsed, render
+from raflora.coordinator.federation.state import Profile
+from raflora.coordinator.manifest import num_rounds_of
+
+_BLOCKS = 32
+_BLOCK = ((4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096), (14336, 4096), (14336, 4096), (4096, 14336))
+_SITES = 6
+_LOW_RANK = 4
+_COLUMNS = ("records/s", "Mbit/s", "mode", "rank", "rounds 4", "rounds 5", "GB 4", "GB 5", "ratio")
+
+T = TypeVar("T")
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Print the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--records", type=int, default=20_000, help="at all sites together")
+    parser.add_argument("--speeds", type=float, nargs="+", default=[2.0, 0.25, 0.001], help="records per second")
+    parser.add_argument("--mbit", type=float, nargs="+", default=[100.0, 1000.0], help="of a site's link")
+    parser.add_argument("--time", action="store_true")
+    given = parser.parse_args(arguments)
+    rows = []
+    for speed, mbit, mode in product(given.speeds, given.mbit, ("plain", "secure")):
+        configs = (_config(row, is_masked=mode == "secure") for row in (LANGUAGE_MODEL, RECIPE_5))
+        runs = [_runs(config, given.records, speed, mbit) for config in configs]
+        for (rank, old_rounds, old), (_, new_rounds, new) in zip(*runs, strict=True):
+            sizes = f"{old / 1e9:.1f}", f"{new / 1e9:.1f}", f"{new / old:.2f}"
+            rows.append([f"{speed:g}", f"{mbit:g}", mode, str(rank), str(old_rounds), str(new_rounds), *sizes])
+    print_table(_COLUMNS, rows)
+    if given.time:
+        _print_times(_config(RECIPE_5, is_masked=False).adapter.global_rank)
+
+
+def _spec(blocks: int) -> AdapterSpec:
+    return AdapterSpec(tuple(ModuleShape(f"layer.{number}", *shape) for number, shape in enumerate(_BLOCK * blocks)))
+
+
+def _config(row: Defaults, *, is_masked: bool) -> CoordinatorConfig:
+    spec = _spec(_BLOCKS)
+    settings = parsed(render(row, masked=is_masked, narrowest_layer=spec.largest_rank, per_rank=spec.per_rank))
+    settings["adapter"]["target_modules"] = ["all-linear"]
+    settings["model"] = {"base_model": "llama-3.1-8b", "task": "causal-lm"}
+    settings["rounds"] = {"min_clients": _SITES, "passes": 3}
+    return CoordinatorConfig.model_validate(settings)
+
+
+def _runs(config: CoordinatorConfig, records: int, speed: float, mbit: float) -> Iterator[tuple[int, int, float]]:
+    """Yield the rank, the rounds and the bytes of each kind of site."""
+    global_rank = config.adapter.global_rank
+    sites = tuple(
+        PlannedSite(str(number), rank, "", Profile(rank, records // _SITES, examples_per_second=speed), True)
+        for number, rank in enumerate((_LOW_RANK, global_rank) * (_SITES // 2))
+    )
+    setting = StepSetting(1, 256, extra_core_rank=global_rank)
+    links = Links(mbit, _SITES * mbit)
+    inputs, _ = with_planned_rounds(PlanInputs(config, _spec(_BLOCKS), BaseFacts(), setting, sites, links))
+    for level in plan_federation(inputs).levels:
+        yield level.rank, num_rounds_of(inputs.config), sum(site_traffic(inputs, level))
+
+
+def _print_times(rank: int) -> None:
+    def timed(what: str, work: Callable[[], T]) -> T:
+        started = time.process_time()
+        result = work()
+        print(f"{what}: {_BLOCKS * (time.process_time() - started):.0f} s")
+        return result
+
+    layout = Layout(_spec(1), rank, WireDtype.BFLOAT16)
+    modules = layout.spec.modules
+    before = Adapter({m.name: directions(m, rank) for m in modules}, {})
+    after = Adapter({m.name: directions(ModuleShape("", m.out_features, m.in_features), rank) for m in modules}, {})
+    content = b"".join(first_replica(before, ReplicaLayout(layout)))
+    replica = Replica(content, ReplicaLayout(layout))
+    patch = timed("coordinator, making a patch", lambda: b"".join(replica.patch_to(after)))
+    timed("coordinator and site, applying it", lambda: list(replica.patched(patch)))
+    timed("low-rank site, its remainder", lambda: list(replica.remainder(_LOW_RANK)))
+    timed("full-rank site, its slice", lambda: list(replica.rank_slice(layout, 1.0)))
+    carried = CarriedError(content, replica, replica)
+    change = timed("full-rank site, its change", lambda: b"".join(encode_change(before, after, layout, carried).change))
+    timed("coordinator, expanding that", lambda: list(expand_change(change, layout, before, 1.0)))
+
+
+if __name__ == "__main__":
+    main()

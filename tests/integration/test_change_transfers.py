@@ -1,0 +1,139 @@
+"""What a site downloads, and when it carries an error, against a real coordinator."""
+
+import shutil
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from coordinators import BASE_MODEL, NumpyClient, config_of, observing, serving
+
+from raflora.common.changes.replica import PatchLayout, ReplicaLayout
+from raflora.common.changes.upload import encode_change
+from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, WrongSize
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
+from raflora.common.lora.codec import Layout, StoredAdapter
+from raflora.common.version import PROTOCOL
+from raflora.coordinator.stores.blobs import FileBlobs
+from raflora.v1 import admin_pb2
+from raflora.worker.agent.change_store import ChangeStore
+from raflora.worker.agent.guard.validation import check_task
+from raflora.worker.agent.messages import JoinDetails, Outcome, RankProfile
+from raflora.worker.agent.transport.replicas import ReplicaCache
+from raflora.worker.agent.transport.retry import Clock, Retrier
+
+LAYOUT = Layout(AdapterSpec((ModuleShape("encoder.0.query", 1500, 1500),)), 8)
+WHOLE = ReplicaLayout(LAYOUT).size_bytes
+PATCH = PatchLayout(LAYOUT).size_bytes
+
+
+class Site:
+    """The only site of a federation, with the worker's own stores. Its training adds noise."""
+
+    def __init__(self, folder, client, admin):
+        self.folder = folder
+        self.client = client
+        self.admin = admin
+
+    def cache(self, name="site"):
+        return ReplicaCache(self.folder / name, ReplicaLayout(LAYOUT), self.client.rpc, Retrier(self.folder, Clock()))
+
+    async def train(self, stamp="", size=0.001):
+        """Return the downloaded bytes, and whether the change holds a carried error."""
+        self.task = task = await self.client.fetch_task()
+        cache = self.cache()
+        header, *tensors = (await cache.fetch(task.transfer)).rank_slice(LAYOUT, task.scaling)
+        values = np.frombuffer(b"".join(tensors), np.float32)
+        noise = size * np.random.default_rng(task.round).standard_normal(len(values), np.float32)
+        began, ended = (StoredAdapter(self.folder / name, LAYOUT) for name in ("began", "ended"))
+        began.path.write_bytes(header + values.tobytes())
+        ended.path.write_bytes(header + (values + noise).tobytes())
+        self.change = ChangeStore(self.folder / "site", cache, task.transfer, stamp).write(began, ended).read_bytes()
+        return cache.downloaded_bytes, self.change != b"".join(encode_change(began, ended, LAYOUT, None).change)
+
+    async def send(self, content):
+        await self.client.upload(self.task, content)
+        assert await self.client.submit(self.task, content) is Outcome.ACCEPTED
+
+    async def round(self, stamp=""):
+        found = await self.train(stamp)
+        await self.send(self.change)
+        return found
+
+
+@asynccontextmanager
+async def federation(folder, **changes):
+    adapter = {"target_modules": ["query"], "global_rank": 8, "download": "whole", "transfer": "changes"}
+    rounds = {"num_rounds": 20, "min_clients": 1, "evaluate_every": 0}
+    config = config_of(folder, adapter=adapter, rounds=rounds, training__optimizer="muon", **changes)
+    async with serving(config) as address, observing(address) as observer:
+        client = NumpyClient(address, "ada", 8)
+        try:
+            await client.rpc.join(JoinDetails(PROTOCOL, RankProfile(8, "cpu", 1 << 30, 10), BASE_MODEL, LAYOUT.spec))
+            yield Site(folder, client, observer.admin)
+        finally:
+            await client.rpc.close()
+
+
+async def test_an_error_is_carried_only_from_an_upload_that_the_adapter_holds(tmp_path):
+    async with federation(tmp_path) as site:
+        assert await site.round() == (WHOLE, False)
+        assert await site.train() == (PATCH, True)
+        first_attempt = site.change
+        await site.admin.AbortRound(admin_pb2.AbortRoundRequest(round=2))
+        assert await site.round() == (0, True)
+        assert (site.task.attempt, site.change) == (2, first_attempt)
+
+        await site.train()
+        await site.send(first_attempt)  # the change that has just been written never arrives
+        assert await site.round() == (PATCH, False)
+
+        await site.train()
+        await site.admin.RollBack(admin_pb2.RollBackRequest(round=3))
+        await site.admin.Resume(admin_pb2.ResumeRequest())
+        assert await site.round() == (WHOLE, False)
+        assert await site.round() == (PATCH, True)
+        assert await site.round("after an opt-out") == (PATCH, False)
+
+
+async def test_a_site_catches_up_by_at_most_four_patches(tmp_path):
+    async with federation(tmp_path) as site:
+        for rounds, expected in ((1, WHOLE), (4, 4 * PATCH), (5, WHOLE)):
+            for _ in range(rounds):
+                await site.round()
+            absent = site.cache("absent")
+            await absent.fetch((await site.client.fetch_task()).transfer)
+            assert absent.downloaded_bytes == expected
+
+
+async def test_lost_and_damaged_files_cost_only_a_download_or_an_error(tmp_path):
+    async with federation(tmp_path) as site:
+        blobs = FileBlobs(tmp_path / "state/blobs")
+        await site.round()
+        shutil.rmtree(tmp_path / "site/changes/replicas")
+        assert await site.round() == (WHOLE, False)
+        for path in tmp_path.rglob("*.error"):
+            path.write_bytes(b"")
+        assert await site.round() == (PATCH, False)
+
+        offer = (await site.client.fetch_task()).transfer
+        blobs.open(offer.patches[-1].digest).write_bytes(bytes(PATCH))
+        assert await site.train() == (PATCH + WHOLE, True)
+        blobs.open(offer.replica_digest).write_bytes(bytes(WHOLE))
+        await site.send(site.change)
+        assert await site.round() == (WHOLE, False)
+
+
+async def test_invalid_changes_and_tasks_are_refused(tmp_path):
+    async with federation(tmp_path, limits__max_partition_norm=1.0) as site:
+        await site.train(size=1.0)
+        with pytest.raises(WrongSize, match="a change of rank 8"):
+            await site.send((tmp_path / "ended").read_bytes())
+        with pytest.raises(AdapterMismatch, match="not a valid code"):
+            await site.send(site.change[:-1] + b"\xff")
+        with pytest.raises(NormTooLarge):
+            await site.send(site.change)
+        assert await site.round() == (0, False)
+    for wrong in ({"replica_digest": "../x"}, {"change_bounds": (1.0,)}, {"change_bounds": (1.0, np.nan)}):
+        with pytest.raises(InvalidRequest, match=r"replica|change_bounds"):
+            check_task(replace(site.task, transfer=replace(site.task.transfer, **wrong)))
