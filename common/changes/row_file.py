@@ -7,6 +7,7 @@ from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import product
 from math import prod
 from pathlib import Path
 from typing import TypeAlias
@@ -35,6 +36,7 @@ Piece: TypeAlias = bytes | memoryview
 Content: TypeAlias = bytes | Path
 
 SCALE_BYTES = 4
+_NAMES = {Role.LORA_A: name_of_lora_A, Role.LORA_B: name_of_lora_B, Role.CORE: name_of_core}
 _SMALLEST_SCALE = 1e-20  # a row with a smaller one is zero, because processors differ on subnormal numbers
 
 
@@ -80,13 +82,12 @@ class RowLayout(TensorFile):
     def matrices(self) -> Mapping[str, Matrix]:
         """The compressed tensors by name."""
         shapes = self.ordinary.shapes
-        found = []
-        for module in (each.name for each in self.ordinary.spec.modules):
-            found.append(Matrix(name := name_of_lora_A(module), module, Role.LORA_A, *shapes[name]))
-            found.append(Matrix(name := name_of_lora_B(module), module, Role.LORA_B, *reversed(shapes[name])))
-            if (name := name_of_core(module)) in shapes:
-                found.append(Matrix(name, module, Role.CORE, *shapes[name]))
-        return {matrix.name: matrix for matrix in found}
+        found = {}
+        for module, (role, name_of) in product(self.ordinary.spec.modules, _NAMES.items()):
+            if (name := name_of(module.name)) in shapes:
+                rows, width = reversed(shapes[name]) if role is Role.LORA_B else shapes[name]
+                found[name] = Matrix(name, module.name, role, rows, width)
+        return found
 
     @cached_property
     def shapes(self) -> Mapping[str, tuple[int, ...]]:

@@ -107,7 +107,7 @@ def _in_current_directions(errors: RowFile, matrix: Matrix, carried: CarriedErro
     cosines = partial(carried.current.cosines, carried.earlier, rank=matrix.rows)
     of_inputs = cosines(name_of_lora_A(matrix.module))
     if matrix.role is Role.CORE:
-        return cosines(name_of_lora_B(matrix.module)) @ error @ of_inputs.T
+        return np.asarray(cosines(name_of_lora_B(matrix.module)) @ error @ of_inputs.T, np.float32)
     return of_inputs @ error
 
 

@@ -13,10 +13,18 @@ from raflora.common.lora.remainder import rotate, rotate_back
 from raflora.common.secure_aggregation.quantization import Numbers, Words
 
 MAX_NARROW_MEMBERS = 16  # with more, their rounding errors would be a large part of the sum
-HEADROOM = 1.5  # the bound over the length that the last sum suggests for a site's directions
 MIN_BOUND = 1e-6  # this and the next are multiples of a roster's limit
 MAX_BOUND = 1e3
+_MIN_HEADROOM = 1.5
 _STEPS = 28  # the root mean square at the bound; a sum wraps around only beyond 4.5 times that
+
+
+def headroom_of(members: int) -> float:
+    """Return the bound over the length that the last sum suggests for a site's change of a direction.
+
+    Few members add little rounding noise, which leaves room for a site with another optimizer.
+    """
+    return _MIN_HEADROOM * sqrt(max(1.0, MAX_NARROW_MEMBERS / members))
 
 
 def narrow_words_of(width: int) -> int:

@@ -31,7 +31,7 @@ from raflora.common.lora.moments import LARGEST, core_from_means, name_of_moment
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
-from raflora.common.secure_aggregation.narrow_words import HEADROOM, MAX_BOUND, MIN_BOUND, from_narrow_words
+from raflora.common.secure_aggregation.narrow_words import MAX_BOUND, MIN_BOUND, from_narrow_words, headroom_of
 from raflora.common.secure_aggregation.quantization import Numbers, Words, from_words
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover
@@ -250,7 +250,7 @@ def _next_bounds(
             mean = changes[piece.name][slice(*piece.rows), slice(*piece.columns)]
             length = sqrt(np.einsum("ij,ij", mean, mean) * piece.width / piece.count) / shortening
             longest[piece.is_scaled] = max(longest[piece.is_scaled], length)
-    bounds = tuple(length and HEADROOM * length / roster.limit for length in longest)
+    bounds = tuple(length and headroom_of(len(roster.members)) * length / roster.limit for length in longest)
     return bounds if all(MIN_BOUND <= bound <= MAX_BOUND for bound in bounds) else ()
 
 

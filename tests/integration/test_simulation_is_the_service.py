@@ -17,6 +17,7 @@ from raflora.cli.setup.spec import spec_json
 from raflora.coordinator.config import BaseModelConfig, CoordinatorConfig, ServerConfig
 from raflora.coordinator.federation.events import AdapterPublished, FederationFounded, RoundOpened
 from raflora.coordinator.global_adapter.merging import report_from_json
+from raflora.coordinator.manifest import transfers_changes
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
@@ -57,6 +58,7 @@ def plan_of(method: Mapping[str, Any], per_round: int, num_rounds: int) -> RunPl
         **muon,
         method={name: value for name, value in method.items() if name != "drift_correction"},
         training__drift_correction="drift_correction" in method,
+        training__optimizer=method.get("set", {}).get("training.optimizer", "adamw"),
         seed=5,
         clients__count=3,
         clients__per_round=per_round,
@@ -205,6 +207,7 @@ async def assert_same_bytes(method, per_round, num_rounds, modules_to_save, tmp_
     config = coordinator_config(plan, material, clients, narrowest_layer=material.work(8).spec.largest_rank)
     config = served(config, tmp_path / "real", material.work(8))
     assert (config.adapter.remainder == "ternary") == (method is TERNARY)
+    assert transfers_changes(config) == (method.get("set") is MUON)
     await serve(config, tmp_path, base, clients)
 
     simulated = told_by(tmp_path / "simulated" / "journal.sqlite")

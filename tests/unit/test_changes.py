@@ -145,8 +145,7 @@ def test_a_resumed_simulation_keeps_its_replica_and_errors(tmp_path):
         if progress.round == 2:
             raise InterruptedError
 
-    changes = {"adapter.transfer": "changes", "training.optimizer": "muon"}
-    plan = run_plan(method={"method": "raflora", "download": "whole", "set": changes})
+    plan = run_plan(method={"preset": "init-recipe-5", "set": {"adapter.core": False}}, training__optimizer="muon")
     with pytest.raises(InterruptedError):
         execute_run(plan, material_on(NumpyWork()), tmp_path / "resumed", stop)
     replicas = []

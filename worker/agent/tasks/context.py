@@ -93,7 +93,7 @@ class TaskContext:
         """Return the task with the cached files that the trainer got, which differ if they come from a replica."""
         if self.task.transfer is None:
             return self.task
-        remainder = given.remainder and cached_blob(Path(given.remainder.path))
+        remainder = None if given.remainder is None else cached_blob(Path(given.remainder.path))
         return replace(self.task, adapter=cached_blob(Path(given.slice_path)), remainder=remainder)
 
     async def fetch_slice(self) -> Evaluate:
@@ -189,7 +189,7 @@ class TaskContext:
         remainders, remainder = rest
         began_at = self.worker.clock.now()
         slice_path = await self.within_time_limit(slices.fetch(adapter), "download")
-        remainder_path = remainder and await self.within_time_limit(remainders.fetch(remainder), "download")
+        remainder_path = await self.within_time_limit(remainders.fetch(remainder), "download") if remainder else None
         size_bytes = adapter.size_bytes + (remainder.size_bytes if remainder else 0)
         self.worker.link.note_download(size_bytes, self.worker.clock.now() - began_at)
         return self._located(slice_path, remainder_path)
@@ -207,8 +207,8 @@ class TaskContext:
         rest = await asyncio.to_thread(worker.remainders.add, replica.remainder(self.task.lora_rank))
         return self._located(own, rest)
 
-    def _located(self, slice_path: Path, remainder_path: Path | None) -> Evaluate:
-        remainder_file = remainder_path and RemainderFile(str(remainder_path.absolute()), self.terms.global_rank)
+    def _located(self, slice_path: Path, rest: Path | None) -> Evaluate:
+        remainder_file = None if rest is None else RemainderFile(str(rest.absolute()), self.terms.global_rank)
         return Evaluate(
             slice_path=str(slice_path.absolute()),
             lora_rank=self.task.lora_rank,
