@@ -61,7 +61,7 @@ _CLIPPING = """\
 max_change = 4.0                  # clip updates larger than this multiple of the median update
 """
 _SHRINKAGE = """\
-shrinkage = "sqrt-share"          # a rank that few sites train moves less; see `raflora docs method`
+shrinkage = {rule:<21} # a rank that few sites train moves less; see `raflora docs method`
 """
 _MOMENTUM = """\
 momentum = "auto"                 # server momentum, chosen from the numbers of sites and classes
@@ -162,7 +162,7 @@ def render(
     aggregation = (
         f'method = "raflora-factors"\n{_MASKED}' if masked else "",
         _WIDE_CORES if masked and has_moments else "",
-        _SHRINKAGE,
+        _SHRINKAGE.format(rule=json.dumps("share" if row.optimizer == "muon" else "sqrt-share")),
         _MOMENTUM if row.momentum else "",
         _CLIPPING,
     )

@@ -29,7 +29,7 @@ class MatrixKind:
     """What a matrix's step depends on."""
 
     role: Role
-    rank: int  # of the site
+    rank_share: float  # the site's rank over the global rank; 1 without a core
     width: int  # the layer's inputs for lora_A, its outputs for lora_B, and the global rank for a core
     scaling: float = 1.0  # by which the site multiplies lora_B
 
@@ -37,13 +37,14 @@ class MatrixKind:
 def matrix_step(recipe: Recipe, kind: MatrixKind, steps: int, weight_scale: float, num_layers: int) -> float:
     """Return the spectral norm of a parameter's step over the learning rate, in a round of so many steps."""
     of_weights = recipe.weight_step * weight_scale / sqrt(num_layers)  # the layers' steps are nearly unrelated
+    of_weights *= min(recipe.max_rank_factor, 1 / sqrt(kind.rank_share))  # a step in fewer directions is longer
     match kind.role:
         case Role.LORA_A:
             step = recipe.direction_step
         case Role.LORA_B:
             step = of_weights / kind.scaling
         case Role.CORE:
-            step = of_weights * min(recipe.max_core_factor, sqrt(kind.width / kind.rank)) / recipe.core_step
+            step = of_weights * recipe.core_share / recipe.core_step
     return min(step, _LARGEST_STEP * sqrt(kind.width)) * _length_factor(steps)
 
 

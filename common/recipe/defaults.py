@@ -39,7 +39,7 @@ TEXT_TO_TEXT =   Defaults(False, "mean",    False,   True,  1,    4,    40,    1
 PREFERENCES =    Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
 CUSTOM_SCRIPT =  Defaults(False, "mean",    True,    True,  1,    8,    40,    128)
 # fmt: on
-RECIPE_5 = replace(LANGUAGE_MODEL, merge="mean", momentum=True, optimizer="muon")  # `raflora init --recipe 5`
+RECIPE_5 = replace(LANGUAGE_MODEL, merge="mean", momentum=True, rank=128, optimizer="muon")  # `raflora init --recipe 5`
 
 BY_TASK = {
     "sequence-classification": CLASSIFIER,

@@ -92,7 +92,8 @@ class Recipe:
     # `training.optimizer = "muon"` (adapter_steps.py). A step is a spectral norm over the learning rate.
     weight_step: float = 0.0  # of lora_B, relative to the base model's weights
     direction_step: float = 0.0  # of lora_A, whose rows have unit length
-    max_core_factor: float = 0.0  # a core's step over lora_B's is sqrt(global rank / rank), but at most this
+    max_rank_factor: float = 0.0  # lora_B's step grows by sqrt(global rank / rank), but at most by this
+    core_share: float = 0.0  # a core's step over lora_B's
     full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
 
 
@@ -114,14 +115,14 @@ _FOURTH = replace(
     # Regression, DPO, seq2seq and speech show no consistent gain from step weights.
     step_weights_for_all=0.0,
 )
-# Slices learn as fast as cores, without a sketch, moments, whitening or a slope. The steps are sized for one site.
+# Slices learn as fast as cores, without a sketch, moments, whitening or a slope.
 _FIFTH = replace(
     _FOURTH,
     weight_step=80.0,
-    direction_step=40.0,
-    max_core_factor=4.0,
-    full_rate_rounds=32.0,
-    sites_without_momentum=1.0,
+    direction_step=60.0,
+    max_rank_factor=4.0,
+    core_share=0.5,
+    full_rate_rounds=20.0,
 )
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,

@@ -53,6 +53,7 @@ class LocalTask:
     sends_moments: bool = False  # the update also holds the input moments of its core matrices
     stops_after: int = 0  # the steps of a client that runs out of time; 0: it takes all
     blocks: RoundBlocks | None = None  # of a client that continues where it stopped
+    momentum: bytes = b""  # that of the client's update in the round before
 
 
 @dataclass(frozen=True)
@@ -95,6 +96,7 @@ class LocalUpdate:
     metrics: Mapping[str, float] = field(default_factory=dict)
     seconds: float = 0.0
     checkpoints: tuple[Adapter, ...] = ()  # one for each of the task's checkpoint_steps
+    momentum: bytes = b""  # the optimizer's state, if the recipe keeps it
 
 
 @dataclass(frozen=True)

@@ -39,6 +39,7 @@ from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
+from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
@@ -90,6 +91,7 @@ class TorchWork:
             sends_moments=task.sends_moments,
         )
         checkpoints: dict[int, Adapter] = {}
+        kept = KeptMomentum(task.momentum)
 
         def keep(step: int, *_: object) -> None:
             if step in task.checkpoint_steps and step not in checkpoints:
@@ -97,7 +99,7 @@ class TorchWork:
 
         try:
             update, outcome = train_slice(
-                self._model, own, _training_of(task, self._last), memory_batch=None, report=keep
+                self._model, own, _training_of(task, self._last, kept), memory_batch=None, report=keep
             )
         except Diverged as error:
             raise WorkDiverged(str(error)) from error
@@ -105,7 +107,9 @@ class TorchWork:
         if not self._has_trained:
             self._has_trained = True
             _freeze_gc()  # the Trainer exists now and is long-lived too
-        return LocalUpdate(update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()))
+        return LocalUpdate(
+            update, train_loss, outcome.metrics, outcome.seconds, tuple(checkpoints.values()), kept.latest
+        )
 
     def collect(self, task: StatisticsTask) -> HeadStatistics:
         """See StatisticsWork."""
@@ -254,10 +258,18 @@ def _freeze_gc() -> None:
     gc.freeze()
 
 
-def _training_of(task: LocalTask, last: TrainerCache) -> Callable[..., WorkOutcome]:
+def _training_of(task: LocalTask, last: TrainerCache, kept: KeptMomentum) -> Callable[..., WorkOutcome]:
     if task.privacy is None:
         stop = StopInTime(TimeLimit(0.0, min_steps=task.stops_after)) if task.stops_after else None
-        return partial(train, pruning=_pruning_of(task), decays=task.decays, last=last, stop=stop, blocks=task.blocks)
+        return partial(
+            train,
+            pruning=_pruning_of(task),
+            decays=task.decays,
+            last=last,
+            stop=stop,
+            blocks=task.blocks,
+            momentum=kept,
+        )
     # The noise is seeded so that a run is reproducible. A real site's noise never is.
     return partial(train_with_dp_sgd, privacy=task.privacy, random_bytes=np.random.default_rng(task.plan.seed).bytes)
 

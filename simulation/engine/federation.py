@@ -86,6 +86,7 @@ from raflora.simulation.clients.local_work import (
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.base_change import accumulated, base_content, change_bytes, report_on_model
 from raflora.simulation.engine.drift import Drifts, drifts_content, next_drifts
+from raflora.simulation.engine.momenta import Momenta, momenta_content
 from raflora.simulation.engine.noised_sum import claim_of, noised_sum, share_of_whole
 from raflora.simulation.engine.secure_sum import Trained, secure_sketch_sum, secure_sum
 from raflora.simulation.engine.timing import RoundTiming, Speed, timing_of
@@ -149,6 +150,7 @@ class Checkpoint:
     earlier: Adapter | None = None  # the global adapter before `adapter`, while server momentum needs it
     drifts: Drifts = field(default_factory=dict)  # of the clients that trained in the last round
     positions: Mapping[str, float] = field(default_factory=dict)  # with `rounds.passes`, in each client's records
+    momenta: Momenta = field(default_factory=dict)  # of the clients that trained in the last round
     transfers: TransferFiles | None = None  # with `adapter.transfer = "changes"`
 
     @property
@@ -241,6 +243,7 @@ class _FederationDriver:
         self._trained: dict[str, Trained] = {}  # under secure aggregation, by client
         self._timings: dict[str, RoundTiming] = {}  # of the clients that are at work, if they have speeds
         self._positions: dict[str, float] = {}  # after the updates of the current attempt
+        self._momenta: dict[str, bytes] = {}
         self._whitening = b""  # between the sums of a private head, which all precede the first checkpoint
         self._started = time.perf_counter()
         self._cpu_started = time.process_time()
@@ -463,6 +466,7 @@ class _FederationDriver:
         clients = {client.client_id: client for client in setup.population}
         state = self.checkpoint.state
         handout = self._transfers or AdapterDistributor(manifest, self.checkpoint.adapter)
+        is_repeated_sum = manifest.protection.is_masked and opened.attempt > 1  # see worker/agent/momentum_store.py
         handed_out = dict[int, ReceivedAdapter]()
         tasks = {}
         for assignment in order:
@@ -494,6 +498,7 @@ class _FederationDriver:
                 extra_core_rank=manifest.extra_core_rank,
                 privacy=privacy_of(setup.privacy, plan, client.num_examples, opened.num_rounds),
                 drift=self.checkpoint.drifts.get(client_id, {}),
+                momentum=b"" if is_repeated_sum else self.checkpoint.momenta.get(client_id, b""),
                 sends_moments=setup.sends_moments,
                 blocks=round_blocks(cursor, plan, client.num_examples) if continues else None,
             )
@@ -550,6 +555,8 @@ class _FederationDriver:
     def _train_client(self, task: LocalTask) -> tuple[LocalUpdate, int]:
         """Train one client. Return its update and its rank after pruning."""
         trained = self._setup.work.train(task)
+        if trained.momentum:
+            self._momenta[task.client.client_id] = trained.momentum
         share = task.method.prune_share
         if share == 0.0:
             return trained, trained.adapter.rank
@@ -667,7 +674,8 @@ class _FederationDriver:
             self.ask(SetRank(client_id, rank))
         earlier = previous if state.known_rules.has_momentum and state.round else None
         self.checkpoint = replace(self.checkpoint, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
-        self.checkpoint = replace(self.checkpoint, positions={**self.checkpoint.positions, **self._positions})
+        positions = {**self.checkpoint.positions, **self._positions}
+        self.checkpoint = replace(self.checkpoint, positions=positions, momenta=self._momenta)
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
 
     def _finish_transfers(self, command: Aggregate, merged: AggregationResult) -> ReplicaRecord | None:
@@ -685,6 +693,7 @@ class _FederationDriver:
             base_digest=digest_of(base_content(base)) if base else "",
             seconds=time.perf_counter() - self._started,
             drifts_digest=digest_of(drifts_content(drifts)) if drifts else "",
+            momenta_digest=digest_of(momenta_content(self._momenta)) if self._momenta else "",
             transfers_digest=digest_of(files.content) if (files := self.checkpoint.transfers) else "",
         )
 
@@ -700,6 +709,7 @@ class SimulatedRecord:
     seconds: float  # wall-clock time on this machine; informational only
     drifts_digest: str = ""  # the digest of the clients' drifts for the next round; empty if there are none
     transfers_digest: str = ""  # likewise, of the TransferFiles
+    momenta_digest: str = ""  # likewise
 
 
 def _drops_out(setup: Setup, opened: OpenRound, client_id: str) -> bool:

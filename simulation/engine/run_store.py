@@ -32,6 +32,7 @@ from raflora.simulation.clients.local_work import BaseChange
 from raflora.simulation.engine.base_change import base_content, base_of
 from raflora.simulation.engine.drift import drifts_content, drifts_of
 from raflora.simulation.engine.federation import Checkpoint, CheckpointUpdate
+from raflora.simulation.engine.momenta import momenta_content, momenta_of
 from raflora.simulation.engine.traffic import BaseDownloads
 from raflora.simulation.engine.transfers import TransferFiles
 from raflora.simulation.results import FILE_NAMES, Results, read_results, write_results
@@ -105,6 +106,7 @@ class RunStore:
         measured = json.loads(state.history[-1].report_json)["simulation"] if state.history else {}
         drifts = measured.get("drifts_digest", "")
         transfers = measured.get("transfers_digest", "")
+        momenta = measured.get("momenta_digest", "")
         return Checkpoint(
             state=state,
             now=now,
@@ -113,6 +115,7 @@ class RunStore:
             downloads=downloads,
             earlier=adapter_of(state.earlier_digest) if state.earlier_digest else None,
             drifts=drifts_of(self._blobs.verify(drifts).read_bytes()) if drifts else {},
+            momenta=momenta_of(self._blobs.verify(momenta).read_bytes()) if momenta else {},
             transfers=TransferFiles.from_content(self._blobs.verify(transfers).read_bytes()) if transfers else None,
         )
 
@@ -124,6 +127,8 @@ class RunStore:
             keep.add(self._blobs.put(base_content(checkpoint.base)))
         if checkpoint.drifts:
             keep.add(self._blobs.put(drifts_content(checkpoint.drifts)))
+        if checkpoint.momenta:
+            keep.add(self._blobs.put(momenta_content(checkpoint.momenta)))
         if checkpoint.transfers:
             keep.add(self._blobs.put(checkpoint.transfers.content))
         entries = [

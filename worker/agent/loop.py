@@ -77,6 +77,7 @@ from raflora.worker.agent.messages import (
     Task,
     printable,
 )
+from raflora.worker.agent.momentum_store import delete_momentum_files
 from raflora.worker.agent.personalization.data_digest import opt_out_stamp
 from raflora.worker.agent.personalization.scheduler import PersonalizationScheduler
 from raflora.worker.agent.privacy.counts import NoisedCounts, has_noised_counts, noised_counts
@@ -381,8 +382,8 @@ class Agent:
     async def _conclude(self, polled: PollResult, terms: JoinTerms, loaded: Loaded) -> None:
         config = self._context.config
         log.info("the federation is over", why=polled.status_sentence)
-        await asyncio.to_thread(delete_drift_files, config.state_dir)
-        await asyncio.to_thread(delete_change_files, config.state_dir)
+        for delete in (delete_drift_files, delete_change_files, delete_momentum_files):
+            await asyncio.to_thread(delete, config.state_dir)
         await asyncio.to_thread(keep_checkpoints, config.state_dir, "")
         copy = SiteCopy(self._context, terms, loaded)
         await copy.keep(polled, self._opt_outs, will_personalize=self._personalization.is_wanted)

@@ -328,6 +328,7 @@ class _Trainer:
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
         from raflora.worker.trainer.dp.training import training_for  # noqa: PLC0415
         from raflora.worker.trainer.model.adapter import read_adapter  # noqa: PLC0415
+        from raflora.worker.trainer.optim.kept_momentum import momentum_in  # noqa: PLC0415
         from raflora.worker.trainer.slice_training import train_slice  # noqa: PLC0415
         from raflora.worker.trainer.time_limit import StopInTime  # noqa: PLC0415
 
@@ -353,7 +354,9 @@ class _Trainer:
         def from_the_slice(micro_batch: int) -> "tuple[Adapter, WorkOutcome]":
             self._prepare_model(session)
             task = self._slice_task(request, session)
-            return train_slice(session.model, task, train, memory_batch=micro_batch, report=progress, group=group)
+            with momentum_in(request.momentum, writes=self._is_first) as kept:
+                trains = partial(train, momentum=kept) if kept else train
+                return train_slice(session.model, task, trains, memory_batch=micro_batch, report=progress, group=group)
 
         try:
             (update, outcome), micro_batch = session.training.fit(

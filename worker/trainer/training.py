@@ -40,6 +40,7 @@ from raflora.worker.trainer.loss_scale import kept_loss_scale
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
 from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sums
 from raflora.worker.trainer.model.frozen_head import head_frozen
+from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.optim.whitening import InputWhitening
@@ -123,6 +124,7 @@ def train(
     stop: TrainerCallback | None = None,
     blocks: RoundBlocks | None = None,
     checkpoints: Checkpoints | None = None,
+    momentum: KeptMomentum | None = None,
 ) -> WorkOutcome:
     """Train the live adapter in place. Raises Diverged.
 
@@ -162,7 +164,7 @@ def train(
         fused_cores(model.remainder if group.size == 1 else ()),  # sharding hooks into the layers' own modules
         kept_loss_scale(trainer, model),
         adjusted as full_loss,
-        _core_steps(trainer, model, plan, group, full_loss) as parts,
+        _core_steps(trainer, model, plan, group, full_loss, momentum=momentum) as parts,
         checkpoints.resuming(trainer, parts) if checkpoints else nullcontext() as saved,
     ):
         result = _run(trainer, tensor_cores(model.device)(lambda: trainer.train(saved)))
@@ -189,7 +191,13 @@ def _for_this_round(
 
 @contextmanager
 def _core_steps(
-    trainer: Any, model: AdaptedModel, plan: TrainingPlan, group: Group, full_loss: float
+    trainer: Any,
+    model: AdaptedModel,
+    plan: TrainingPlan,
+    group: Group,
+    full_loss: float,
+    *,
+    momentum: KeptMomentum | None,
 ) -> Iterator[list[Resumable]]:
     """A whitened core reveals its moments, so a site that withholds them, and collects none, does not whiten."""
     sums = moment_sums(model.remainder)
@@ -203,6 +211,7 @@ def _core_steps(
         whitening=whitening if plan.uses_moments else None,
         slows_slice=True,
         group=group,
+        momentum=momentum,
     ) as parts:
         yield [*parts, whitening] if whitening else parts
 

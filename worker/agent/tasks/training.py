@@ -31,6 +31,7 @@ from raflora.worker import egress
 from raflora.worker.agent.change_store import ChangeStore
 from raflora.worker.agent.drift_store import DriftStore
 from raflora.worker.agent.guard.policy import has_builtin_steps, steps_of
+from raflora.worker.agent.momentum_store import momentum_files
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.positions import record_position, start_position
 from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_speed
@@ -126,11 +127,16 @@ class Training(UploadKind):
         )
         return trained, self._describe(done, egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED, {})
 
-    def _write_change(self, offer: ChangeTransfer, slice_path: Path) -> Path:
+    @property
+    def _stamp(self) -> str:
+        """What a round may hand to the next depends on the rank, the data, the opt-outs and the privacy budget."""
         site = self._site
         terms = site.terms
-        stamp = checkpoint_name(f"{site.task.lora_rank} {terms.data_stamp}", site.worker.config, terms.num_examples)
-        store = ChangeStore(site.state_dir, site.replicas, offer, stamp)
+        return checkpoint_name(f"{site.task.lora_rank} {terms.data_stamp}", site.worker.config, terms.num_examples)
+
+    def _write_change(self, offer: ChangeTransfer, slice_path: Path) -> Path:
+        site = self._site
+        store = ChangeStore(site.state_dir, site.replicas, offer, self._stamp)
         return store.write(StoredAdapter(slice_path, site.slice_layout), StoredAdapter(self._path, site.update_layout))
 
     async def _keep_position(self, done: TrainingResult) -> None:
@@ -240,6 +246,9 @@ class Training(UploadKind):
         corrects_drift = task.plan.corrects_drift and self._has_extra_core and budget is None
         if corrects_drift:
             request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
+        if task.plan.uses_adapter_muon and budget is None:
+            files = await asyncio.to_thread(momentum_files, site.state_dir, task, self._stamp)
+            request = replace(request, momentum=files)
         mark = ""
         async with site.trainer("train", "training") as trainer:
             shown: dict[str, object] = {"drift_correction": bool(request.drift_path)} if corrects_drift else {}

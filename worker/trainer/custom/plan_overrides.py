@@ -18,6 +18,7 @@ from raflora.common.recipe.rules import slice_rate
 from raflora.worker.trainer.attributes import override_attributes
 from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.model.core_with_slice import named_cores
+from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.out_of_memory import largest_divisor
 from raflora.worker.trainer.training import MAX_SEED
@@ -27,7 +28,9 @@ _GENERATION_STATE = {"_step": 0, "_buffered_inputs": None, "_last_loaded_step": 
 
 
 @contextmanager
-def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[list[Resumable]]:
+def applying_plan(
+    trainer: Any, plan: TrainingPlan, at_most: int, momentum: KeptMomentum | None = None
+) -> Iterator[list[Resumable]]:
     """Make `trainer.train()` follow the plan within the context, with at most `at_most` examples per device at once.
 
     The optimizer is recreated, as in every round. Yields the parts that a checkpoint must hold.
@@ -48,7 +51,7 @@ def applying_plan(trainer: Any, plan: TrainingPlan, at_most: int) -> Iterator[li
             (trainer.accelerator.dataloader_config, {"data_seed": seed}),
         ):
             stack.enter_context(override_attributes(target, values))
-        parts = stack.enter_context(muon_for_cores(trainer, trainer.model, plan))
+        parts = stack.enter_context(muon_for_cores(trainer, trainer.model, plan, momentum=momentum))
         _sync_batch_size(trainer)
         trainer.optimizer = trainer.lr_scheduler = None
         trainer.model_wrapped = trainer.model

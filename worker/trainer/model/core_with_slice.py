@@ -42,6 +42,7 @@ class _Core(nn.Linear):
     """The module that holds a core matrix as its weight."""
 
     drift: Array | None = None
+    bases: tuple[torch.Tensor, torch.Tensor] | None = None  # V and U, while the core is attached
 
 
 class CoreBeside:
@@ -78,6 +79,8 @@ class CoreBeside:
         self._is_token_layer = is_token_layer
         self._added_to: torch.Tensor | None = None  # `products`, unless it must stay zero
         self.parameter = place_core(layer, units.rank, to[0])
+        self._core: _Core = getattr(layer, _PLACE)
+        self._core.bases = self._into, self._out
         nn.init.zeros_(self.parameter)
         self.parameter.requires_grad_(True)
         self._hook: RemovableHandle = layer.get_base_layer().register_forward_hook(self)
@@ -95,6 +98,7 @@ class CoreBeside:
     def remove(self) -> None:
         """Remove the forward hook. The parameter stays, because a custom script's optimizer may refer to it."""
         self._hook.remove()
+        self._core.bases = None
 
     @contextmanager
     def fused(self) -> Iterator[None]:
@@ -186,6 +190,12 @@ def core_of(layer: Any) -> torch.Tensor | None:
     """Return the PEFT layer's parameter for a core matrix, if it has one."""
     found: _Core | None = getattr(layer, _PLACE, None)
     return None if found is None else found.weight
+
+
+def bases_of(layer: Any) -> tuple[torch.Tensor, torch.Tensor] | None:
+    """Return the frozen bases V and U of the PEFT layer's core matrix, if one is attached."""
+    found: _Core | None = getattr(layer, _PLACE, None)
+    return None if found is None else found.bases
 
 
 def named_cores(model: nn.Module) -> dict[str, torch.Tensor]:

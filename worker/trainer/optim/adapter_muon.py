@@ -19,10 +19,18 @@ from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
 from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.checkpoints import Resumable
 from raflora.worker.trainer.distributed.group import Group
-from raflora.worker.trainer.model.core_with_slice import core_of
+from raflora.worker.trainer.model.core_with_slice import bases_of, core_of
+from raflora.worker.trainer.optim.kept_momentum import (
+    KeptMomentum,
+    LayerMomentum,
+    encode_momentum,
+    projected,
+    restore_momentum,
+)
 from raflora.worker.trainer.optim.muon import orthogonalized
 from raflora.worker.trainer.optim.weight_scale import WeightScale
 
+_ITERATIONS = 3  # more would also raise a gradient's weakest directions, which are mostly noise
 _BATCH_VALUES = 1 << 22  # are orthogonalized together, which bounds the temporary memory
 
 
@@ -71,6 +79,15 @@ class AdapterMuon(TrainerCallback):
             batch.velocity.copy_(saved[f"muon/velocity/{number}"])
         self._scale = float(saved["muon/scale"])
 
+    def by_layer(self, layers: Sequence[Any]) -> Iterator[LayerMomentum]:
+        """Yield views of the velocities, with the layers' current directions."""
+        velocities = {p: v for batch in self._batches for p, v in zip(batch.parameters, batch.velocity, strict=True)}
+        for layer in layers:
+            matrices = {kind.role: parameter for kind, parameter in _matrices_of(layer)}
+            if trained := {role: velocities[each] for role, each in matrices.items() if each in velocities}:
+                inputs, outputs = bases_of(layer) or (matrices[Role.LORA_A], matrices[Role.LORA_B])
+                yield LayerMomentum(trained, projected(inputs), projected(outputs.T))
+
     def _directions(self, batch: _Batch) -> torch.Tensor:
         """Return the orthogonalized Nesterov momentum, or zero where a gradient is missing or has overflowed."""
         momentum = self._plan.recipe.muon_momentum
@@ -81,20 +98,26 @@ class AdapterMuon(TrainerCallback):
         batch.velocity.mul_(momentum).add_(gradients)
         gradients.add_(batch.velocity, alpha=momentum).mul_(is_usable)
         is_tall = batch.kind.role is Role.LORA_B
-        return orthogonalized(gradients.mT).mT.contiguous() if is_tall else orthogonalized(gradients)
+        wide = orthogonalized(gradients.mT if is_tall else gradients, _ITERATIONS)
+        return wide.mT.contiguous() if is_tall else wide
 
 
 @contextmanager
 def muon_for_adapter(
-    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, group: Group
+    trainer: Any, model: torch.nn.Module, plan: TrainingPlan, group: Group, kept: KeptMomentum | None
 ) -> Iterator[list[Resumable]]:
     """Within the context, make the Trainer take these steps. Yields the parts that a checkpoint must hold."""
     layers = [module for module in model.modules() if isinstance(module, LoraLayer)]
     scale = WeightScale(layers, group)
     try:
         muon = AdapterMuon(layers, plan, scale)
+        momentum = list(muon.by_layer(layers)) if kept else []
+        if kept and kept.earlier:
+            restore_momentum(momentum, kept.earlier)
         with with_callback(trainer, muon):
             yield [muon]
+        if kept:
+            kept.latest = encode_momentum(momentum)
     finally:
         scale.remove_hooks()
 
@@ -115,7 +138,9 @@ def _batches_of(layers: Sequence[Any]) -> Iterator[_Batch]:
 def _matrices_of(layer: Any) -> Iterator[tuple[MatrixKind, torch.Tensor]]:
     for name in (name for name in layer.active_adapters if name in layer.lora_A):
         rank = len(layer.lora_A[name].weight)
-        yield MatrixKind(Role.LORA_A, rank, layer.in_features), layer.lora_A[name].weight
-        yield MatrixKind(Role.LORA_B, rank, layer.out_features, layer.scaling[name]), layer.lora_B[name].weight
-        if (core := core_of(layer)) is not None:
-            yield MatrixKind(Role.CORE, rank, len(core)), core
+        core = core_of(layer)
+        share = 1.0 if core is None else rank / len(core)
+        yield MatrixKind(Role.LORA_A, share, layer.in_features), layer.lora_A[name].weight
+        yield MatrixKind(Role.LORA_B, share, layer.out_features, layer.scaling[name]), layer.lora_B[name].weight
+        if core is not None:
+            yield MatrixKind(Role.CORE, share, len(core)), core

@@ -112,11 +112,11 @@ class Muon(torch.optim.Optimizer):
         return replace(scheduled, damping=kept, slope=share)
 
 
-def orthogonalized(matrices: torch.Tensor) -> torch.Tensor:
+def orthogonalized(matrices: torch.Tensor, iterations: int = _ITERATIONS) -> torch.Tensor:
     """Return a batch of square or wide matrices with their singular values, except for tiny ones, moved close to 1."""
     linear, cubic, quintic = _COEFFICIENTS
     result: torch.Tensor = matrices / torch.linalg.matrix_norm(matrices, keepdim=True).clamp(min=1e-20)
-    for _ in range(_ITERATIONS):
+    for _ in range(iterations):
         gram = result @ result.mT
         result = torch.baddbmm(result, torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic), result, beta=linear)
     return result

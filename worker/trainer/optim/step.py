@@ -20,6 +20,7 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.core_with_slice import core_drifts, named_cores
 from raflora.worker.trainer.optim.adapter_muon import muon_for_adapter
 from raflora.worker.trainer.optim.drift_correction import DriftCorrection
+from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.optim.muon import Damping, Muon
 from raflora.worker.trainer.optim.whitening import InputWhitening
 
@@ -82,15 +83,16 @@ def muon_for_cores(
     whitening: InputWhitening | None = None,
     slows_slice: bool = False,
     group: Group = SINGLE_PROCESS,
+    momentum: KeptMomentum | None = None,
 ) -> Iterator[list[Resumable]]:
     """Within the context, make the Trainer take `CoreStep`s, if the model has core matrices and the plan has Muon.
 
     `full_loss` and `is_squared_error` are those of `Damping`. Without `slows_slice`, the Trainer's learning rate is
     already that of the slice. Yields the parts that a checkpoint must hold. A plan with `uses_adapter_muon` gets the
-    steps of adapter_muon.py instead.
+    steps of adapter_muon.py instead, which continue `momentum`.
     """
     if plan.uses_adapter_muon:
-        with muon_for_adapter(trainer, model, plan, group) as parts:
+        with muon_for_adapter(trainer, model, plan, group, momentum) as parts:
             yield parts
         return
     cores = named_cores(model) if plan.muon_step else {}

@@ -1,0 +1,34 @@
+"""The files in which the trainer keeps its momentum (trainer/optim/kept_momentum.py), in a worker's state folder.
+
+    momentum/LINEAGE-ROUND.safetensors    for the last two rounds, so that another attempt gives the same update
+
+A site starts without momentum after a missed round or a rollback.
+"""
+
+import shutil
+from pathlib import Path
+
+from raflora.common.lora.codec import digest_of
+from raflora.worker.agent.messages import Task
+from raflora.worker.trainer_protocol import MomentumFiles
+
+_FOLDER = "momentum"
+
+
+def momentum_files(state_dir: Path, task: Task, stamp: str) -> MomentumFiles:
+    """Return a task's files, and delete all others. No momentum outlives the `stamp`. Blocking."""
+    folder = state_dir.absolute() / _FOLDER
+    lineage = digest_of(f"{task.manifest_digest} {task.discarded_rounds} {stamp}".encode())[:16]
+    earlier = folder / f"{lineage}-{task.round - 1}.safetensors"
+    latest = folder / f"{lineage}-{task.round}.safetensors"
+    # Two attempts at a secure sum must differ, or their difference would reveal a site that is missing from one.
+    is_repeated_sum = task.masked is not None and task.attempt > 1
+    for path in folder.glob("*"):
+        if path != earlier or is_repeated_sum:
+            path.unlink()
+    return MomentumFiles(str(earlier) if earlier.exists() else "", str(latest))
+
+
+def delete_momentum_files(state_dir: Path) -> None:
+    """Free the disk space once the federation has finished."""
+    shutil.rmtree(state_dir / _FOLDER, ignore_errors=True)

@@ -1,0 +1,108 @@
+"""Muon's momentum between two rounds of recipe 5. It never leaves the site.
+
+Each aggregation rotates and reorders the adapter's directions. The momentum is therefore kept with a short projection
+of its round's directions, from which the next round estimates that rotation by least squares.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import structlog
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load, save
+from torch.nn import functional
+
+from raflora.common.errors import RafloraError
+from raflora.common.recipe.adapter_steps import Role
+from raflora.common.system.durable import write_durably
+from raflora.worker.trainer_protocol import MomentumFiles
+
+_VALUES_PER_DIRECTION = 8  # a projection's width over its number of rows
+_RIDGE = 1e-3  # relative to a direction's squared length
+
+log = structlog.get_logger()
+
+
+@dataclass
+class KeptMomentum:
+    """What a training starts from and what it leaves, each as a safetensors file. Empty: no momentum."""
+
+    earlier: bytes = b""
+    latest: bytes = b""
+
+
+@dataclass(frozen=True)
+class LayerMomentum:
+    """The optimizer's tensors for one layer, and the `projected` directions from which the round started."""
+
+    velocities: Mapping[Role, torch.Tensor]
+    inputs: torch.Tensor
+    outputs: torch.Tensor
+
+
+def projected(directions: torch.Tensor) -> torch.Tensor:
+    """Shorten these rows by adding up equally spaced columns."""
+    rows, width = directions.shape
+    kept = min(width, _VALUES_PER_DIRECTION * rows)
+    padded = functional.pad(directions.detach().float(), (0, -width % kept))
+    return padded.reshape(rows, -1, kept).sum(dim=1).to("cpu", torch.bfloat16)
+
+
+def encode_momentum(layers: Sequence[LayerMomentum]) -> bytes:
+    """Return the file for the next round."""
+    return save({name: each.to("cpu", torch.bfloat16).contiguous() for name, each in _by_name(layers).items()})
+
+
+def restore_momentum(layers: Sequence[LayerMomentum], content: bytes) -> None:
+    """Fill the velocities from an earlier round's file, unless it is damaged or has other shapes."""
+    saved: dict[str, torch.Tensor] = {}
+    with suppress(SafetensorError):
+        saved = load(content)
+    usable = {name: each.shape for name, each in saved.items() if each.sum().isfinite()}
+    if usable != {name: each.shape for name, each in _by_name(layers).items()}:
+        log.warning("the last round's momentum is damaged or does not fit, so this round starts without it")
+        return
+    for number, layer in enumerate(layers):
+        of_inputs = _rotation(layer.inputs, saved[f"{number}/inputs"])
+        for role, velocity in layer.velocities.items():
+            earlier = saved[f"{number}/{role.name}"].to(velocity)
+            if role is Role.CORE:
+                earlier = _rotation(layer.outputs, saved[f"{number}/outputs"]).to(velocity) @ earlier
+            rank = len(velocity) if role is Role.LORA_A else velocity.shape[1]
+            rotation = of_inputs[:rank, :rank].to(velocity)  # what has left the slice is dropped
+            velocity.copy_(rotation @ earlier if role is Role.LORA_A else earlier @ rotation.T)
+
+
+@contextmanager
+def momentum_in(files: MomentumFiles | None, *, writes: bool = True) -> Iterator[KeptMomentum | None]:
+    """Yield the momentum on disk, and store the new one if the training ends. A full disk does not end the task."""
+    if files is None:
+        yield None
+        return
+    kept = KeptMomentum(Path(files.earlier).read_bytes() if files.earlier else b"")
+    yield kept
+    try:
+        if writes and kept.latest:
+            write_durably(Path(files.latest), kept.latest, mode=0o600)
+    except (OSError, RafloraError) as error:
+        log.warning("the next round will start without momentum", why=str(error))
+
+
+def _by_name(layers: Sequence[LayerMomentum]) -> dict[str, torch.Tensor]:
+    found = {}
+    for number, layer in enumerate(layers):
+        found |= {f"{number}/{role.name}": velocity for role, velocity in layer.velocities.items()}
+        found |= {f"{number}/inputs": layer.inputs, f"{number}/outputs": layer.outputs}
+    return found
+
+
+def _rotation(now: torch.Tensor, earlier: torch.Tensor) -> torch.Tensor:
+    """Return the matrix that best maps the earlier directions to the current ones."""
+    earlier = earlier.float()
+    gram = earlier @ earlier.T
+    gram.diagonal().add_(_RIDGE)
+    solution: torch.Tensor = torch.linalg.solve(gram, earlier @ now.float().T)
+    return solution.T
