@@ -16,6 +16,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
     "open": {
         "training": True,
         "quantity": True,
+        "change_bounds": True,
         "assignments": {"__all__": {"confirmation": True, "confirms": True, "claim": True, "update": {"partial"}}},
     },
     "rules": {
@@ -29,7 +30,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
         **dict.fromkeys(("recovery", "training", "caps_rare_ranks", "sums_reports", "epsilon", "head_queries"), True),
         "stopping": {"fallback_metric"},
     },
-    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings", "scorings"), True),
+    **dict.fromkeys(("summed_data", "wants_audit", "audits", "retrainings", "scorings", "replica"), True),
     "history": {
         "__all__": {
             **dict.fromkeys(
