@@ -31,6 +31,7 @@ _BLOCKS = 32
 _BLOCK = ((4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096), (14336, 4096), (14336, 4096), (4096, 14336))
 _SITES = 6
 _LOW_RANK = 4
+_GLOBAL_RANK = 64  # recipe 5's, for both recipes
 _COLUMNS = ("records/s", "Mbit/s", "mode", "rank", "rounds 4", "rounds 5", "GB 4", "GB 5", "ratio")
 
 T = TypeVar("T")
@@ -63,6 +64,7 @@ def _spec(blocks: int) -> AdapterSpec:
 def _config(row: Defaults, *, is_masked: bool) -> CoordinatorConfig:
     spec = _spec(_BLOCKS)
     settings = parsed(render(row, masked=is_masked, narrowest_layer=spec.largest_rank, per_rank=spec.per_rank))
+    settings["adapter"]["global_rank"] = _GLOBAL_RANK
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "llama-3.1-8b", "task": "causal-lm"}
     settings["rounds"] = {"min_clients": _SITES, "passes": 3}

@@ -22,6 +22,7 @@ _USUAL_RANK = 128  # a row's higher rank is for a model that is known to be wide
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
 _ROTATED_RANK = 112  # the same over a language model's rounds and its basis sketch
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
+_AFFORDABLE_NUMBERS = 200_000_000  # with Muon, a site that trains all of them needs 2.4 GB
 
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
@@ -147,7 +148,10 @@ def render(
     most = row.rank if is_small else min(row.rank, _USUAL_RANK)
     rank = _fitting_rank(most, narrowest_layer, per_rank)
     remainder = _COARSE if per_rank >= LARGE_MODEL and not is_warm else _FINE
-    if remainder == _COARSE and rank > _TERNARY_RANK:
+    if row.optimizer == "muon":
+        rank = _fitting_rank(most, narrowest_layer, per_rank, _MAX_LORA_NUMBERS if is_warm else _AFFORDABLE_NUMBERS)
+        remainder = _CHANGES.rstrip()
+    elif remainder == _COARSE and rank > _TERNARY_RANK:
         rank = _ROTATED_RANK if _is_language_model(row) else _TERNARY_RANK
         remainder = _ROTATED if _is_language_model(row) else _TERNARY
     adapter = (
@@ -157,7 +161,6 @@ def render(
         _DATA_BASES if has_moments and not is_warm else "",
         _HEAD if row.head else "",
         _WIRE_DTYPE,
-        _CHANGES if row.optimizer == "muon" else "",
     )
     aggregation = (
         f'method = "raflora-factors"\n{_MASKED}' if masked else "",
@@ -194,9 +197,9 @@ def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = ""
     return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
 
 
-def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
-    """Lower a global rank until the coordinator accepts it (`check_rank`)."""
-    while rank > 1 and rank * per_rank > _MAX_LORA_NUMBERS:
+def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int, most: int = _MAX_LORA_NUMBERS) -> int:
+    """Lower a global rank until it has at `most` so many parameters, and the coordinator accepts it (`check_rank`)."""
+    while rank > 1 and rank * per_rank > most:
         rank //= 2
     return min(rank, narrowest_layer or rank)
 

@@ -196,6 +196,7 @@ class DryRun:
     steps: int  # the first few are warm-up
     lora_dropout: float = 0.0
     frozen_ranks: int = 0  # ranks above lora_rank that take part in the computation but are not trained
+    uses_adapter_muon: bool = False  # as in TrainingPlan
 
 
 @dataclass(frozen=True)

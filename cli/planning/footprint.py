@@ -76,6 +76,7 @@ class StepSetting:
     trains_core: bool = False
     extra_core_rank: int = 0  # the rank of the core matrix that is trained along with the factors; 0 if there is none
     is_private: bool = False  # gradients are computed per example
+    uses_adapter_muon: bool = False  # it has one moment in place of two, except with `is_private`
 
     @property
     def trained_parts(self) -> TrainedParts:
@@ -89,7 +90,7 @@ class Footprint:
 
     factors_bytes: int  # exact: lora_A, lora_B and the fully trained modules, in float32
     gradient_bytes: int  # exact
-    adam_bytes: int  # exact
+    adam_bytes: int  # exact: the optimizer's state, also with Muon
     base_bytes: int  # exact without quantization; 0 if the base model is unknown
     activation_bytes: int  # estimated; 0 if unknown
     is_base_exact: bool
@@ -98,7 +99,7 @@ class Footprint:
 
     @property
     def trained_bytes(self) -> int:
-        """The trained parameters, their gradients and both Adam moments: 16 bytes per parameter."""
+        """The trained parameters, their gradients and the optimizer's state: 16 bytes each, or 12 with Muon."""
         return self.factors_bytes + self.gradient_bytes + self.adam_bytes
 
     @property
@@ -133,10 +134,11 @@ def footprint_of(
 def _footprint(spec: AdapterSpec, rank: int, base: BaseFacts, setting: StepSetting, frozen_ranks: int) -> Footprint:
     full_spec = trained_spec(spec, rank, setting)
     trained = count_trained_parameters(full_spec, rank, freezes_lora_A=setting.freezes_lora_A)
+    by_muon = trained - count_parameters(spec, 0) if setting.uses_adapter_muon and not setting.is_private else 0
     return Footprint(
         factors_bytes=FLOAT32_BYTES * count_parameters(full_spec, rank),
         gradient_bytes=FLOAT32_BYTES * trained,
-        adam_bytes=ADAM_MOMENTS * FLOAT32_BYTES * trained,
+        adam_bytes=FLOAT32_BYTES * (by_muon + ADAM_MOMENTS * (trained - by_muon)),
         base_bytes=_base_bytes(base, setting),
         activation_bytes=_activation_bytes(spec, rank, base, setting),
         remainder_bytes=DTYPE_BYTES[setting.dtype] * _count_frozen_parameters(spec, rank, setting, frozen_ranks),

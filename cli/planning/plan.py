@@ -39,7 +39,7 @@ from raflora.common.validation import validate
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.initialization import read_spec
-from raflora.coordinator.manifest import trained_parts_of
+from raflora.coordinator.manifest import trained_parts_of, uses_adapter_muon
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.config import ModelConfig, PrivacyPolicy, WorkerConfig
 
@@ -292,6 +292,7 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
         freezes_lora_A=make_method(config.aggregation.options).freezes_lora_A,
         trains_core=parts is TrainedParts.CORE,
         extra_core_rank=config.adapter.global_rank if parts is TrainedParts.FACTORS_AND_CORE else 0,
+        uses_adapter_muon=uses_adapter_muon(config),
     )
 
 

@@ -227,6 +227,7 @@ async def run_measurements(bench: ProbeContext, space: SearchSpace, screen: Prob
             bench.steps,
             bench.handshake.lora_dropout,
             frozen_ranks=model.global_rank - attempt.lora_rank if bench.handshake.gives_whole_adapter else 0,
+            uses_adapter_muon=bench.handshake.uses_adapter_muon,
         )
         screen.begun(attempt)
         try:

@@ -260,7 +260,7 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
         _Row("head statistics, once", lambda level: _size(level.statistics_bytes), EXACT),
         _Row("basis sketch, once", lambda level: _size(level.sketch_bytes), EXACT),
         _Row("drift files on disk", lambda level: _size(level.drift_disk_bytes), EXACT),
-        _Row("factors, gradients, Adam", lambda level: _size(level.footprint.trained_bytes), EXACT),
+        _Row("factors, gradients, optimizer", lambda level: _size(level.footprint.trained_bytes), EXACT),
         _Row("frozen directions", lambda level: _size(level.footprint.remainder_bytes), EXACT),
         _Row("base weights", lambda level: _size(level.footprint.base_bytes), base_basis),
         _Row("activations", lambda level: _size(level.footprint.activation_bytes), ESTIMATED),

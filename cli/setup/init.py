@@ -57,6 +57,10 @@ _MAX_NAME_CHARS = 40
 _WARM_RATE = "# A third of the usual rate, because the adapter is already trained.\nlearning_rate = {rate}"
 _ASK_SECURE = "Hide each site's updates with secure aggregation? It needs three organizations. [y/N]: "
 _SEES_SUMS = "Secure aggregation is on: the coordinator will see only sums of the sites' updates.\n"
+_SHARED_RANK = (
+    "No site will train a higher rank than {fewest} organizations reach, which can raise the loss. Among just {fewest}, "
+    "the smallest GPU thus sets the rank of all (`raflora docs secure-aggregation`).\n"
+)
 _SEES_UPDATES = (
     "The coordinator will see each site's updates and statistics. With three organizations, --secure-aggregation hides "
     "them.\n"
@@ -178,7 +182,7 @@ def init(
         note = sections.note
     if text:
         text = text.replace("\n[rounds]\n", f"\n[rounds]\n{time_limit}", 1)
-        note += _SEES_SUMS if tomllib.loads(text)["aggregation"].get("masked") else _SEES_UPDATES
+        note += _protection_note(tomllib.loads(text)["aggregation"])
         note += _PROPOSES.format(updates.epsilon) if updates.epsilon else ""
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
@@ -193,6 +197,14 @@ def init(
         sweep_parts(folder, of=settings.name)
         write_durably(settings, text.encode())
     _print_next_steps(note, text, given)
+
+
+def _protection_note(aggregation: Mapping[str, Any]) -> str:
+    if not aggregation.get("masked"):
+        return _SEES_UPDATES
+    if aggregation["method"] == "core":
+        return _SEES_SUMS
+    return _SEES_SUMS + _SHARED_RANK.format(fewest=aggregation.get("min_organisations", MIN_ORGANISATIONS))
 
 
 def proposed_settings(subject: ModelOptions, updates: UpdateOptions) -> dict[str, Any]:

@@ -90,7 +90,7 @@ def rare_rank_reason(rules: Rules, granted: int, trained: int) -> str:
         return ""
     return (
         f"rank {trained} in place of {granted}: secure aggregation needs {rules.min_organisations} organizations at a "
-        "rank; the core matrix still trains all directions"
+        "rank; the core matrix still trains all directions, but the loss can end higher"
     )
 
 

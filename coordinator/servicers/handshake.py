@@ -23,7 +23,7 @@ from raflora.common.tasks import task_spec
 from raflora.common.text import disclosure
 from raflora.common.version import PROTOCOL, software_version
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.manifest import scores_answers, sums_reports, trained_parts_of
+from raflora.coordinator.manifest import scores_answers, sums_reports, trained_parts_of, uses_adapter_muon
 from raflora.v1 import federation_pb2 as pb
 
 
@@ -47,6 +47,7 @@ def handshake_response(
         trains_core=parts is TrainedParts.CORE,
         trains_core_beside=parts is TrainedParts.FACTORS_AND_CORE,
         wants_statistics=has_head and config.adapter.head == "closed-form",
+        uses_adapter_muon=uses_adapter_muon(config),
         wants_reports=True,
         wants_sums=wanted_sums(config),
         sums_reports=sums_reports(config),

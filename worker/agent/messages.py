@@ -91,6 +91,7 @@ class HandshakeResult:
     sums_reports: bool = False  # evaluations and data summaries are summed securely
     epsilon: float = 0.0  # the budget that a private federation proposes; 0: it asks for no noised sums
     plans_rounds: bool = field(default=False, kw_only=True)  # it derives the rounds from a number of passes
+    uses_adapter_muon: bool = field(default=False, kw_only=True)  # as in TrainingPlan
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))

@@ -19,6 +19,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Factors, initial_adapter, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
@@ -209,6 +210,8 @@ def _plan(run: DryRun) -> TrainingPlan:
         warmup_steps=0,
         seed=_SEED,
         lora_dropout=run.lora_dropout,
+        uses_adapter_muon=run.uses_adapter_muon,
+        recipe_name=WITH_ADAPTER_MUON if run.uses_adapter_muon else "",
     )
 
 

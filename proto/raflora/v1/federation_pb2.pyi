@@ -129,7 +129,7 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -150,6 +150,7 @@ class HandshakeResponse(_message.Message):
     SUMS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     EPSILON_FIELD_NUMBER: _ClassVar[int]
     PLANS_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    USES_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     software_version: str
     federation: str
@@ -170,7 +171,8 @@ class HandshakeResponse(_message.Message):
     sums_reports: bool
     epsilon: float
     plans_rounds: bool
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ...) -> None: ...
+    uses_adapter_muon: bool
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ..., uses_adapter_muon: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
     __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples", "scores_answers")

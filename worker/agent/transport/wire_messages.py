@@ -67,6 +67,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         sums_reports=answer.sums_reports,
         epsilon=answer.epsilon,
         plans_rounds=answer.plans_rounds,
+        uses_adapter_muon=answer.uses_adapter_muon,
     )
 
 
