@@ -343,14 +343,15 @@ class CoordinatorService:
         await self.known_member(client_id, enrol_key)
         check_digest(digest, f"client {client_id!r}")
         state = self.engine.state
+        if (replica := await self._replica(state)) and digest in replica.blobs:
+            return digest
         slices = self.context.slices
         assignment = state.open.assignment_of(client_id) if state.open else None
         # An assigned slice stays valid after a restart, when the slice cache is still empty.
         is_own = assignment is not None and (
             assignment.slice_digest == digest or await slices.goes_with(state.start_digest, assignment.rank, digest)
         )
-        replica = await self._replica(state)
-        if not (is_own or slices.owns(digest) or (replica and digest in replica.blobs)):
+        if not is_own and not slices.owns(digest):
             raise UnknownBlob(f"client {client_id!r}: {digest[:12]} is not a slice of the current adapter; poll again")
         return digest
 

@@ -392,6 +392,7 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - 
             examples = tuple(content.pop("examples", ()))
             limit = _time_limit(content)
             content["cursor"] = Cursor(**fields) if (fields := content.get("cursor")) else None
+            content["momentum"] = MomentumFiles(**fields) if (fields := content.get("momentum")) else None
             return Train(
                 plan=plan, remainder=remainder, privacy=privacy, examples=examples, time_limit=limit, **content
             )

@@ -186,7 +186,7 @@ async def _status(channel: grpc.aio.Channel, target: Target) -> status_pb2.Feder
 
 async def _handshake(channel: grpc.aio.Channel, target: Target, now: Callable[[], float]) -> list[Check]:
     request = federation_pb2.HandshakeRequest(
-        protocol_min=PROTOCOL_OLDEST, protocol_max=PROTOCOL, software_version=software_version()
+        protocol_min=PROTOCOL_OLDEST, protocol_max=PROTOCOL, software_version=software_version(), has_adapter_muon=True
     )
     stub = federation_pb2_grpc.FederationServiceStub(channel)
     asked_at = now()

@@ -42,7 +42,7 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.manifest import passes_of, sums_reports, trained_parts_of
+from raflora.coordinator.manifest import passes_of, sums_reports, trained_parts_of, uses_adapter_muon
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
@@ -102,6 +102,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             loading.begins(request.client_id, now)
         with loading.noting(request.client_id, now):
             protocol = _negotiate_protocol(request.protocol_min, request.protocol_max, request.software_version)
+            _check_recipe(request, self._service.config)
         config = self._service.config
         manifest = self._service.context.manifest
         digest = manifest.base_model_digest if manifest else config.model.base_model_digest
@@ -549,6 +550,15 @@ def _measured(profile: pb.RankProfile) -> MeasuredMemory | None:
 
 def _worker_of(version: str) -> str:
     return f"the worker ({plain(version, _MAX_WORD_CHARS) or 'of an unknown version'})"
+
+
+def _check_recipe(request: pb.HandshakeRequest, config: CoordinatorConfig) -> None:
+    """Raise ProtocolTooOld before the worker downloads and loads a model that it could not train."""
+    if uses_adapter_muon(config) and not request.has_adapter_muon:
+        raise ProtocolTooOld(
+            f"{_worker_of(request.software_version)} cannot train by this federation's recipe 5 (training.optimizer); "
+            "upgrade the worker, or ask the operator for a federation from `raflora init --recipe 4`"
+        )
 
 
 def _negotiate_protocol(lowest: int, highest: int, version: str) -> int:

@@ -4,9 +4,11 @@ import shutil
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+import grpc
 import numpy as np
 import pytest
 from coordinators import BASE_MODEL, NumpyClient, config_of, observing, serving
+from object_store import BUCKET, object_store
 
 from raflora.common.changes.replica import PatchLayout, ReplicaLayout
 from raflora.common.changes.upload import encode_change
@@ -15,7 +17,7 @@ from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, StoredAdapter
 from raflora.common.version import PROTOCOL
 from raflora.coordinator.stores.blobs import FileBlobs
-from raflora.v1 import admin_pb2
+from raflora.v1 import admin_pb2, federation_pb2, federation_pb2_grpc
 from raflora.worker.agent.change_store import ChangeStore
 from raflora.worker.agent.guard.validation import check_task
 from raflora.worker.agent.messages import JoinDetails, Outcome, RankProfile
@@ -137,3 +139,26 @@ async def test_invalid_changes_and_tasks_are_refused(tmp_path):
     for wrong in ({"replica_digest": "../x"}, {"change_bounds": (1.0,)}, {"change_bounds": (1.0, np.nan)}):
         with pytest.raises(InvalidRequest, match=r"replica|change_bounds"):
             check_task(replace(site.task, transfer=replace(site.task.transfer, **wrong)))
+
+
+async def test_a_worker_without_the_recipe_is_refused_before_it_loads_the_model(tmp_path):
+    request = federation_pb2.HandshakeRequest(protocol_min=1, protocol_max=1, software_version="0.6.0")
+    async with federation(tmp_path) as site, grpc.aio.insecure_channel(site.client.rpc.address) as channel:
+        assert (await site.client.rpc.handshake()).uses_adapter_muon
+        with pytest.raises(grpc.aio.AioRpcError, match=r"0\.6\.0.*upgrade the worker.*init --recipe 4"):
+            await federation_pb2_grpc.FederationServiceStub(channel).Handshake(request, timeout=30)
+
+
+@pytest.mark.search
+async def test_a_coordinator_on_another_machine_goes_on_with_patches_from_the_object_store(tmp_path):
+    stores = {"store__journal": f"sqlite:///{tmp_path / 'journal.sqlite'}", "store__blobs": f"s3://{BUCKET}/changes"}
+    with object_store():
+        async with federation(tmp_path, **stores) as site:
+            await site.round()
+            await site.round()
+            await site.client.fetch_task()  # so that no aggregation outlives its coordinator
+        shutil.rmtree(tmp_path / "state")
+        async with federation(tmp_path, **stores) as site:
+            late = site.cache("late")
+            await late.fetch((await site.client.fetch_task()).transfer)
+            assert (late.downloaded_bytes, await site.round(), await site.train()) == (WHOLE, *[(PATCH, True)] * 2)

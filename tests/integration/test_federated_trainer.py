@@ -65,6 +65,26 @@ async def test_a_trainer_with_a_custom_loss_takes_part(tmp_path: Path) -> None:
     assert (tmp_path / "kept/adapter_model.safetensors").is_file()
 
 
+async def test_a_trainer_keeps_its_momentum_in_recipe_5_beside_a_plain_loop(tmp_path):
+    class Watching(TrainerCallback):
+        def on_train_begin(self, *_, **__):
+            files.append(len(list(tmp_path.glob("ada/momentum/*"))))
+
+    files = []
+    base = save_bert(tmp_path / "base")
+    adapter = {**HEAD, "core": True, "download": "whole", "transfer": "changes"}
+    config = custom_federation(tmp_path, adapter=adapter, training__optimizer="muon")
+    trainer = trainer_of(base, tmp_path / "out")
+    trainer.add_callback(Watching())
+    async with serving(config) as address, observing(address) as observer:
+        await beside(
+            partial(raflora.federate, trainer, site_file(tmp_path, "ada", address, 4)),
+            partial(plain_loop, site_file(tmp_path, "bob", address, 2), model_in(base)),
+        )
+        rounds = (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds
+    assert (files, [len(each.contributions) for each in rounds]) == ([0, 1], [2, 2])
+
+
 async def test_a_trainer_that_runs_out_of_time_uploads_what_it_has(tmp_path, caplog):
     trainer = trainer_of(save_bert(tmp_path / "base"), tmp_path / "out")
     settings = {"rounds__min_clients": 1, "rounds__finish_in": "0.001s", "training__local_steps": 40}

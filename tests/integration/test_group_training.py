@@ -105,7 +105,7 @@ async def test_a_group_takes_the_steps_of_one_process(preset, shard_base, tmp_pa
             # A sketch normalizes the gradients by micro-batch, so bases from the data would differ.
             adapter={**written["adapter"], "target_modules": ["v_proj"], "bases": "random", "wire_dtype": "float32"},
             training={**written["training"], "batch_size": 2},  # so that the epoch has parts
-            rounds__num_rounds=1,
+            rounds__num_rounds=2 if written["training"].get("optimizer") == "muon" else 1,  # it keeps a momentum
             rounds__min_clients=1,
         )
         async with serving(config) as address, observing(address) as observer:
@@ -113,7 +113,7 @@ async def test_a_group_takes_the_steps_of_one_process(preset, shard_base, tmp_pa
             ada = site(folder / "ada", LLAMA_ORDER, coordinator=where, launch=launch, home="off")
             ada.state_dir.mkdir()
             await work(ada)
-            return (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds[0].energy
+            return (await observer.status.ListRounds(status_pb2.ListRoundsRequest())).rounds[-1].energy
 
     alone = await energy_with(LaunchConfig())
     assert await energy_with(LaunchConfig(processes=2, shard_base=shard_base)) == pytest.approx(alone, rel=1e-3)

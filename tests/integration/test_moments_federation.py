@@ -112,7 +112,7 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
 @MODES
 async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    sites = {"a": (), "b": (), "c": (), "d": BUDGET}
+    sites = {"a": ("rank=2",), "b": (), "c": (), "d": BUDGET}
     consents, status, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, records=96)
     assert (sent_by("a"), "sketch" in consents["a"], "clipped" in status) == ((0, 0), False, False)
     assert [(plan.uses_adapter_muon, plan.local_steps) for plan in read_history(Path("a")).rounds] == [(True, 4)] * 2
@@ -252,3 +252,37 @@ async def test_an_upgraded_worker_sends_nothing_that_holds_token_layers(
     # A member of a secure sum must not mask other values in their place, so it drops out of that sum.
     assert len(since) == 3 - (kind == "update") - bool(flags)
     assert len(rounds[-1]["contributions"]) == 4
+
+
+@pytest.mark.nightly
+async def test_a_worker_without_recipe_5_is_told_to_upgrade_and_can_then_join(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    release = release_of("4139465c", tmp_path / "release", "0.6.0")
+
+    async def upgraded(file):
+        remove_newer_settings(file)
+        command = release.command("worker", "--config", str(file))
+        old = await asyncio.to_thread(subprocess.run, command, env=release.environment, capture_output=True, text=True)
+        assert old.returncode
+        assert "init --recipe 4" in " ".join(old.stderr.split())
+        await work(settings_of(WorkerConfig, file))
+
+    _, _, rounds = await federate(capsys, ("--recipe", "5"), {"a": ()}, upgraded)
+    assert len(rounds) == 2
+
+
+@pytest.mark.nightly
+async def test_a_warm_start_of_recipe_5_is_personalized_and_audited(tmp_path, monkeypatch, capsys):
+    (tmp_path / "unseen.jsonl").write_text("".join(json.dumps(row) + "\n" for row in word_problems(40)))
+    unseen = f"data.test={json.dumps(str(tmp_path / 'unseen.jsonl'))}"
+    monkeypatch.chdir(tmp_path)
+    _, _, cold = await federate(capsys, ("--recipe", "5"), {"a": ()}, records=96)
+    (tmp_path / "warm").mkdir()
+    monkeypatch.chdir(tmp_path / "warm")
+    flags = ("--recipe", "5", "--from-adapter", str(tmp_path / "adapter"))
+    sites = {"a": (unseen, 'home="auto"')}
+    _, _, warm = await federate(capsys, flags, sites, records=96)
+    assert warm[0]["train_loss"] < cold[0]["train_loss"]
+    assert (tmp_path / "warm/a/home").exists()
+    await asyncio.to_thread(main, ["audit", "a"])
+    assert "Tested on" in capsys.readouterr().out

@@ -183,6 +183,7 @@ def clipped_in(journal_file: Path) -> list[str]:
         ({"preset": "init-secure", "set": {**MOMENTS, "adapter.remainder": "rotated"}}, 3, 2, ()),
         pytest.param({"preset": "init", "set": MUON}, 3, 3, ("classifier",), marks=pytest.mark.search),
         pytest.param({"preset": "init-secure", "set": MUON}, 3, 3, (), marks=pytest.mark.search),
+        pytest.param({"preset": "init", "set": MUON}, 2, 5, (), marks=pytest.mark.nightly),
         pytest.param(TERNARY, 3, 3, (), marks=pytest.mark.nightly),
         pytest.param(CORRECTED, 2, 4, (), marks=pytest.mark.nightly),
         pytest.param({"method": "fedit"}, 3, 2, (), marks=pytest.mark.nightly),
@@ -215,19 +216,20 @@ async def assert_same_bytes(method, per_round, num_rounds, modules_to_save, tmp_
     assert len(set(real[2])) == num_rounds
     assert simulated == real
     assert bool(clipped_in(tmp_path / "real" / "journal.sqlite")) == ("max_change" in method)
-    assert not (tmp_path / clients[0].client_id / "drift").exists(), "a finished federation leaves no drift files"
+    assert not any((tmp_path / clients[0].client_id / name).exists() for name in ("drift", "momentum", "changes"))
 
 
-def test_a_resumed_run_keeps_the_clients_drifts(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("method", "files"), [(CORRECTED, 1), ({"preset": "init", "set": MUON}, 2)])
+def test_a_resumed_run_keeps_the_clients_state(method: Mapping[str, Any], files: int, tmp_path: Path) -> None:
     def stop_after_round_one(progress: RunProgress) -> None:
         if progress.round == 1:
             raise InterruptedError
 
-    plan = plan_of(CORRECTED, 3, 2)
+    plan = plan_of(method, 3, 2)
     material = material_in(tmp_path / "base")
     execute_run(plan, material, tmp_path / "whole")
     with pytest.raises(InterruptedError):
         execute_run(plan, material, tmp_path / "resumed", stop_after_round_one)
-    assert len(FileBlobs(tmp_path / "resumed" / "blobs").digests()) == 2, "the adapter and the drifts"
+    assert len(FileBlobs(tmp_path / "resumed" / "blobs").digests()) == 1 + files, "drifts, or momenta and transfers"
     execute_run(plan, material, tmp_path / "resumed")
     assert told_by(tmp_path / "resumed" / "journal.sqlite") == told_by(tmp_path / "whole" / "journal.sqlite")

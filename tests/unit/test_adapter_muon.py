@@ -1,19 +1,21 @@
 """Recipe 5 at a site: Muon for the slice and the cores, with steps that follow the base model's weights."""
 
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
 from tiny_models import DISTILBERT_ORDER, random_adapter, remainder_above, save_distilbert
 from transformers import Trainer, TrainingArguments, default_data_collator
 
-from raflora.common.lora.adapter import effective, slice_adapter
+from raflora.common.lora.adapter import Factors, effective, slice_adapter
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.adapter_steps import largest_change
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
+from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.training import train
 
 pytestmark = pytest.mark.torch
@@ -28,13 +30,21 @@ def model(tmp_path):
     return load_model(ModelConfig(path=str(save_distilbert(tmp_path)), device="cpu", offline=True), DISTILBERT_ORDER)
 
 
-def builtin(model, plan):
-    train(model, EXAMPLES, plan, collator=default_data_collator, memory_batch=None, report=lambda *_: None)
+def builtin(model, plan, momentum=None):
+    train(
+        model,
+        EXAMPLES,
+        plan,
+        collator=default_data_collator,
+        memory_batch=None,
+        report=lambda *_: None,
+        momentum=momentum,
+    )
 
 
-def changes(model, plan=PLAN, scaling=1.0, trains=builtin):
+def changes(model, plan=PLAN, scaling=1.0, trains=builtin, whole=None):
     """Return the changes of lora_A, of the effective lora_B and of the core, each as a list over the layers."""
-    whole = random_adapter(model.spec, 8)
+    whole = whole or random_adapter(model.spec, 8)
     own = slice_adapter(whole, 2, scaling=scaling)
     write_adapter(model, own, scaling=scaling, remainder=remainder_above(whole, 2), has_extra_core=True)
     trains(model, plan)
@@ -44,6 +54,20 @@ def changes(model, plan=PLAN, scaling=1.0, trains=builtin):
         [after.modules[name].lora_B - factors.lora_B for name, factors in before.modules.items()],
         [after.tensors[name_of_core(name)] for name in before.modules],
     )
+
+
+def momentum_of_a_round(model):
+    kept = KeptMomentum()
+    continued(model, kept, plan=replace(PLAN, local_steps=4, batch_size=1, seed=2))
+    return KeptMomentum(kept.latest)
+
+
+def continued(model, kept, **given):
+    return changes(model, trains=partial(builtin, momentum=kept), **given)
+
+
+def distance(found, expected):
+    return max(np.linalg.norm(one - other) / np.linalg.norm(other) for one, other in zip(found, expected, strict=True))
 
 
 def lengths(matrices):
@@ -58,7 +82,7 @@ def test_the_steps_follow_the_weights_but_not_the_bias_or_the_scaling(model, gai
         layer.bias.data += 1.0
     scale = np.exp(np.mean([np.log(float(layer.weight.norm()) / layer.in_features**0.5) for layer in layers]))
     of_weights = 0.08 * scale / len(layers) ** 0.5
-    for found, expected in zip(changes(model, scaling=scaling), (0.04, of_weights, 2 * of_weights), strict=True):
+    for found, expected in zip(changes(model, scaling=scaling), (0.06, 2 * of_weights, of_weights), strict=True):
         np.testing.assert_allclose(lengths(found), expected, rtol=0.35)  # Newton-Schulz is this inexact
 
 
@@ -77,11 +101,40 @@ def test_a_frozen_factor_and_the_first_step_of_a_warmup_do_not_move(model):
 
 
 def test_a_users_trainer_takes_the_same_step(model, tmp_path):
+    kept = momentum_of_a_round(model)
+
     def own(model, plan):
         arguments = TrainingArguments(tmp_path, use_cpu=True, report_to="none", remove_unused_columns=False)
         trainer = Trainer(model.live, arguments, default_data_collator, EXAMPLES)
-        with applying_plan(trainer, plan, 8):
+        with applying_plan(trainer, plan, 8, kept):
             trainer.train()
 
-    for found, expected in zip(changes(model, trains=own), changes(model), strict=True):
-        np.testing.assert_allclose(lengths(found), lengths(expected), rtol=0.02)
+    for found, expected in zip(changes(model, trains=own), continued(model, kept), strict=True):
+        assert distance(found, expected) < 0.05
+
+
+def test_the_kept_momentum_gives_the_same_step_in_reordered_and_flipped_directions(model):
+    kept = momentum_of_a_round(model)
+    whole = random_adapter(model.spec, 8)
+    turn = np.eye(8)[[1, 0, 3, 4, 5, 6, 7, 2]] * [1, -1, -1, 1, 1, -1, 1, 1]
+    modules = {name: Factors(turn @ each.lora_A, each.lora_B @ turn.T) for name, each in whole.modules.items()}
+    lora_A, lora_B, cores = continued(model, kept, whole=replace(whole, modules=modules))
+    turned_back = (
+        [turn[:2, :2].T @ each for each in lora_A],
+        [each @ turn[:2, :2] for each in lora_B],
+        [turn.T @ each @ turn for each in cores],
+    )
+    for found, expected, without in zip(turned_back, continued(model, kept), changes(model), strict=True):
+        assert distance(found, expected) < 0.01
+        assert distance(without, expected) > 0.3
+
+
+def test_zero_factors_and_zero_weights_leave_a_usable_momentum(model):
+    whole = random_adapter(model.spec, 8)
+    modules = {name: Factors(each.lora_A, 0 * each.lora_B) for name, each in whole.modules.items()}
+    next(iter(model.layers.values())).get_base_layer().weight.data.zero_()
+    kept = KeptMomentum()
+    for _ in range(2):
+        kept = KeptMomentum(kept.latest)
+        lora_A, lora_B, _ = continued(model, kept, whole=replace(whole, modules=modules))
+        assert (lengths(lora_A).any(), lengths(lora_B).all()) == (False, True)

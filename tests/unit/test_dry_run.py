@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from tiny_models import BERT_ORDER, LLAMA_ORDER, MOODS, VIT_ORDER, save_bert, save_vit, tiny_llama
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from raflora.common.errors import InvalidRequest
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
@@ -76,6 +77,16 @@ def test_a_language_model_is_measured_on_as_many_tokens_as_the_settings_allow(tm
     assert (len(bench.example["input_ids"]), len(bench.example["labels"])) == (32, 32)
     assert measure(bench, run(LLAMA_ORDER, 2), ignore).seconds > 0
     assert len(longest_example(bench.model, 64)["input_ids"]) == 40, "the model has no more positions"
+
+
+@pytest.mark.parametrize("uses_muon", [False, True])
+def test_a_dry_run_with_muon_allocates_no_state_of_adamw(uses_muon: bool, tmp_path: Path) -> None:
+    order = replace(LLAMA_ORDER, extra_core_rank=8)
+    bench = bench_of(tiny_llama(tmp_path), order)
+    has_state = []
+    with register_optimizer_step_post_hook(lambda optimizer, *_: has_state.append(bool(optimizer.state))):
+        measure(bench, replace(run(order, 2), frozen_ranks=6, uses_adapter_muon=uses_muon), ignore)
+    assert set(has_state) == {not uses_muon}
 
 
 def test_a_text_has_the_maximum_length_of_the_model_and_tokenizer(tmp_path: Path) -> None:

@@ -265,3 +265,14 @@ def test_a_probe_of_another_base_model_or_device_is_not_sent(
 def test_slightly_less_available_memory_counts_as_the_same_device(tmp_path: Path) -> None:
     settled = apply_probe(worker(probed(tmp_path)), HANDSHAKE)
     assert settled.on(loaded(device="cuda:1", memory_bytes=995 * MIB)) == settled
+
+
+def test_a_rank_that_fits_with_muon_is_not_used_with_adamw(tmp_path: Path) -> None:
+    muon = replace(HANDSHAKE, uses_adapter_muon=True)
+    config = worker(probed(tmp_path))
+    probe = apply_probe(config, muon).probe
+    assert probe is not None
+    write_probe(config.state_dir, probe.model_copy(update={"uses_adapter_muon": True}))
+    assert apply_probe(config, muon).takes_proposal
+    with pytest.raises(ConfigError, match=r"optimizer.*raflora probe"):
+        apply_probe(config, HANDSHAKE)

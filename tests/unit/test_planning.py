@@ -102,6 +102,13 @@ def test_a_core_is_the_same_whatever_the_rank_and_its_directions_are_frozen() ->
     assert found.remainder_bytes == 2 * 8 * (16 + 12 + 11 + 20)
 
 
+def test_muon_saves_a_moment_except_for_the_head_and_with_dp_sgd() -> None:
+    muon = replace(STEP, uses_adapter_muon=True)
+    assert footprint_of(SMALL, 4, LLAMA, muon).trained_bytes == 12 * 236 + 16 * 48
+    assert footprint_of(SMALL, 4, LLAMA, replace(muon, extra_core_rank=8)).adam_bytes == 4 * (236 + 128) + 8 * 48
+    assert footprint_of(SMALL, 4, LLAMA, replace(muon, is_private=True)).trained_bytes == 16 * 284
+
+
 def test_a_trained_parameter_takes_sixteen_bytes() -> None:
     footprint = footprint_of(SMALL, 4, LLAMA, STEP)
     parts = (footprint.factors_bytes, footprint.gradient_bytes, footprint.adam_bytes)

@@ -54,6 +54,8 @@ class SiteCopy:
                 folder = None if result == polled.result else Path(scratch)
                 async with asyncio.timeout(FETCH_SECONDS):
                     given = await fetch_result(context, self._terms, result, folder)
+                if folder is None:  # it may have displaced the last task's adapter
+                    await asyncio.to_thread(record_result, context.config.state_dir, result)
                 await asyncio.to_thread(self._write, load, given, name, result.round, is_best=bool(polled.best))
                 self._usage = _usage(name, load.order.task, self._folder)
                 await write_answer_page(context, given, name, opt_outs)

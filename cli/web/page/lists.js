@@ -80,7 +80,7 @@ export function siteView({ sites, parts, id, rounds, look }) {
         ["Device", site.memory_bytes ? `${site.device}, ${bytes(site.memory_bytes)}` : site.device],
         site.gain && ["Gain over local-only training", gainWords(site.gain)],
         site.speed > 0 && ["Speed", `${decimals(site.speed)} examples per second`],
-        ["Traffic per round", `${bytes(site.download_bytes)} down, ${bytes(site.upload_bytes)} up`],
+        ["Adapter size", `${bytes(site.download_bytes)}, of which the slice has ${bytes(site.upload_bytes)}`],
         ["Version", site.version],
       ])),
     evaluated.length > 0 && el("section", { class: "card", id: "site-curves" },

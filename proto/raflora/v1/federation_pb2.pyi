@@ -117,16 +117,18 @@ class ModelRequest(_message.Message):
     def __init__(self, base_model: _Optional[str] = ..., base_model_digest: _Optional[str] = ..., task: _Optional[str] = ..., labels: _Optional[_Iterable[str]] = ..., target_modules: _Optional[_Iterable[str]] = ..., modules_to_save: _Optional[_Iterable[str]] = ..., global_rank: _Optional[int] = ..., seed: _Optional[int] = ..., prefers_chat: bool = ..., chat_template: _Optional[str] = ..., has_reference: bool = ...) -> None: ...
 
 class HandshakeRequest(_message.Message):
-    __slots__ = ("protocol_min", "protocol_max", "software_version", "client_id")
+    __slots__ = ("protocol_min", "protocol_max", "software_version", "client_id", "has_adapter_muon")
     PROTOCOL_MIN_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_MAX_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    HAS_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
     protocol_min: int
     protocol_max: int
     software_version: str
     client_id: str
-    def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ...) -> None: ...
+    has_adapter_muon: bool
+    def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ..., has_adapter_muon: bool = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
     __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon")

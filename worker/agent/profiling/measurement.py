@@ -121,6 +121,8 @@ class Probe(Section):
     """The fraction of device memory that a step may use."""
     trains_core: bool = False
     """Whether the steps trained core matrices, which need the same memory at every site."""
+    uses_adapter_muon: bool = False
+    """Whether the federation trains the slices with Muon, which needs less memory than AdamW."""
     is_private: bool = False
     """Whether the steps used DP-SGD, which is slower."""
     measurements: tuple[Measurement, ...]
@@ -318,6 +320,8 @@ def _federation_mismatch(probe: Probe, handshake: HandshakeResult) -> str:
         "lora_dropout": (probe.lora_dropout, handshake.lora_dropout),
         "trains_core": (probe.trains_core, handshake.trains_core),
     }
+    if probe.uses_adapter_muon and not handshake.uses_adapter_muon:
+        asked["optimizer"] = ("muon", "adamw")
     if model.base_model_digest:
         asked["base model"] = (probe.base_model_digest[:12], model.base_model_digest[:12])
     return _difference(asked, "the federation says")

@@ -64,6 +64,10 @@ class Training(UploadKind):
         self._pay = pay
         self._path = site.state_dir / "update.safetensors"
         self._has_extra_core = site.terms.trained_parts is TrainedParts.FACTORS_AND_CORE
+        # What a round hands to the next depends on the rank, the data, the opt-outs and the privacy budget. They are
+        # read now, because an opt-out that arrives during the training is not yet applied.
+        work = f"{site.task.lora_rank} {site.terms.data_stamp}"
+        self._stamp = checkpoint_name(work, site.worker.config, site.terms.num_examples)
 
     @property
     def upload_bytes(self) -> int:
@@ -126,13 +130,6 @@ class Training(UploadKind):
             unclipped_change=unclipped_change(plan, steps, len(site.terms.spec.modules)),
         )
         return trained, self._describe(done, egress.MASKED_PRIVATE if done.trained.is_private else egress.MASKED, {})
-
-    @property
-    def _stamp(self) -> str:
-        """What a round may hand to the next depends on the rank, the data, the opt-outs and the privacy budget."""
-        site = self._site
-        terms = site.terms
-        return checkpoint_name(f"{site.task.lora_rank} {terms.data_stamp}", site.worker.config, terms.num_examples)
 
     def _write_change(self, offer: ChangeTransfer, slice_path: Path) -> Path:
         site = self._site

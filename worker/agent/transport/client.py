@@ -165,6 +165,7 @@ class CoordinatorClient:
             protocol_max=PROTOCOL,
             software_version=self._software_version,
             client_id=self._me["client_id"] if is_joining else "",
+            has_adapter_muon=True,
         )
         answer = await self._answer(self._connection.federation.Handshake(request, timeout=self._rpc_seconds))
         return wire.handshake_result_of(answer)

@@ -5,23 +5,24 @@ of its round's directions, from which the next round estimates that rotation by 
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 
 import structlog
 import torch
-from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch.nn import functional
 
 from raflora.common.errors import RafloraError
 from raflora.common.recipe.adapter_steps import Role
-from raflora.common.system.durable import write_durably
+from raflora.common.system.durable import durable_file
 from raflora.worker.trainer_protocol import MomentumFiles
 
 _VALUES_PER_DIRECTION = 8  # a projection's width over its number of rows
 _RIDGE = 1e-3  # relative to a direction's squared length
+_DIGEST_BYTES = 32
 
 log = structlog.get_logger()
 
@@ -57,13 +58,11 @@ def encode_momentum(layers: Sequence[LayerMomentum]) -> bytes:
 
 
 def restore_momentum(layers: Sequence[LayerMomentum], content: bytes) -> None:
-    """Fill the velocities from an earlier round's file, unless it is damaged or has other shapes."""
-    saved: dict[str, torch.Tensor] = {}
-    with suppress(SafetensorError):
-        saved = load(content)
+    """Fill the velocities from an earlier round's file, unless it has other shapes or is not finite."""
+    saved = load(content)
     usable = {name: each.shape for name, each in saved.items() if each.sum().isfinite()}
     if usable != {name: each.shape for name, each in _by_name(layers).items()}:
-        log.warning("the last round's momentum is damaged or does not fit, so this round starts without it")
+        log.warning("the last round's momentum does not fit, so this round starts without it")
         return
     for number, layer in enumerate(layers):
         of_inputs = _rotation(layer.inputs, saved[f"{number}/inputs"])
@@ -82,13 +81,23 @@ def momentum_in(files: MomentumFiles | None, *, writes: bool = True) -> Iterator
     if files is None:
         yield None
         return
-    kept = KeptMomentum(Path(files.earlier).read_bytes() if files.earlier else b"")
+    kept = KeptMomentum(_verified(Path(files.earlier).read_bytes()) if files.earlier else b"")
     yield kept
     try:
         if writes and kept.latest:
-            write_durably(Path(files.latest), kept.latest, mode=0o600)
+            with durable_file(Path(files.latest), mode=0o600) as file:
+                file.writelines([sha256(kept.latest).digest(), kept.latest])
     except (OSError, RafloraError) as error:
         log.warning("the next round will start without momentum", why=str(error))
+
+
+def _verified(stored: bytes) -> bytes:
+    """Return what follows the digest, if that matches. One wrong exponent could stop a layer or make it diverge."""
+    content = stored[_DIGEST_BYTES:]
+    if stored.startswith(sha256(content).digest()):
+        return content
+    log.warning("the last round's momentum is damaged, so this round starts without it")
+    return b""
 
 
 def _by_name(layers: Sequence[LayerMomentum]) -> dict[str, torch.Tensor]:
