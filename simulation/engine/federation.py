@@ -674,9 +674,12 @@ class _FederationDriver:
             self.ask(SetRank(client_id, rank))
         earlier = previous if state.known_rules.has_momentum and state.round else None
         self.checkpoint = replace(self.checkpoint, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
+        self._keep_client_state()
+        self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
+
+    def _keep_client_state(self) -> None:
         positions = {**self.checkpoint.positions, **self._positions}
         self.checkpoint = replace(self.checkpoint, positions=positions, momenta=self._momenta)
-        self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
 
     def _finish_transfers(self, command: Aggregate, merged: AggregationResult) -> ReplicaRecord | None:
         if self._transfers is None:

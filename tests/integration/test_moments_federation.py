@@ -3,9 +3,11 @@
 import asyncio
 import json
 import math
+import os
 import signal
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -286,3 +288,23 @@ async def test_a_warm_start_of_recipe_5_is_personalized_and_audited(tmp_path, mo
     assert (tmp_path / "warm/a/home").exists()
     await asyncio.to_thread(main, ["audit", "a"])
     assert "Tested on" in capsys.readouterr().out
+
+
+@pytest.mark.nightly
+async def test_a_worker_of_recipe_5_that_is_killed_after_training_sends_the_same_bytes(tmp_path, monkeypatch, capsys):
+    async def killed_once(file):
+        environment = {**os.environ, FAILPOINTS_VARIABLE: "kill@task.trained:2"}
+        command = [sys.executable, "-m", "raflora", "worker", "--config", str(file)]
+        killed = await asyncio.to_thread(subprocess.run, command, env=environment, check=False)
+        assert (killed.returncode, len(list(tmp_path.glob("killed/a/momentum/*")))) == (-signal.SIGKILL, 2)
+        await work(settings_of(WorkerConfig, file))
+
+    sent = []
+    for name, start in (("killed", killed_once), ("undisturbed", None)):
+        (tmp_path / name).mkdir()
+        monkeypatch.chdir(tmp_path / name)
+        overrides = ("rounds.num_rounds=3", "rounds.evaluate_every=0")
+        await federate(capsys, ("--recipe", "5"), {"a": ()}, start, overrides=overrides)
+        sent.append([each["digest"] for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update"])
+    assert sent[0] == sent[1]
+    assert len(set(sent[0])) == 3
