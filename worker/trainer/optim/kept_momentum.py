@@ -101,7 +101,7 @@ def _verified(stored: bytes) -> bytes:
 
 
 def _by_name(layers: Sequence[LayerMomentum]) -> dict[str, torch.Tensor]:
-    found = {}
+    found: dict[str, torch.Tensor] = {}
     for number, layer in enumerate(layers):
         found |= {f"{number}/{role.name}": velocity for role, velocity in layer.velocities.items()}
         found |= {f"{number}/inputs": layer.inputs, f"{number}/outputs": layer.outputs}
