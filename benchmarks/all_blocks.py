@@ -28,7 +28,7 @@ def _pooled(learning_rate: float) -> Sections:
 
 
 ARMS: Mapping[str, Sections] = {
-    "default": default_settings(task=TASK),
+    "default": default_settings(task=TASK, recipe="4"),
     **{f"pooled-{rate:g}": _pooled(rate) for rate in (3e-4, 1e-3)},
 }
 

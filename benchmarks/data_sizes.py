@@ -5,8 +5,8 @@ The real sites of a source (real_sources.py) train the testbed (testbed.py) for 
   pooled RATE     one machine with all records at the global rank: AdamW with 5 % warmup and linear decay
   alone RATE      each site does that with its own records at its own rank, and is scored on its own records
   fedavg RATE     the mean of factors at the smallest site's rank, with AdamW in planned rounds
-  recipe-4        what `raflora init` writes
-  recipe-5        what `raflora init --recipe 5` writes
+  recipe-4        what `raflora init --recipe 4` writes
+  recipe-5        what `raflora init` writes
 
 The last two take `secure`, and changes such as `aggregation.momentum=0` or `weight_step=40`. Transfers take no time.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.

@@ -1,6 +1,7 @@
 """Measure what a rank-4 site needs for a large language model: `python -m benchmarks.large_model`.
 
-The settings come from `raflora init`. The worker's own code reads the files of a round, trains two steps in bfloat16
+The settings come from `raflora init --recipe 4`.
+The worker's own code reads the files of a round, trains two steps in bfloat16
 with gradient checkpointing, writes the update and corrects drift. The model has all its blocks, but its weights are
 zeros and matrix products are skipped, so this measures sizes and counts and no times.
 
@@ -106,7 +107,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def measure(folder: Path, shape: str, variant: Variant, given: argparse.Namespace) -> dict[str, int]:
     """Return a variant's measured and planned figures."""
     model = _zero_model(folder / "model", shape, given)
-    _output_of("init", str(folder), "--name", "localhost", "--model", str(model.folder), "--task", TASK, *variant.init)
+    _output_of(
+        "init",
+        str(folder),
+        "--name",
+        "localhost",
+        "--model",
+        str(model.folder),
+        "--task",
+        TASK,
+        "--recipe=4",
+        *variant.init,
+    )
     overrides = (*variant.overrides, f"training.batch_size={given.batch}")
     config = settings_of(CoordinatorConfig, folder / "federation.toml", overrides=overrides)
     manifest = Manifest.of(config, model.spec, "")

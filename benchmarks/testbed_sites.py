@@ -79,8 +79,8 @@ def load_splits(
 
 
 def default_config(rounds: Mapping[str, Any], *, masked: bool = False) -> CoordinatorConfig:
-    """Return what `raflora init` writes, with these settings in [rounds] and without the sites' evaluations."""
-    settings = default_settings(GLOBAL_RANK, TASK, masked=masked)
+    """Return what `raflora init --recipe 4` writes, with these settings in [rounds] and without evaluations."""
+    settings = default_settings(GLOBAL_RANK, TASK, masked=masked, recipe="4")
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": testbed.MODEL, "task": TASK}
     return CoordinatorConfig.model_validate(

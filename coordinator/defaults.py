@@ -10,7 +10,7 @@ from math import ceil
 from typing import Any, Literal
 
 from raflora.common.lora.adapter import MAX_NUMBERS
-from raflora.common.recipe.defaults import CUSTOM_SCRIPT, Defaults, defaults_of
+from raflora.common.recipe.defaults import CUSTOM_SCRIPT, Defaults, RecipeChoice, defaults_of, new_defaults
 from raflora.common.recipe.versions import FIRST
 from raflora.common.tasks import CUSTOM, WHISPER_TOKENS, Input, task_spec
 from raflora.common.telemetry.metric_names import POOLED
@@ -22,7 +22,7 @@ _USUAL_RANK = 128  # a row's higher rank is for a model that is known to be wide
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
 _ROTATED_RANK = 112  # the same over a language model's rounds and its basis sketch
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
-_AFFORDABLE_NUMBERS = 200_000_000  # with Muon, a site that trains all of them needs 2.4 GB
+_AFFORDABLE_RANK = 64  # with Muon, training it takes 2 GB at 8B
 
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
@@ -127,6 +127,7 @@ def default_sections(
     task: str = "",
     per_rank: int = 0,
     is_warm: bool = False,
+    recipe: RecipeChoice = "5",
 ) -> dict[str, str]:
     """Return the TOML lines for [adapter], [aggregation] and [training], by section name.
 
@@ -135,7 +136,7 @@ def default_sections(
     """
     if method == "core":
         return _core_sections(masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank)
-    row = defaults_of(task)
+    row = new_defaults(task, recipe)
     return render(row, masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank, is_warm=is_warm)
 
 
@@ -149,8 +150,8 @@ def render(
     rank = _fitting_rank(most, narrowest_layer, per_rank)
     remainder = _COARSE if per_rank >= LARGE_MODEL and not is_warm else _FINE
     if row.optimizer == "muon":
-        rank = _fitting_rank(most, narrowest_layer, per_rank, _MAX_LORA_NUMBERS if is_warm else _AFFORDABLE_NUMBERS)
-        remainder = _CHANGES.rstrip()
+        rank = min(rank, _AFFORDABLE_RANK) if per_rank >= LARGE_MODEL and not is_warm else rank
+        remainder = _FINE  # it is downloaded only once, with the final adapter
     elif remainder == _COARSE and rank > _TERNARY_RANK:
         rank = _ROTATED_RANK if _is_language_model(row) else _TERNARY_RANK
         remainder = _ROTATED if _is_language_model(row) else _TERNARY
@@ -161,6 +162,7 @@ def render(
         _DATA_BASES if has_moments and not is_warm else "",
         _HEAD if row.head else "",
         _WIRE_DTYPE,
+        _CHANGES if row.optimizer == "muon" else "",
     )
     aggregation = (
         f'method = "raflora-factors"\n{_MASKED}' if masked else "",
@@ -197,9 +199,9 @@ def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = ""
     return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
 
 
-def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int, most: int = _MAX_LORA_NUMBERS) -> int:
-    """Lower a global rank until it has at `most` so many parameters, and the coordinator accepts it (`check_rank`)."""
-    while rank > 1 and rank * per_rank > most:
+def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:
+    """Lower a global rank until the coordinator accepts it (`check_rank`)."""
+    while rank > 1 and rank * per_rank > _MAX_LORA_NUMBERS:
         rank //= 2
     return min(rank, narrowest_layer or rank)
 
@@ -241,10 +243,12 @@ def evaluation_section(task: str, *, is_private: bool = False) -> str:
 
 
 def default_settings(
-    narrowest_layer: int = 0, task: str = "", *, masked: bool = False, per_rank: int = 0
+    narrowest_layer: int = 0, task: str = "", *, masked: bool = False, per_rank: int = 0, recipe: RecipeChoice = "5"
 ) -> dict[str, dict[str, Any]]:
     """Return the parsed sections of a federation that is created without other options."""
-    return parsed(default_sections(masked=masked, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank))
+    return parsed(
+        default_sections(masked=masked, narrowest_layer=narrowest_layer, task=task, per_rank=per_rank, recipe=recipe)
+    )
 
 
 def parsed(sections: dict[str, str]) -> dict[str, dict[str, Any]]:

@@ -15,7 +15,7 @@ from pydantic import Field, model_validator
 
 from raflora.common.errors import ConfigError
 from raflora.common.lora.remainder import Precision
-from raflora.common.recipe.versions import LATEST, WITH_ADAPTER_MUON
+from raflora.common.recipe.versions import LATEST
 from raflora.common.settings import Section
 from raflora.common.tasks import TASKS, Input, Target, task_spec
 from raflora.common.validation import validate
@@ -277,7 +277,7 @@ class Arm(MethodConfig):
     """`init`: use the method and the `[training]` settings that `raflora init` writes. `init-secure`: those of
     `init --secure-aggregation`, with its quantization and its rule for rare ranks, but without masks.
     `init-private`: those of `init --epsilon`, with the budget in `[privacy]`, and also without masks.
-    `init-recipe-5`: those of `init --recipe 5`.
+    `init-recipe-4` and `init-secure-recipe-4`: with `--recipe 4`. `init-recipe-5`: a language model's, for any task.
     `init-0.5.0` and `init-0.3.0`: those that these versions wrote, with the current recipe. Such an arm is never
     tuned."""
     learning_rates: tuple[Annotated[float, Field(gt=0, le=10)], ...] | None = None
@@ -294,8 +294,7 @@ class Arm(MethodConfig):
     def recipe_name(self) -> str:
         """The name of the recipe with the arm's overrides, or "" if it has none."""
         overrides = [f"{key}={value}" for key, value in sorted(self.overrides_of("recipe").items())]
-        uses_muon = self.preset == "init-recipe-5" or self.overrides_of("training").get("optimizer") == "muon"
-        return " ".join([WITH_ADAPTER_MUON if uses_muon else LATEST, *overrides]) if overrides else ""
+        return " ".join([LATEST, *overrides]) if overrides else ""
 
     def overrides_of(self, section: str) -> dict[str, Any]:
         """Return the arm's overrides in one section, by key."""

@@ -2,11 +2,20 @@
 
 from typing import Any, Literal, TypeAlias
 
-from raflora.common.recipe.defaults import RECIPE_5, Defaults
+from raflora.common.recipe.defaults import RECIPE_5, Defaults, RecipeChoice
 from raflora.common.tasks import CUSTOM, IMAGE_TEXT, task_spec
 from raflora.coordinator.defaults import default_settings, parsed, private_sections, render
 
-Preset: TypeAlias = Literal["init", "init-secure", "init-private", "init-recipe-5", "init-0.5.0", "init-0.3.0"]
+Preset: TypeAlias = Literal[
+    "init",
+    "init-secure",
+    "init-private",
+    "init-recipe-5",
+    "init-recipe-4",
+    "init-secure-recipe-4",
+    "init-0.5.0",
+    "init-0.3.0",
+]
 
 # The rows of 0.5.0, in the columns of common/recipe/defaults.py. It had no vision-language task, which gets that of
 # 0.6.0 with momentum.
@@ -36,7 +45,8 @@ def preset_settings(
         further = _LANGUAGE_MODELS_0_5 if task == "causal-lm" else {}
         return {name: values | further.get(name, {}) for name, values in settings.items()}
     if preset != "init-0.3.0":
-        return default_settings(narrowest_layer, task, masked=preset == "init-secure", per_rank=per_rank)
+        recipe: RecipeChoice = "4" if preset.endswith("recipe-4") else "5"
+        return default_settings(narrowest_layer, task, masked="secure" in preset, per_rank=per_rank, recipe=recipe)
     rank = min(128, narrowest_layer or 128)
     return {
         "adapter": {"global_rank": rank, "download": "whole", "core": True, "wire_dtype": "bfloat16"},

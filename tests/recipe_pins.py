@@ -43,12 +43,12 @@ from raflora.worker.trainer.tasks.data import load_data
 
 STORED = Path(__file__).with_name("stored") / "recipes"
 PROTECTIONS = {
-    "plain": UpdateOptions(),
-    "secure": UpdateOptions(masked=True),
-    "private": UpdateOptions(epsilon=8.0),
-    "core": UpdateOptions(method="core"),
-    "muon": UpdateOptions(recipe="5"),
-    "secure-muon": UpdateOptions(recipe="5", masked=True),
+    "plain": UpdateOptions(recipe="4"),
+    "secure": UpdateOptions(recipe="4", masked=True),
+    "private": UpdateOptions(recipe="4", epsilon=8.0),
+    "core": UpdateOptions(recipe="4", method="core"),
+    "muon": UpdateOptions(),
+    "secure-muon": UpdateOptions(masked=True),
 }
 MODELS = {"narrow": (64, 5_000), "small": (768, 100_000), "large": (1024, 2_600_000)}  # narrowest layer, per rank
 # One task for each row of defaults, and the rules that only secure aggregation and earlier defaults have.

@@ -29,8 +29,7 @@ from raflora.cli.setup.initial_adapter import read_folder, rehearse, warm_sectio
 from raflora.common.auth.identity import Role
 from raflora.common.auth.identity_folder import ADDRESS_FILE
 from raflora.common.errors import ConfigError
-from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5, defaults_of
-from raflora.common.recipe.versions import WITH_ADAPTER_MUON
+from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.secure_aggregation.roster import MIN_ORGANISATIONS
 from raflora.common.system.durable import rename_durably, sweep_parts, write_durably
 from raflora.common.tasks import CUSTOM
@@ -42,7 +41,6 @@ from raflora.coordinator.defaults import (
     evaluation_section,
     private_rounds,
     private_sections,
-    render,
 )
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
@@ -58,18 +56,15 @@ _WARM_RATE = "# A third of the usual rate, because the adapter is already traine
 _ASK_SECURE = "Hide each site's updates with secure aggregation? It needs three organizations. [y/N]: "
 _SEES_SUMS = "Secure aggregation is on: the coordinator will see only sums of the sites' updates.\n"
 _SHARED_RANK = (
-    "No site will train a higher rank than {fewest} organizations reach, which can raise the loss. Among just {fewest}, "
-    "the smallest GPU thus sets the rank of all (`raflora docs secure-aggregation`).\n"
+    "No site will train a higher rank than {fewest} organizations reach, which can raise the loss. Among just "
+    "{fewest}, the smallest GPU thus sets the rank of all (`raflora docs secure-aggregation`).\n"
 )
 _SEES_UPDATES = (
     "The coordinator will see each site's updates and statistics. With three organizations, --secure-aggregation hides "
     "them.\n"
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
-_NO_SLICES = (
-    "--recipe 5 trains the rank slices of a language model (--task causal-lm), and --epsilon and --method core have "
-    "no slices; leave out --recipe"
-)
+_FEW_RECORDS = "Training uses recipe 5. With only a few hundred records at all sites together, --recipe 4 is better.\n"
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
     "policy.privacy for DP-SGD (`raflora docs dp-sgd`)"
@@ -128,9 +123,9 @@ class UpdateOptions:
     Implies --secure-aggregation."""
     passes: Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))] = None
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task."""
-    recipe: Literal["4", "5"] = "4"
-    """How a language model is trained. Recipe 5 is experimental, and is for hundreds of records or more at every site
-    (`raflora docs language-models`)."""
+    recipe: RecipeChoice = "5"
+    """How the rank slices of a language model (causal-lm) are trained. Recipe 4 suits a few hundred records, and
+    workers up to 0.6.0 (`raflora docs language-models`). Other tasks, and private federations, have only one recipe."""
 
 
 def init(
@@ -182,7 +177,9 @@ def init(
         note = sections.note
     if text:
         text = text.replace("\n[rounds]\n", f"\n[rounds]\n{time_limit}", 1)
-        note += _protection_note(tomllib.loads(text)["aggregation"])
+        written = tomllib.loads(text)
+        note += _FEW_RECORDS if written["training"].get("optimizer") == "muon" else ""
+        note += _protection_note(written["aggregation"])
         note += _PROPOSES.format(updates.epsilon) if updates.epsilon else ""
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
@@ -243,12 +240,14 @@ def _settings(
     is_warm = "initial" in chosen["adapter"]
     rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes)
     defaults = default_sections(
-        updates.method, masked=masked, narrowest_layer=narrowest, task=task, per_rank=per_rank, is_warm=is_warm
+        updates.method,
+        masked=masked,
+        narrowest_layer=narrowest,
+        task=task,
+        per_rank=per_rank,
+        is_warm=is_warm,
+        recipe=updates.recipe,
     )
-    if updates.recipe == WITH_ADAPTER_MUON:
-        if defaults_of(task) is not LANGUAGE_MODEL or updates.method == "core" or updates.epsilon:
-            raise ConfigError(_NO_SLICES)
-        defaults = render(RECIPE_5, masked=masked, narrowest_layer=narrowest, per_rank=per_rank, is_warm=is_warm)
     if updates.epsilon:
         if updates.masked is False or task == CUSTOM:
             raise ConfigError(_NOT_PRIVATE)

@@ -5,9 +5,11 @@ keeps. Only `step_weights` is no setting: running federations read it here, so i
 """
 
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Literal, TypeAlias
 
 from raflora.common.tasks import CUSTOM, IMAGE_TEXT, SEQ2SEQ
+
+RecipeChoice: TypeAlias = Literal["4", "5"]
 
 
 @dataclass(frozen=True)
@@ -39,7 +41,7 @@ TEXT_TO_TEXT =   Defaults(False, "mean",    False,   True,  1,    4,    40,    1
 PREFERENCES =    Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
 CUSTOM_SCRIPT =  Defaults(False, "mean",    True,    True,  1,    8,    40,    128)
 # fmt: on
-RECIPE_5 = replace(LANGUAGE_MODEL, merge="mean", momentum=True, rank=128, optimizer="muon")  # `raflora init --recipe 5`
+RECIPE_5 = replace(LANGUAGE_MODEL, merge="mean", momentum=True, rank=128, optimizer="muon")
 
 BY_TASK = {
     "sequence-classification": CLASSIFIER,
@@ -60,5 +62,11 @@ BY_TASK = {
 
 
 def defaults_of(task: str) -> Defaults:
-    """Return a task's row. Without a task, a head is computed if the model turns out to have one."""
+    """Return a task's row in recipe 4. Without a task, a head is computed if the model turns out to have one."""
     return BY_TASK.get(task, CUSTOM_SCRIPT) if task else replace(CUSTOM_SCRIPT, head=True)
+
+
+def new_defaults(task: str, recipe: RecipeChoice = "5") -> Defaults:
+    """Return the row of a new federation. Recipe 5 differs from recipe 4 only for a language model."""
+    row = defaults_of(task)
+    return RECIPE_5 if row is LANGUAGE_MODEL and recipe == "5" else row

@@ -93,7 +93,7 @@ async def test_a_group_takes_part_in_a_federation_as_one_client(method, shard_ba
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("shard_base", [False, True])
-@pytest.mark.parametrize("preset", ["init", "init-recipe-5"])
+@pytest.mark.parametrize("preset", ["init-recipe-4", "init"])
 async def test_a_group_takes_the_steps_of_one_process(preset, shard_base, tmp_path: Path) -> None:
     async def energy_with(launch: LaunchConfig) -> float:
         folder = tmp_path / str(launch.processes)

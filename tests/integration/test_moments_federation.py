@@ -49,6 +49,7 @@ async def federate(capsys, flags, sites, start=None, *, records=32, task="causal
     model = str(CASES[task].save(Path.cwd() / "model"))
     with socket.create_server(("", 0)) as probe:
         address = ("--name", "localhost", "--port", str(probe.getsockname()[1]))
+    flags = flags if "--recipe" in flags else ("--recipe", "4", *flags)
     await run(capsys, "init", "fed", "--model", model, "--task", task, *address, *flags)
     everybody = (f"rounds.min_clients={len(sites)}", f"rounds.quorum={len(sites)}")
     config = settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=(*OPTIONS, *everybody, *overrides))
@@ -125,11 +126,6 @@ async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monk
     assert (tmp_path / "a/adapter/adapter_config.json").exists()
     assert (tmp_path / f"a/slices/{read_history(Path('a')).newest.adapter.digest}.safetensors").exists()
     assert not (tmp_path / "a/changes").exists()
-
-    private = "init private --name localhost --model model --task causal-lm --recipe 5 --epsilon 8"
-    assert await asyncio.to_thread(main, private.split()) != 0
-    assert "no slices" in " ".join(capsys.readouterr().err.split())
-    assert not (tmp_path / "private").exists()
 
 
 async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_records(tmp_path, monkeypatch, capsys):

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.search, pytest.mark.torch]
 async def federate(folder, failpoints):
     """Run a partial round of four steps, and return its adapter's digest, the site's position and its last failure."""
     folder.mkdir()
-    written = default_settings(8, "causal-lm")
+    written = default_settings(8, "causal-lm", recipe="4")
     config = config_of(
         folder / "coordinator",
         model={"base_model": "llama", "task": "causal-lm"},

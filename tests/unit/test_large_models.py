@@ -82,8 +82,14 @@ def test_init_writes_a_rank_that_the_coordinator_accepts(
     ],
 )
 def test_only_a_small_language_model_with_wide_layers_gets_twice_the_rank(changes: dict[str, Any], rank: int) -> None:
-    distilgpt2 = {"task": "causal-lm", "narrowest_layer": 768, "per_rank": 73_728}
+    distilgpt2 = {"task": "causal-lm", "narrowest_layer": 768, "per_rank": 73_728, "recipe": "4"}
     assert tomllib.loads(default_sections(**distilgpt2 | changes)["adapter"])["global_rank"] == rank
+
+
+@pytest.mark.parametrize(("per_rank", "rank"), [(73_728, 128), (2_621_440, 64)])
+def test_recipe_5_has_a_global_rank_that_a_site_can_afford(per_rank: int, rank: int) -> None:
+    adapter = tomllib.loads(default_sections(task="causal-lm", narrowest_layer=768, per_rank=per_rank)["adapter"])
+    assert (adapter["global_rank"], adapter["remainder"], adapter["transfer"]) == (rank, "fine", "changes")
 
 
 def test_a_warm_start_of_a_large_model_keeps_the_fine_remainder() -> None:

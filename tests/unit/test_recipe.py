@@ -67,12 +67,12 @@ def test_a_closed_form_head_needs_few_passes(task, method, is_warm, passes):
 
 
 def language_manifest(tmp_path, **changes):
-    written = default_settings(8, "causal-lm")
+    written = default_settings(8, "causal-lm", recipe="4")
     settings = {f"{section}__{key}": value for section, values in written.items() for key, value in values.items()}
     return Manifest.of(config_of(tmp_path, **settings | changes), SPEC, "")
 
 
-def test_a_new_language_model_has_moments_in_place_of_drift_correction_momentum_and_step_weights(tmp_path):
+def test_recipe_4_has_moments_in_place_of_drift_correction_momentum_and_step_weights(tmp_path):
     manifest = language_manifest(tmp_path)
     plan = manifest.plan(1, "ada")
     assert (manifest.recipe_name, plan.recipe_name) == ("4", "3"), "workers of 0.5.0 know only the latter"
@@ -91,13 +91,13 @@ def test_a_changed_constant_reaches_the_sites_that_read_it(monkeypatch, version,
 
 
 def test_recipe_5_needs_new_workers_and_has_no_sketch_moments_or_slope(tmp_path):
-    written = preset_settings("init-recipe-5", "causal-lm", 8)
+    written = preset_settings("init", "causal-lm", 8)
     settings = {f"{section}__{key}": value for section, values in written.items() for key, value in values.items()}
     manifest = Manifest.from_content(Manifest.of(config_of(tmp_path, **settings), SPEC, "").content)
     plan = manifest.plan(1, "ada")
     assert (plan.recipe_name, plan.uses_adapter_muon, plan.has_parts) == ("5", True, True)
     assert (manifest.rules.has_data_bases, manifest.adapter.merges_by_moments, plan.muon_step) == (False, False, 0)
-    assert manifest.plan(1, "ada", num_rounds=128).learning_rate == pytest.approx(plan.learning_rate / 2)
+    assert manifest.plan(1, "ada", num_rounds=80).learning_rate == pytest.approx(plan.learning_rate / 2)
     for factors in manifest.slice_of(manifest.first_adapter(), 2).modules.values():
         np.testing.assert_allclose(np.linalg.norm(factors.lora_A, axis=1), 1, rtol=1e-5)
 
@@ -144,7 +144,7 @@ def test_many_layers_below_a_frozen_head_slow_the_slices_but_not_muon(tmp_path, 
     ],
 )
 def test_a_new_federation_has_only_the_rules_that_its_task_needs(tmp_path, task, has_step_weights, has_momentum):
-    assert ("momentum" in default_settings(8, task)["aggregation"]) == has_momentum
+    assert ("momentum" in default_settings(8, task, recipe="4")["aggregation"]) == has_momentum
     assert preset_settings("init-0.5.0", task)["aggregation"]["momentum"] == "auto"
     manifest = language_manifest(tmp_path, adapter__core_merge="mean")
     manifest = replace(manifest, model=manifest.model.model_copy(update={"task": task}))
