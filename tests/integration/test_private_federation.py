@@ -85,7 +85,9 @@ async def test_one_flag_gives_a_private_model_with_a_score(task, tmp_path, monke
     metrics = last["federated_metrics"]
     assert metrics[scores.LOW] <= metrics[scores.metric_name(task, config.model.labels)] <= metrics[scores.HIGH]
     head = ["mean", "moments", "classes"] * TASKS[task].has_head
-    assert [each.query for each in trainings_in(Path("a"))] == [*head, "test", "gradients", "gradients", "test"]
+    answers = ["test"] * TASKS[task].writes_answers
+    paid = [each.query for each in trainings_in(Path("a"))]
+    assert paid == [*head, "test", "gradients", "gradients", "test", *answers]
     report = json.loads(await run(capsys, "privacy", "--config", "a.toml", "--format", "json"))
     assert (report["unit"], report["delta"]) == ("person", 1e-5)
     assert 7.9 < report["spent"] <= 8
