@@ -397,6 +397,10 @@ class AggregationConfig(MethodConfig):
     """Make this a private federation, and propose this privacy budget to each site that joins. Sites then send noised
     sums in place of head statistics, updates and metrics. Requires `secure_reports` and the method `core`.
     `raflora init FOLDER --epsilon 8` sets all of these."""
+    private_step: Literal["normalized", "orthogonal"] = "normalized"
+    """How a private federation turns a noised sum of gradients into a step. `normalized` scales the sum. `orthogonal`
+    evens out each core matrix's singular values, as Muon does; `init --epsilon` writes it for the task `causal-lm`.
+    It does not affect the privacy guarantee, and is unused without `epsilon`."""
 
     processes: int = Field(default=0, ge=0, le=256)
     """Number of processes that aggregate modules in parallel. 0: use up to four threads of the coordinator process."""

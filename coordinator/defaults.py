@@ -10,7 +10,7 @@ from math import ceil
 from typing import Any, Literal
 
 from raflora.common.lora.adapter import MAX_NUMBERS
-from raflora.common.recipe.defaults import CUSTOM_SCRIPT, Defaults, defaults_of
+from raflora.common.recipe.defaults import CUSTOM_SCRIPT, LANGUAGE_MODEL, Defaults, defaults_of
 from raflora.common.recipe.versions import FIRST
 from raflora.common.tasks import CUSTOM, WHISPER_TOKENS, Input, task_spec
 from raflora.common.telemetry.metric_names import POOLED
@@ -94,14 +94,20 @@ global_rank = {rank:<19} # the size of each layer's core matrix; noise grows wit
     "aggregation": """\
 method = "core"
 {masks}epsilon = {epsilon:<23g} # proposed to each site; see `raflora docs differential-privacy`
-momentum = 0.7
-""",
+{step}""",
     "training": """\
 learning_rate = 1e-2              # scales the coordinator's step, which also shrinks with the noise
 final_fraction = 0.3              # the last round's share of the learning rate
 batch_size = 32                   # records at a time; each round reads all of a site's records once
 """,
 }
+_NORMALIZED_STEP = """\
+momentum = 0.7
+"""
+_ORTHOGONAL_STEP = """\
+private_step = "orthogonal"       # evens out the singular values of each step, as Muon does
+momentum = 0.5
+"""
 _PRIVATE_ROUNDS = """\
 num_rounds = {rounds:<20} # the privacy budget is divided among them, so none can be added at the end
 evaluate_every = {every:<16} # the test records' budget is divided among the evaluations"""
@@ -185,9 +191,14 @@ def _core_sections(*, masked: bool, narrowest_layer: int, per_rank: int) -> dict
 
 def private_sections(epsilon: float, *, narrowest_layer: int = 0, task: str = "", per_rank: int = 0) -> dict[str, str]:
     """Return the same sections for a private federation."""
-    rank = _fitting_rank(32, narrowest_layer, per_rank)
-    head = _HEAD if defaults_of(task).head else ""
-    return {name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon) for name, text in _PRIVATE.items()}
+    row = defaults_of(task)
+    most, step = (_USUAL_RANK, _ORTHOGONAL_STEP) if row is LANGUAGE_MODEL else (32, _NORMALIZED_STEP)
+    rank = _fitting_rank(most, narrowest_layer, per_rank)
+    head = _HEAD if row.head else ""
+    return {
+        name: text.format(rank=rank, head=head, masks=_MASKED, epsilon=epsilon, step=step)
+        for name, text in _PRIVATE.items()
+    }
 
 
 def _fitting_rank(rank: int, narrowest_layer: int, per_rank: int) -> int:

@@ -103,6 +103,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("aggregation", "secure_reports"): False,
     ("aggregation", "wide_cores"): False,
     ("aggregation", "epsilon"): None,
+    ("aggregation", "private_step"): "normalized",
     ("aggregation", "min_organisations"): MIN_ORGANISATIONS,
     ("aggregation", "max_change"): None,
 }

@@ -97,3 +97,9 @@ def private_step(recipe: Recipe, learning_rate: float, signal: float, slope: flo
         recipe.private_step / slope**recipe.slope_power, recipe.max_private_step * sqrt(directions)
     )
     return float(without_noise / (1 + (recipe.half_step_signal / signal) ** 2))
+
+
+def orthogonal_step(recipe: Recipe, learning_rate: float, signal: float, slope: float) -> float:
+    """Return the largest spectral norm of a private federation's orthogonalized step."""
+    without_noise = min(recipe.orthogonal_step / slope**recipe.orthogonal_slope_power, recipe.max_private_step)
+    return float(learning_rate * without_noise / (1 + recipe.orthogonal_half_signal / signal))

@@ -82,6 +82,11 @@ class Recipe:
     size_power: float = 1.0  # beyond one block, the harm of a step's noise grows with this power of its size
     min_step_signal: float = 0.0  # below it, the rounds add nothing to a head, which then gets its largest share
 
+    # `aggregation.private_step = "orthogonal"`. docs/decisions/0049 has the reasons.
+    orthogonal_step: float = 90.0  # a step's spectral norm at a slope of 1, over the learning rate
+    orthogonal_slope_power: float = 0.8  # the best step falls almost in proportion to the slope
+    orthogonal_half_signal: float = 1.0  # takes the place of `half_step_signal`
+
     # Input moments (common/lora/moments.py) and bases from the data
     uses_moments: float = 0.0  # 1: with a merge by moments, Muon whitens by them, and cores are not weighted by steps
     whitened_slope: float = 1.3  # takes the place of `max_slope`, over the root of the number of cores

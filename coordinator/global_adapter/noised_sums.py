@@ -21,11 +21,13 @@ from raflora.common.recipe.rules import (
     head_shares,
     head_signal,
     noisy_size,
+    orthogonal_step,
     private_step,
     step_signal,
 )
 from raflora.common.secure_aggregation.quantization import Numbers
 from raflora.common.secure_aggregation.roster import Member
+from raflora.common.secure_aggregation.wide_sum import STEP
 from raflora.common.tasks import Target, task_spec
 from raflora.coordinator.aggregation import private_head
 from raflora.coordinator.aggregation.round import blas
@@ -147,16 +149,28 @@ def step_of(manifest: Manifest, opened: OpenRound, total: Unmasked) -> MaskedSum
     size = noisy_size(recipe, len(values))
     signal = step_signal(sum(each.num_examples for each in total.members), size, total.variance / opened.num_rounds)
     rate = manifest.learning_rate(opened.number, num_rounds=opened.num_rounds, training=opened.training)
-    length = private_step(recipe, rate, signal, slope, directions=len(modules) * rank)
-    square = float(np.sum(values**2))
-    # Only the noise that counts takes up the step's length.
-    square = max(square - (len(values) - size) * total.variance, square * (size / len(values)))
-    steps = -values * (length / sqrt(max(square, 1e-30)))
+    if manifest.aggregation.private_step == "orthogonal":
+        steps = -orthogonal_step(recipe, rate, signal, slope) * _orthogonalized(values, rank, total.variance)
+    else:
+        length = private_step(recipe, rate, signal, slope, directions=len(modules) * rank)
+        square = float(np.sum(values**2))
+        # Only the noise that counts takes up the step's length.
+        square = max(square - (len(values) - size) * total.variance, square * (size / len(values)))
+        steps = -values * (length / sqrt(max(square, 1e-30)))
     changes = {tensor.name: np.zeros(tensor.shape) for tensor in manifest.spec.tensors}
     for module, step in zip(modules, np.split(steps, len(modules)), strict=True):
         changes[name_of_core(module.name)] = step / manifest.scaling(rank)
     members = tuple(replace(each, rank=rank) for each in total.members)  # a wide sum's roster has no ranks
     return MaskedSum(changes, 0.0, None, members)
+
+
+def _orthogonalized(values: Numbers, rank: int, variance: float) -> Numbers:
+    """Set each core's singular values to 1, as Muon does, but to less where they hardly exceed those of the noise."""
+    of_noise = sqrt(rank * (variance + STEP**2))  # the root mean square; a sum without noise is still rounded
+    with blas().limit(limits=1):
+        left, strengths, right = np.linalg.svd(values.reshape(-1, rank, rank))
+        cores: Numbers = (left * (strengths / np.hypot(strengths, of_noise))[:, None, :]) @ right
+    return cores.ravel()
 
 
 def _layer_of(manifest: Manifest) -> OutputLayer:

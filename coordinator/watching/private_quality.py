@@ -46,8 +46,11 @@ def size_warning(manifest: Manifest | None, state: State) -> str:
     if (layer := manifest.closed_form_layer) is not None:
         is_enough = fmean(expected_gain(layer, manifest.model.task, records, variance)) >= 0.5
     else:
-        size = noisy_size(manifest.recipe, gradient_size(manifest.spec, manifest.adapter.global_rank))
-        is_enough = step_signal(records, size, variance) >= manifest.recipe.half_step_signal
+        recipe = manifest.recipe
+        size = noisy_size(recipe, gradient_size(manifest.spec, manifest.adapter.global_rank))
+        is_orthogonal = manifest.aggregation.private_step == "orthogonal"
+        needed = recipe.orthogonal_half_signal if is_orthogonal else recipe.half_step_signal
+        is_enough = step_signal(records, size, variance) >= needed
     if not is_enough:
         findings.append("expect less than half of the gain without privacy")
     if layer is not None and not do_rounds_gain(manifest, sites):
