@@ -23,6 +23,7 @@
     data_sizes.py      recipes 4 and 5, compared with pooled training and two baselines
     real_sources.py    the records of that benchmark
     testbed*.py        the small language model and the sites of these three
+    private_language.py  what limits a private language model on that testbed
     bleu.py            BLEU of a simulated federation on E2E
     own_voice.py       whether each site gets its own sign-off from the shared adapter
     large_model.py     what a rank-4 site needs for a 3B or 8B model

@@ -45,8 +45,8 @@ from raflora.worker.trainer.quiet import silence_libraries
 _PASSES = 3
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
-_LAST_BLOCK = tuple(f"h.5.{name}" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj"))
-_TARGETS = {testbed.MODEL: (), "distilbert/distilgpt2": _LAST_BLOCK}  # empty: all blocks
+LAST_BLOCK = tuple(f"h.5.{name}" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj"))
+_TARGETS = {testbed.MODEL: (), "distilbert/distilgpt2": LAST_BLOCK}  # empty: all blocks
 _SETTING = ("model", "source", "records", "global_rank", "ranks")
 _SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
 
@@ -85,10 +85,10 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
     """Return the losses of one arm's last adapter."""
     kind, *words = arm.split()
     if kind == "alone":
-        return _losses(bed, [_trained_alone(bed, site, float(words[0])) for site in bed.sites])
+        return mean_losses(bed, [_trained_alone(bed, site, float(words[0])) for site in bed.sites])
     if kind == "pooled":
         everyone = replace(bed.sites[0], rank=global_rank, train=np.concatenate([site.train for site in bed.sites]))
-        return _losses(bed, [_trained_alone(bed, everyone, float(words[0]))])
+        return mean_losses(bed, [_trained_alone(bed, everyone, float(words[0]))])
     manifest = _manifest(bed, kind, words, global_rank)
     sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
     setup = Setup(manifest, sites, bed.work)
@@ -97,7 +97,7 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
         checkpoint = publish_next(setup, checkpoint).checkpoint
     if checkpoint.state.is_paused:
         raise SystemExit(f"{arm}: {checkpoint.state.pause_reason}")
-    return {"rounds": checkpoint.state.round, **_losses(bed, [checkpoint.adapter])}
+    return {"rounds": checkpoint.state.round, **mean_losses(bed, [checkpoint.adapter])}
 
 
 def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:
@@ -142,7 +142,7 @@ def _trained_alone(bed: Testbed, site: SimulatedClient, rate: float) -> Adapter:
     return bed.work.train(LocalTask(site, start, 1.0, plan, MethodOptions("raflora"), decays=True)).adapter
 
 
-def _losses(bed: Testbed, adapters: Sequence[Adapter]) -> dict[str, float]:
+def mean_losses(bed: Testbed, adapters: Sequence[Adapter]) -> dict[str, float]:
     """Return the mean of the sites' losses, weighted by records, with one adapter for all or one for each."""
     found = {}
     for split in ("validation", "test"):
@@ -156,14 +156,15 @@ def _losses(bed: Testbed, adapters: Sequence[Adapter]) -> dict[str, float]:
 
 def _load(given: argparse.Namespace, folder: Path) -> Testbed:
     sizes = given.records, _HELD_OUT, _HELD_OUT
-    splits = [_by_site(given.model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
+    splits = [pairs_by_site(given.model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
     ranks = dict(zip(sorted(splits[0]), cycle(given.ranks)))
     return load_splits(
         [split[name] for split in splits for name in ranks], ranks, folder, given.model, _TARGETS[given.model]
     )
 
 
-def _by_site(model: str, records: Sequence[Record], count: int) -> dict[str, list[testbed.Pair]]:
+def pairs_by_site(model: str, records: Sequence[Record], count: int) -> dict[str, list[testbed.Pair]]:
+    """Return the tokens of the first `count` short records, by site."""
     pairs = testbed.tokenized([each.prompt for each in records], [each.response for each in records], model)
     short = [(each.site, pair) for each, pair in zip(records, pairs, strict=True) if testbed.is_short(pair)]
     if len(short) < count:

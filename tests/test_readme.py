@@ -1,8 +1,10 @@
 """The benchmark tables of the manual equal their files of results."""
 
 import csv
+import json
 import re
 from pathlib import Path
+from statistics import fmean
 
 from benchmarks.headline_picture import losses_by_setting
 
@@ -77,3 +79,17 @@ def test_the_tables_of_private_federations_have_the_figures_of_their_csv_file():
         for (name, arm), row in rows.items()
         if arm in ("own-8", "shared-8") and (name, "default") in rows
     )
+
+
+def test_the_table_of_private_language_models_has_the_figures_of_its_file():
+    rows = [json.loads(line) for line in (ROOT / "docs/results/private-language.jsonl").read_text().splitlines()]
+
+    def cell(records, arm):
+        seeds = [row for row in rows if (row["records"], row["arm"].split(" seed=")[0]) == (records, arm)]
+        return f"{fmean(row['test'] for row in seeds):.2f}"
+
+    proxies = (2000, " copies=10 sample=48"), (300, " sample=24"), (300, " copies=67 sample=24")
+    assert [row[2:] for row in table_rows(RESULTS, "Model, blocks and records")] == [
+        [cell(records, step + changes) for step in ("normalized", "orthogonal")]
+        for records, changes in ((300, ""), (2000, ""), (20000, ""), *proxies)
+    ]
