@@ -10,8 +10,8 @@ RESULTS = Path(__file__).resolve().parent.parent / "docs/results/data-sizes.json
 TITLES = {
     "alone": "Each site alone",
     "fedavg": "FedAvg at the smallest rank",
-    "recipe-4": "raFLoRA, default",
-    "recipe-5": "raFLoRA, recipe 5",
+    "recipe-4": "raFLoRA, recipe 4",
+    "recipe-5": "raFLoRA, default",
     "pooled": "Pooled training",
 }
 
@@ -26,6 +26,10 @@ def losses_by_setting() -> dict[Setting, dict[str, float]]:
         kind = row["arm"] if row["arm"].startswith("recipe") else row["arm"].split()[0]
         setting = row["records"], row["model"], row["source"], tuple(row["ranks"])
         found.setdefault(setting, {}).setdefault(kind, row["test"])
+    pooled = {setting[:-1]: losses["pooled"] for setting, losses in found.items() if "pooled" in losses}
+    for setting, losses in found.items():
+        if setting[:-1] in pooled:  # it does not depend on the sites' ranks
+            losses.setdefault("pooled", pooled[setting[:-1]])
     return found
 
 
@@ -35,7 +39,7 @@ def main(picture: str) -> None:
     records, model, *_ = setting = max(complete)
     figure, (axis,) = new_figure(7.0, 2.2)
     colour = styles_for(["default"], ())["default"].colour
-    colours = [colour if kind.startswith("recipe") else FAINT for kind in TITLES]
+    colours = [colour if kind == "recipe-5" else FAINT for kind in TITLES]
     bars = axis.barh(list(TITLES.values()), [complete[setting][kind] for kind in TITLES], color=colours)
     axis.bar_label(bars, fmt=" %.2f")
     axis.invert_yaxis()

@@ -125,6 +125,7 @@ def assert_only_the_handshake_was_heard(site: WatchedSite, *reasons: str) -> Non
         "protocol_min",
         "protocol_max",
         "software_version",
+        "has_adapter_muon",  # follows from the version
         "client_id",
     }
     assert not (site.folder / "pid").exists(), "no trainer was started"

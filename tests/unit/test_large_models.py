@@ -38,8 +38,9 @@ LLAMAS = {
     ("size", "options", "rank", "remainder"),
     [
         ("1B", (), 128, "fine"),
-        ("8B", (), 112, "rotated"),
-        ("70B", ("--secure-aggregation",), 64, "coarse"),
+        ("8B", (), 64, "fine"),
+        ("8B", ("--recipe", "4"), 112, "rotated"),
+        ("70B", ("--recipe", "4", "--secure-aggregation"), 64, "coarse"),
         ("70B", ("--method", "core"), 64, None),
         ("405B", ("--epsilon", "8"), 16, None),
     ],
