@@ -77,7 +77,7 @@ VARIANTS = {
     "fine remainder": Variant(("adapter.remainder=fine", "adapter.global_rank=128"), trains=False),
     "coarse remainder": Variant(("adapter.remainder=coarse", "adapter.global_rank=128"), trains=False),
     "DP-SGD": Variant(uses_dp_sgd=True),
-    "private": Variant(init=("--epsilon", "8")),
+    "private": Variant(("adapter.global_rank=32",), init=("--epsilon", "8")),
 }
 
 
