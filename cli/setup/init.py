@@ -64,7 +64,7 @@ _SEES_UPDATES = (
     "them.\n"
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
-_FEW_RECORDS = "Training uses recipe 5. With only a few hundred records at all sites together, --recipe 4 is better.\n"
+_FEW_RECORDS = "Training uses recipe 5, for thousands of records in all. With about 400, --recipe 4 ends better.\n"
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
     "policy.privacy for DP-SGD (`raflora docs dp-sgd`)"
