@@ -46,8 +46,7 @@ def test_the_table_of_small_federations_has_every_experiment_with_a_pooled_refer
 def test_the_table_of_data_sizes_has_every_setting_of_its_file():
     kinds = "alone", "fedavg", "recipe-4", "recipe-5", "recipe-5 secure", "pooled"
     assert sorted(row[1:] for row in table_rows(RESULTS, "Test loss")) == sorted(
-        [f"{losses[kind]:.3f}" if kind in losses else "-" for kind in kinds]
-        for losses in losses_by_setting().values()
+        [f"{losses[kind]:.3f}" if kind in losses else "-" for kind in kinds] for losses in losses_by_setting().values()
     )
 
 

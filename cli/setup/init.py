@@ -177,9 +177,8 @@ def init(
         note = sections.note
     if text:
         text = text.replace("\n[rounds]\n", f"\n[rounds]\n{time_limit}", 1)
-        written = tomllib.loads(text)
-        note += _FEW_RECORDS if written["training"].get("optimizer") == "muon" else ""
-        note += _protection_note(written["aggregation"])
+        note += _FEW_RECORDS if tomllib.loads(text)["training"].get("optimizer") == "muon" else ""
+        note += _protection_note(tomllib.loads(text)["aggregation"])
         note += _PROPOSES.format(updates.epsilon) if updates.epsilon else ""
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
