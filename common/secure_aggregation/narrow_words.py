@@ -42,7 +42,7 @@ def to_narrow_words(rows: Numbers, weight: float, bound: float) -> tuple[Words, 
     kept = bound / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), bound)
     steps = np.zeros((len(rows), 2 * narrow_words_of(width)), np.float32)
     steps[:, :width] = rotate((rows * (kept * weight / _step(bound, width))).astype(np.float32))
-    # The values are the seed. Whoever knew the thresholds could tell which member has crossed one.
+    # The values are the seed, because known thresholds would reveal which member has crossed one.
     drawn = np.frombuffer(shake_128(sha256(steps.data).digest()).digest(steps.size), np.uint8)
     values = np.rint(steps.reshape(-1) + (drawn - np.float32(127.5)) / 256).astype(np.int16).view(np.uint16)
     return values[0::2] + (values[1::2] << 8), float(1 - kept.mean())

@@ -52,7 +52,7 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
     [
         ("DP classifier", "dp.clipped_gradients.clip_factors", lambda norms, _: torch.ones_like(norms)),
         ("DP noise", "dp.dp_sgd.normal", lambda count, _: torch.zeros(count).double().numpy()),
-        ("Muon", "optim.muon._COEFFICIENTS", (1.5, -0.5, 0.0)),
+        ("Muon", "optim.muon.orthogonalized.__defaults__", (2,)),
         ("whitening", "training.moment_sums", lambda _: {}),
         ("drift correction", "optim.step.core_drifts", lambda _: []),
         ("drift correction", "optim.drift_correction.DriftCorrection.undo", lambda _: None),
