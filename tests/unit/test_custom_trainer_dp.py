@@ -12,6 +12,7 @@ from torch import nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
+from raflora.worker.trainer.custom.record_gradients import _unexplained
 from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy
@@ -224,3 +225,12 @@ def test_batch_normalization_is_rejected_by_module_name(make: Make) -> None:
     trainer.model.bert.pooler.activation = nn.BatchNorm1d(16)
     with pytest.raises(NotPrivate, match=r"bert\.pooler\.activation is a BatchNorm1d"):
         check_trainer(trainer)
+
+
+@pytest.mark.parametrize("difference", [1.0, 1e-2, 1e-3, 1e-7, 0.0])
+def test_similar_records_explain_their_batch_and_nothing_else(difference: float) -> None:
+    draw = torch.Generator().manual_seed(0)
+    for _ in range(50):
+        records = torch.randn(200, generator=draw) + difference * torch.randn(2, 200, generator=draw)
+        assert _unexplained(records.mean(0), records) < 1e-5
+        assert _unexplained(torch.randn(200, generator=draw), records) > 0.9

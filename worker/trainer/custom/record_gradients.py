@@ -15,6 +15,7 @@ from raflora.worker.trainer.training import MAX_SEED
 
 _TOLERANCE = 1e-3  # relative difference allowed between two passes: the summation order on GPUs varies
 _MAX_UNEXPLAINED = 0.1  # fraction of a batch's gradient that its records need not explain: padding has a small effect
+_TINY = 1e-12  # a gradient's norm that counts as zero
 
 Gradients = Mapping[torch.Tensor, torch.Tensor]  # by parameter, in float32
 
@@ -112,9 +113,18 @@ def _differ(one: torch.Tensor, other: torch.Tensor) -> bool:
 
 
 def _unexplained(whole: torch.Tensor, parts: torch.Tensor) -> float:
-    """Return the fraction of a gradient's norm that lies outside the span of the rows of `parts`."""
-    weights = torch.linalg.pinv(parts @ parts.T, hermitian=True) @ (parts @ whole)
-    return float((whole - weights @ parts).norm() / whole.norm().clamp_min(1e-12))
+    """Return the fraction of a gradient's norm that lies outside the span of the two rows of `parts`.
+
+    This uses Gram-Schmidt, because the normal equations lose all precision if the rows are nearly parallel.
+    """
+    first, second = parts
+    outside = _orthogonal_part(_orthogonal_part(whole, first), _orthogonal_part(second, first))
+    return float(outside.norm() / whole.norm().clamp_min(_TINY))
+
+
+def _orthogonal_part(vector: torch.Tensor, direction: torch.Tensor) -> torch.Tensor:
+    unit = torch.nn.functional.normalize(direction, dim=0, eps=_TINY * _TOLERANCE)
+    return vector - (vector @ unit) * unit
 
 
 def _without_dropout(model: torch.nn.Module, _: Any) -> None:
