@@ -8,7 +8,12 @@ The real sites of a source (real_sources.py) train the testbed (testbed.py) for 
   recipe-4        what `raflora init --recipe 4` writes
   recipe-5        what `raflora init` writes
 
-The last two take `secure`, and changes such as `aggregation.momentum=0` or `weight_step=40`. Transfers take no time.
+The last two take `secure`, changes such as `aggregation.momentum=0` or `weight_step=40`, and these controls:
+
+  iid             the training records are shuffled among the sites
+  unit-rows       a slice's lora_A has rows of unit length, as in recipe 5
+
+Transfers take no time.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -91,13 +96,25 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
         return mean_losses(bed, [_trained_alone(bed, everyone, float(words[0]))])
     manifest = _manifest(bed, kind, words, global_rank)
     sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
-    setup = Setup(manifest, sites, bed.work)
+    setup = Setup(manifest, _shuffled(sites) if "iid" in words else sites, bed.work)
     checkpoint = initialize_federation(setup).checkpoint
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
     if checkpoint.state.is_paused:
         raise SystemExit(f"{arm}: {checkpoint.state.pause_reason}")
     return {"rounds": checkpoint.state.round, **mean_losses(bed, [checkpoint.adapter])}
+
+
+def _shuffled(sites: Sequence[SimulatedClient]) -> list[SimulatedClient]:
+    records = np.random.default_rng(0).permutation(np.concatenate([site.train for site in sites]))
+    shares = np.split(records, np.cumsum([site.num_examples for site in sites[:-1]]))
+    return [replace(site, train=share) for site, share in zip(sites, shares, strict=True)]
+
+
+class _WithUnitRows(Manifest):
+    @property
+    def balances_slices(self) -> bool:
+        return False
 
 
 def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:
@@ -112,7 +129,8 @@ def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
         else:
             constants.append(f"{name}={change}")
     config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
-    manifest = Manifest.of(config, bed.work.spec, bed.work.base_model_digest)
+    manifest_type = _WithUnitRows if "unit-rows" in words else Manifest
+    manifest = manifest_type.of(config, bed.work.spec, bed.work.base_model_digest)
     return replace(manifest, recipe_name=" ".join([manifest.recipe_name, *constants]))
 
 

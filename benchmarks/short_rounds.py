@@ -100,7 +100,9 @@ def run(setting: Setting, arm: str) -> dict[str, Any]:
 
 def _of_testbed(given: argparse.Namespace, folder: Path) -> Setting:
     bed = testbed_sites.load_testbed(given.data, dict.fromkeys(testbed_sites.SHARES, 1.0), given.records, folder)
-    config = testbed_sites.default_config({"num_rounds": testbed_sites.DEFAULTS.rounds}, masked=given.secure)
+    config = testbed_sites.default_config(
+        {"num_rounds": testbed_sites.DEFAULTS.rounds}, recipe="4", masked=given.secure
+    )
     test = EvaluationSet("validation", np.concatenate([site.test for site in bed.sites]))
     return Setting(config, bed.work, bed.sites, test)
 
