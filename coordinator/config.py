@@ -244,6 +244,9 @@ class RoundsConfig(Section):
     """Passes over each site's records. The coordinator divides them into rounds by the sites' sizes, speeds and links,
     unless `num_rounds`, `training.local_steps`, `training.warmup_steps` or a `training.local_epochs` other than 1 is
     set. With client sampling, a site makes only its `fraction` of them."""
+    overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
+    """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
+    shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
     you edit it here."""

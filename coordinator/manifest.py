@@ -31,6 +31,7 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.defaults import defaults_of
+from raflora.common.recipe.round_plan import MUON_OVERHEAD_SHARE
 from raflora.common.recipe.rules import rate_below_head, rate_in_long_run
 from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
@@ -83,6 +84,7 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "continue_schedule",
         "max_wait_seconds",
         "finish_in",
+        "overhead_share",
     },
 }
 
@@ -615,7 +617,9 @@ def uses_adapter_muon(source: Manifest | CoordinatorConfig) -> bool:
 
 def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
     planning = Planning(epoch_parts_of(source), "evaluate_every" not in source.rounds.model_fields_set)
-    return replace(planning, min_blocks=1) if uses_adapter_muon(source) else planning
+    if uses_adapter_muon(source):
+        planning = replace(planning, min_blocks=1, overhead_share=MUON_OVERHEAD_SHARE)
+    return replace(planning, overhead_share=source.rounds.overhead_share or planning.overhead_share)
 
 
 def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:

@@ -37,6 +37,7 @@ def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
         rules.finish_in_seconds or inf,
         rules.masks_updates,
         min_blocks=rules.planning.min_blocks,
+        overhead_share=rules.planning.overhead_share,
     )
     plan = plan_rounds(load)
     every = evaluation_interval(plan.rounds) if rules.planning.spaces_evaluations else rules.evaluate_every

@@ -14,7 +14,8 @@ MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' update
 MAX_ROUNDS = 1000  # the state and every status grow with them
 EVALUATIONS = 10  # in a run
 ADAMW_BLOCKS = 4  # per round at the largest site, since AdamW starts anew in each
-_OVERHEAD_SHARE = 0.1  # of a round's time, for transfers and aggregation
+ADAMW_OVERHEAD_SHARE = 0.1  # of a round's time, for transfers and aggregation
+MUON_OVERHEAD_SHARE = 0.25  # recipe 5 gains more from short rounds, and moves fewer bytes in each
 _PLANNED_SHARE = 0.8  # of a time limit, for the work that no site can cut short
 _TOLERANCE = 1e-6
 
@@ -39,6 +40,7 @@ class Workload:
     is_masked: bool = False
     max_rounds: int = MAX_ROUNDS
     min_blocks: int = ADAMW_BLOCKS  # per round, at the largest site
+    overhead_share: float = ADAMW_OVERHEAD_SHARE
 
     @property
     def slowest_seconds(self) -> float:
@@ -78,11 +80,12 @@ def plan_rounds(load: Workload) -> RoundPlan:
     if load.is_masked and load.slowest_seconds:  # no site of a secure sum does much less than the others
         work = min(work, MAX_EPOCH_PARTS * usable_seconds / load.slowest_seconds)
     smallest = min(load.sites, key=lambda site: site.blocks)
-    seconds = min(work * load.slowest_seconds / (1 - _OVERHEAD_SHARE), load.seconds_left)
+    seconds = min(work * load.slowest_seconds / (1 - load.overhead_share), load.seconds_left)
+    overhead = f"transfers and aggregation may take only {load.overhead_share:.0%} of the time (rounds.overhead_share)"
     bounds = {
         "the sites have few records": work * max(site.blocks for site in load.sites) / load.min_blocks,
         f"{smallest.name} has few records": work * smallest.blocks,
-        "transfers and aggregation take time": _ratio(_OVERHEAD_SHARE * seconds, load.overhead_seconds),
+        overhead: _ratio(load.overhead_share * seconds, load.overhead_seconds),
         f"a run has at most {MAX_ROUNDS} rounds": load.max_rounds,
     }
     reason = min(bounds, key=lambda name: bounds[name])

@@ -35,6 +35,7 @@ def workload_of(state: State, now: float) -> Workload | None:
         is_masked=rules.masks_updates,
         max_rounds=MAX_ROUNDS - state.round,
         min_blocks=rules.planning.min_blocks,
+        overhead_share=rules.planning.overhead_share,
     )
 
 

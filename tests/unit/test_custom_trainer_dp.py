@@ -12,8 +12,8 @@ from torch import nn
 from torch.nn import functional
 from transformers import Trainer, TrainerCallback
 
-from raflora.worker.trainer.custom.record_gradients import _unexplained
 from raflora.worker.trainer.custom.dp import applying_dp_sgd, check_trainer
+from raflora.worker.trainer.custom.record_gradients import _unexplained
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate
 from raflora.worker.trainer_protocol import Privacy
 

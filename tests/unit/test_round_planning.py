@@ -28,9 +28,9 @@ from raflora.simulation.engine.timing import Speed, timing_of
 SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
 
 
-def settings_with(local_steps=0, **rounds):
+def settings_with(local_steps=0, optimizer="adamw", **rounds):
     rounds = {"passes": 3, "min_clients": 3, "round_deadline_seconds": 1e7, **rounds}
-    training = {"learning_rate": 1e-3, "batch_size": 8, "local_steps": local_steps}
+    training = {"learning_rate": 1e-3, "batch_size": 8, "local_steps": local_steps, "optimizer": optimizer}
     model = {"base_model": "tiny", "task": "causal-lm"}
     adapter = {"target_modules": ["q_proj"], "global_rank": 2}
     return CoordinatorConfig(
@@ -217,3 +217,23 @@ def test_a_fast_site_completes_its_passes_in_any_history(happenings):
     assert run.passes(BOB) == pytest.approx(state.training.passes, abs=0.1)
     for each in participation_in(state, run.manifest, state.round):
         assert each.passes == pytest.approx(run.passes(each.client_id), abs=0.1)
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "given", "share"), [("muon", None, 0.25), ("muon", 0.5, 0.5), ("adamw", 0.3, 0.3)]
+)
+def test_the_share_for_transfers_follows_the_setting_or_the_optimizer(optimizer, given, share):
+    run = Run(overhead=1000.0, optimizer=optimizer, overhead_share=given).until()
+    assert run.state.round * run.overhead / run.now == pytest.approx(share, abs=0.02)
+    assert f"{share:.0%} of the time (rounds.overhead_share)" in run.state.changes[-1].sentence
+    assert state_of(snapshot_of(run.state)) == run.state
+
+
+def test_a_restart_with_a_larger_share_for_transfers_shortens_the_rounds():
+    run = Run(overhead=500.0).until(3)
+    planned = run.state.known_rules.num_rounds
+    changed = settings_with(overhead_share=0.4)
+    assert Manifest.of(changed, SPEC, "").digest == run.manifest.digest
+    run.ask(ChangeRules(rules_of(changed)))
+    assert run.until().state.round > 4 * planned
+    assert run.passes(ADA) == pytest.approx(3, abs=0.02)
