@@ -13,8 +13,6 @@ Results are appended to a file as they arrive, and a later run omits those that 
 """
 
 import argparse
-import json
-import time
 import tomllib
 from collections.abc import Sequence
 from dataclasses import replace
@@ -27,6 +25,7 @@ import numpy as np
 
 from benchmarks import testbed
 from benchmarks.common.report import print_table
+from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.real_sources import SOURCES, Record
 from benchmarks.testbed_sites import TASK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, initial_adapter
@@ -65,19 +64,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
-    given.results.parent.mkdir(parents=True, exist_ok=True)
-    given.results.touch()
-    rows = [json.loads(line) for line in given.results.read_text().splitlines()]
     setting = {name: getattr(given, name) for name in _SETTING}
-    done = {row["arm"] for row in rows if setting == {name: row[name] for name in _SETTING}}
     with TemporaryDirectory() as folder:
         bed = _load(given, Path(folder))
-        for arm in (arm for arm in given.arms if arm not in done):
-            started = time.process_time()
-            found = run(bed, arm, given.global_rank)
-            rows.append({**setting, "arm": arm, **found, "cpu_seconds": round(time.process_time() - started)})
-            with given.results.open("a") as file:
-                print(json.dumps(rows[-1]), file=file)
+        rows = run_missing_arms(given.results, setting, given.arms, lambda arm: run(bed, arm, given.global_rank))
     print_table(_SHOWN, [[str(row.get(key, "")) for key in _SHOWN] for row in rows])
 
 

@@ -12,8 +12,6 @@ Results are appended to a file as they arrive, and a later run omits those that 
 """
 
 import argparse
-import json
-import time
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -27,6 +25,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benchmarks import testbed
 from benchmarks.common.report import print_table
+from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.data_sizes import LAST_BLOCK, mean_losses, pairs_by_site
 from benchmarks.real_sources import SOURCES
 from benchmarks.testbed_sites import TASK, Testbed, load_splits
@@ -96,20 +95,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
-    given.results.parent.mkdir(parents=True, exist_ok=True)
-    given.results.touch()
-    rows = [json.loads(line) for line in given.results.read_text().splitlines()]
     setting = {name: getattr(given, name) for name in _SETTING}
-    done = {row["arm"] for row in rows if setting.items() <= row.items()}
     # With fused attention, all blocks of the testbed fail the trial for batches, and take three times as long.
     with TemporaryDirectory() as folder, sdpa_kernel(SDPBackend.MATH):
         bed = _load(given, Path(folder))
-        for arm in (arm for arm in given.arms if arm not in done):
-            started = time.process_time()
-            found = run(bed, arm)
-            rows.append({**setting, "arm": arm, **found, "cpu_seconds": round(time.process_time() - started)})
-            with given.results.open("a") as file:
-                print(json.dumps(rows[-1]), file=file)
+        rows = run_missing_arms(given.results, setting, given.arms, lambda arm: run(bed, arm))
     print_table(_SHOWN, [[str(row[key]) for key in _SHOWN] for row in rows])
 
 

@@ -6,7 +6,6 @@ Results are appended to a file as they arrive, and a later run omits those that 
 """
 
 import argparse
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +16,7 @@ import numpy as np
 
 from benchmarks import testbed_sites
 from benchmarks.common.report import print_table
+from benchmarks.common.resumable_arms import run_missing_arms
 from raflora.cli.studies.resolution import ExperimentOptions, resolve_experiment
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
@@ -56,17 +56,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
-    given.results.parent.mkdir(parents=True, exist_ok=True)
-    given.results.touch()
-    rows = [json.loads(line) for line in given.results.read_text().splitlines()]
     name = " ".join(given.experiment or [f"testbed {given.records}{' secure' * given.secure}"])
     with TemporaryDirectory() as folder:
         setting = (_of_experiment if given.experiment else _of_testbed)(given, Path(folder))
-        for arm in given.arms:
-            if not any((row["setting"], row["arm"]) == (name, arm) for row in rows):
-                rows.append({"setting": name, "arm": arm, **run(setting, arm)})
-                with given.results.open("a") as file:
-                    print(json.dumps(rows[-1]), file=file)
+        rows = run_missing_arms(given.results, {"setting": name}, given.arms, lambda arm: run(setting, arm))
     print_table(_SHOWN, [[str(row.get(key, "")) for key in _SHOWN] for row in rows])
 
 
