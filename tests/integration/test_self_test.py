@@ -53,6 +53,8 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
         ("DP classifier", "dp.clipped_gradients.clip_factors", lambda norms, _: torch.ones_like(norms)),
         ("DP noise", "dp.dp_sgd.normal", lambda count, _: torch.zeros(count).double().numpy()),
         ("Muon", "optim.muon.orthogonalized.__defaults__", (2,)),
+        ("recipe 5 in float32", "optim.adapter_muon._ITERATIONS", 2),
+        ("recipe 5 in bfloat16", "optim.weight_scale.exp", lambda _: 1.0),
         ("whitening", "training.moment_sums", lambda _: {}),
         ("drift correction", "optim.step.core_drifts", lambda _: []),
         ("drift correction", "optim.drift_correction.DriftCorrection.undo", lambda _: None),
@@ -84,4 +86,4 @@ def test_the_command_fails_only_the_path_with_a_broken_kernel(
     verdicts = {check["name"]: check["verdict"] for check in json.loads(capsys.readouterr().out)["checks"]}
     assert verdicts["bfloat16"] == "failed"
     # Quantized models compute in bfloat16 on the CPUs that support it.
-    assert {verdicts[name] for name in CASES.keys() - {"bfloat16", "4bit", "8bit"}} == {"ok"}
+    assert {verdicts[name] for name in CASES if not name.endswith(("bfloat16", "4bit", "8bit"))} == {"ok"}

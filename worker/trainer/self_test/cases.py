@@ -16,7 +16,7 @@ from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.drift import NO_DRIFT
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
-from raflora.common.recipe.versions import Recipe
+from raflora.common.recipe.versions import WITH_ADAPTER_MUON, Recipe
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
@@ -25,7 +25,7 @@ from raflora.worker.trainer.model.base_model import emulates_bfloat16
 from raflora.worker.trainer.model.core_with_slice import collect_moments, moment_sums, named_cores
 from raflora.worker.trainer.out_of_memory import MicroBatch
 from raflora.worker.trainer.self_test.models import BATCH_SIZE, CLASSIFIER, LANGUAGE, batch_for, drift_for, write_start
-from raflora.worker.trainer.self_test.references import first_muon_step, gradient_sum
+from raflora.worker.trainer.self_test.references import first_adapter_step, first_muon_step, gradient_sum
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy
@@ -41,6 +41,7 @@ _FLOAT32_TOLERANCE = 0.02
 _ROUNDED_TOLERANCE = 0.1
 _MUON_STEP = 0.05
 _STEP_TOLERANCE = 0.1  # Newton-Schulz amplifies the rounding of TF32
+_ROUNDED_STEP_TOLERANCE = 0.25  # and that of a gradient in 16 bits
 _NOISE_TOLERANCE = 0.1  # more than six standard errors of the measured deviation
 
 
@@ -57,6 +58,7 @@ class Case:
     uses_muon: bool = False
     corrects_drift: bool = False
     whitens: bool = False
+    uses_adapter_muon: bool = False
 
 
 @dataclass(frozen=True)
@@ -82,6 +84,8 @@ def cases_for(device: torch.device) -> list[Case]:
     is_gpu = device.type != "cpu"
     halves = ["bfloat16"] * (not is_gpu or not emulates_bfloat16(device)) + ["float16"] * is_gpu
     bits = ("4bit", "8bit") if find_spec("bitsandbytes") else ()
+    precisions = {dtype: {"dtype": dtype} for dtype in ("float32", *halves)}
+    precisions |= {quantization: {"quantization": quantization} for quantization in bits}
     return [
         Case("float32"),
         Case("classifier", order=CLASSIFIER),
@@ -92,6 +96,7 @@ def cases_for(device: torch.device) -> list[Case]:
         *([Case("Muon in float16", {"dtype": "float16"}, has_core=True, uses_muon=True)] if is_gpu else ()),
         Case("whitening", has_core=True, uses_muon=True, whitens=True),
         Case("drift correction", has_core=True, uses_muon=True, corrects_drift=True),
+        *(Case(f"recipe 5 in {name}", precisions[name], has_core=True, uses_adapter_muon=True) for name in precisions),
         Case("checkpointing", {"gradient_checkpointing": True}, has_core=True),
         Case("DP language model", noise=0.0),
         Case("DP classifier", order=CLASSIFIER, noise=0.0),
@@ -106,11 +111,15 @@ def run_case(case: Case, folder: Path, device: str) -> CaseResult:
     try:
         if case.order.trains_core:
             return _private_step(case, folder, device)
-        expected = _reference(case, *_loaded(case, folder, {"device": "cpu"}))
+        on_cpu, collator = _loaded(case, folder, {"device": "cpu"})
+        expected = _reference(case, on_cpu, collator)
         model, collator = _loaded(case, folder, {"device": device, **case.settings})
-        if case.uses_muon and model.dtype == torch.float16:  # its first step is compared, so find the loss scale first
+        # Muon's first step is compared, so find the loss scale first.
+        if (case.uses_muon or case.uses_adapter_muon) and model.dtype == torch.float16:
             idle = replace(_plan_for(case), learning_rate=0.0, muon_step=0.0)
             train(model, batch_for(case.order), idle, collator=collator, memory_batch=None, report=lambda *_: None)
+        if case.uses_adapter_muon:
+            return _adapter_step(case, model, collator, first_adapter_step(on_cpu, expected.gradients, _plan_for(case)))
         return _compare(case, _trained(case, model, collator), expected, model)
     except Exception as error:
         return CaseResult(case.name, False, f"{type(error).__name__}: {error}".strip().partition("\n")[0])
@@ -138,8 +147,36 @@ def _private_step(case: Case, folder: Path, device: str) -> CaseResult:
     return CaseResult(case.name, error <= _FLOAT32_TOLERANCE, summary)
 
 
+def _adapter_step(
+    case: Case, model: AdaptedModel, collator: Collator, expected: Mapping[str, torch.Tensor]
+) -> CaseResult:
+    """Check recipe 5's first step by its worst matrix, and that the loss falls."""
+    losses: dict[int, float] = {}
+
+    def matrices() -> dict[str, torch.Tensor]:
+        return {name: model.live.get_parameter(name).detach().cpu().clone() for name in expected}
+
+    def report(step: int, _total_steps: int, train_loss: float) -> None:
+        losses.setdefault(step, train_loss)
+        after.setdefault(step, matrices())
+
+    after = {0: matrices()}
+    train(model, batch_for(case.order), _plan_for(case), collator=collator, memory_batch=None, report=report)
+    errors = [(after[1][name] - after[0][name] - step).norm() / step.norm() for name, step in expected.items()]
+    worst = float(torch.stack(errors).max())
+    allowed = _STEP_TOLERANCE if _is_exact(case, model) else _ROUNDED_STEP_TOLERANCE
+    summary = f"loss {losses[1]:.4f} to {losses[_STEPS]:.4f}, step error {worst:.2%} (limit {allowed:.0%})"
+    return CaseResult(case.name, worst <= allowed and losses[_STEPS] < losses[1], f"{model.device}: {summary}")
+
+
+def _is_exact(case: Case, model: AdaptedModel) -> bool:
+    return model.dtype == torch.float32 and "quantization" not in case.settings
+
+
 def _plan_for(case: Case) -> TrainingPlan:
     plan = TrainingPlan(1e-3, _STEPS, 0.0, BATCH_SIZE, 0.0, _NEVER_CLIPPED, warmup_steps=0, seed=0)
+    if case.uses_adapter_muon:
+        return replace(plan, uses_adapter_muon=True, recipe_name=WITH_ADAPTER_MUON)
     return replace(
         plan, muon_step=_MUON_STEP * case.uses_muon, corrects_drift=case.corrects_drift, uses_moments=case.whitens
     )
@@ -230,8 +267,7 @@ def _compare(case: Case, found: _Measured, expected: _Measured, model: AdaptedMo
         return CaseResult(case.name, is_ok, f"{summary}, noise multiplier {deviation:.2f} (requested {case.noise:.2f})")
     # The worst tensor decides, because an error in a small gradient would vanish in the norm over all of them.
     worst = float(torch.stack([error.norm() / expected.gradients[name].norm() for name, error in errors.items()]).max())
-    is_exact = model.dtype == torch.float32 and "quantization" not in case.settings
-    allowed = _FLOAT32_TOLERANCE if is_exact else _ROUNDED_TOLERANCE
+    allowed = _FLOAT32_TOLERANCE if _is_exact(case, model) else _ROUNDED_TOLERANCE
     is_ok = is_ok and worst <= allowed and last < first
     summary += f" to {last:.4f}, gradient error {worst:.2%} (limit {allowed:.0%})"
     if case.uses_muon:

@@ -2,15 +2,18 @@
 
 import math
 from collections.abc import Mapping, Sequence
+from statistics import geometric_mean
 
 import torch
 
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SLOPE_WEIGHT
+from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
 from raflora.common.recipe.step_size import length_factor, longest_step, max_slope
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
+from raflora.worker.trainer.model.core_with_slice import named_cores
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 
@@ -18,21 +21,44 @@ from raflora.worker.trainer.tasks.task import Collator
 def first_muon_step(
     gradients: Mapping[str, torch.Tensor], plan: TrainingPlan, products: Sequence[torch.Tensor] = ()
 ) -> torch.Tensor:
-    """Return the stacked core matrices after one step. Newton-Schulz is applied to the singular values, in float64."""
+    """Return the stacked core matrices after one step."""
     recipe = plan.recipe
     of_cores = torch.stack(list(gradients.values())).double() / recipe.core_step
     identity = torch.eye(of_cores.shape[1], dtype=torch.float64)
     roots = [_inverse_root(identity + each / (each.diagonal().mean() or 1.0)) for each in products]
     whitening = torch.stack(roots) if roots else identity
-    left, values, right = torch.linalg.svd(of_cores @ whitening)
-    values = values / values.norm(dim=1, keepdim=True)
-    for _ in range(5):
-        values = 3.4445 * values - 4.7750 * values**3 + 2.0315 * values**5
-    directions: torch.Tensor = left * values[:, None] @ right @ whitening
+    directions = _orthogonalized(of_cores @ whitening, 5) @ whitening
     slope = float((of_cores * directions).sum())
     step = longest_step(plan) * length_factor(plan.local_steps, recipe, corrects_drift=plan.corrects_drift)
     steepest = max_slope(recipe, len(of_cores), is_whitened=bool(products))
     return -step * min(1.0, steepest / slope, slope / recipe.min_slope) * directions
+
+
+def first_adapter_step(
+    model: AdaptedModel, gradients: Mapping[str, torch.Tensor], plan: TrainingPlan
+) -> dict[str, torch.Tensor]:
+    """Return each matrix's change in recipe 5's first step. The weights' scale is read from an unquantized model."""
+    weights = [layer.get_base_layer().weight for layer in model.layers.values()]
+    scale = geometric_mean(float(weight.norm()) / math.sqrt(weight.shape[1]) for weight in weights)
+    cores = named_cores(model.live)
+    share = model.rank / len(next(iter(cores.values())))
+    steps = {}
+    for name, gradient in gradients.items():
+        role = Role.CORE if name in cores else Role.LORA_A if ".lora_A." in name else Role.LORA_B
+        kind = MatrixKind(role, share, max(gradient.shape))
+        length = plan.learning_rate * matrix_step(plan.recipe, kind, plan.local_steps, scale, len(weights))
+        steps[name] = -length * _orthogonalized(gradient, 3)
+    return steps
+
+
+def _orthogonalized(matrices: torch.Tensor, iterations: int) -> torch.Tensor:
+    """Apply Newton-Schulz to the singular values, in float64."""
+    left, values, right = torch.linalg.svd(matrices.double(), full_matrices=False)
+    values = values / values.norm(dim=-1, keepdim=True)
+    for _ in range(iterations):
+        values = 3.4445 * values - 4.7750 * values**3 + 2.0315 * values**5
+    result: torch.Tensor = left * values[..., None, :] @ right
+    return result
 
 
 def _inverse_root(matrix: torch.Tensor) -> torch.Tensor:
