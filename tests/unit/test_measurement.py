@@ -269,10 +269,12 @@ def test_slightly_less_available_memory_counts_as_the_same_device(tmp_path: Path
 
 def test_a_rank_that_fits_with_muon_is_not_used_with_adamw(tmp_path: Path) -> None:
     muon = replace(HANDSHAKE, uses_adapter_muon=True)
-    config = worker(probed(tmp_path))
+    config = worker(probed(tmp_path), home="off")
     probe = apply_probe(config, muon).probe
     assert probe is not None
     write_probe(config.state_dir, probe.model_copy(update={"uses_adapter_muon": True}))
     assert apply_probe(config, muon).takes_proposal
     with pytest.raises(ConfigError, match=r"optimizer.*raflora probe"):
         apply_probe(config, HANDSHAKE)
+    with pytest.raises(ConfigError, match=r"home.*raflora probe"):
+        apply_probe(worker(tmp_path), muon)

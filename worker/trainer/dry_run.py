@@ -46,6 +46,7 @@ class DryRunSetup:
     collator: Collator
     example: Example
     clip: float = 0.0  # the site's DP-SGD clipping norm (DP-SGD steps cost more); 0: no DP-SGD
+    personalizes: bool = False
 
 
 @dataclass(frozen=True)
@@ -61,7 +62,8 @@ def load_dry_run_setup(config: WorkerConfig, order: ModelOrder) -> DryRunSetup:
     model = load_model(config.model, order, is_private=config.policy.privacy is not None)
     preparation = model.task.prepare(model.folder, model.base, model.labels, config.data)
     clip = config.policy.privacy.clip if config.policy.privacy is not None else 0.0
-    bench = DryRunSetup(model, preparation.collator, longest_example(model, config.data.max_length, preparation), clip)
+    example = longest_example(model, config.data.max_length, preparation)
+    bench = DryRunSetup(model, preparation.collator, example, clip, personalizes=config.home != "off")
     # Keep the one-time costs of a process's first step (imports, kernels) out of the measurements.
     _train(bench, DryRun("", order, lora_rank=model.rank, micro_batch=1, steps=1), _ignore)
     return bench
@@ -90,7 +92,7 @@ def measure(bench: DryRunSetup, run: DryRun, report: Report) -> StepCost:
     memory = _PeakMemory(bench.model.device)
     examples = _train(bench, run, note)
     seconds = statistics.median(np.diff(ends[WARM_UP_STEPS - 1 :]).tolist())
-    return StepCost(memory.peak_bytes(), seconds * run.micro_batch / examples)
+    return StepCost(memory.peak_bytes() + _personalization_bytes(bench, run), seconds * run.micro_batch / examples)
 
 
 def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_extra_core: bool = False) -> None:
@@ -99,6 +101,13 @@ def put_adapter(model: AdaptedModel, rank: int, frozen_ranks: int = 0, *, has_ex
     above = {n: Factors(f.lora_A[rank:], f.lora_B[:, rank:]) for n, f in full.modules.items()} if frozen_ranks else {}
     rank_slice = slice_adapter(full, rank, scaling=1.0)
     write_adapter(model, rank_slice, scaling=1.0, remainder=above, has_extra_core=has_extra_core)
+
+
+def _personalization_bytes(bench: DryRunSetup, run: DryRun) -> int:
+    """Return what personalization needs beyond the measured step. Its AdamW keeps one moment more than Muon."""
+    if bench.personalizes and run.uses_adapter_muon and not bench.clip:
+        return torch.float32.itemsize * bench.model.spec.per_rank * run.lora_rank
+    return 0
 
 
 def _train(bench: DryRunSetup, run: DryRun, report: Report) -> int:
