@@ -80,7 +80,8 @@ class CoordinatorContext:
         self.config = config
         self.engine = engine
         self.blobs = blobs
-        self.disk = Disk(config.state_dir, DiskLimits(config.limits.disk_bytes, config.limits.min_free_bytes))
+        limits = DiskLimits(config.limits.disk_bytes, config.limits.min_free_bytes)
+        self.disk = Disk(config.state_dir, limits, expanded_bytes=self._expanded_bytes)
         self.uploads = UploadSpool(config.state_dir / "uploads", blobs, config.server.max_uploads, self.disk)
         self.deliveries = Deliveries(blobs.drop_delivery)
         self.manifest: Manifest | None = None
@@ -287,6 +288,13 @@ class CoordinatorContext:
         refusal = f"uploads are refused: {self.disk.refusal}" if self.disk.refusal else ""
         last_error = "" if self.blobs.last_error in self.obstacle else self.blobs.last_error
         return [warning for warning in (self.obstacle, refusal, last_error) if warning]
+
+    def _expanded_bytes(self) -> int:
+        opened = self.engine.state.open
+        if opened is None or opened.kind is not Kind.TRAIN or not self.known_manifest.uploads_changes:
+            return 0
+        ranks = Counter(each.rank for each in opened.assignments if not each.is_failed)
+        return sum(count * self.known_manifest.update_layout(rank).size_bytes for rank, count in ranks.items())
 
     def _granted_ranks(self) -> set[int]:
         return {client.rank for client in self.engine.state.clients.values()}

@@ -50,6 +50,7 @@ from raflora.coordinator.federation.step import Command, Transition
 from raflora.coordinator.federation.transitions.deadlines import time_limit_of
 from raflora.coordinator.federation.transitions.members import enrolled, member
 from raflora.coordinator.federation.workload import continued_round
+from raflora.coordinator.global_adapter.change_files import check_complete
 from raflora.coordinator.global_adapter.noised_sums import sum_request
 from raflora.coordinator.global_adapter.publishing import PublishedAdapter, Publisher
 from raflora.coordinator.global_adapter.slices import BlobReference
@@ -344,6 +345,8 @@ class CoordinatorService:
         check_digest(digest, f"client {client_id!r}")
         state = self.engine.state
         if (replica := await self._replica(state)) and digest in replica.blobs:
+            path = await self.context.path_of(digest)
+            check_complete(path, self.context.known_manifest, is_patch=digest != replica.digest)
             return digest
         slices = self.context.slices
         assignment = state.open.assignment_of(client_id) if state.open else None

@@ -7,7 +7,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.changes.references import Patch
-from raflora.common.changes.replica import Replica, first_replica
+from raflora.common.changes.replica import PatchLayout, Replica, first_replica
 from raflora.common.changes.upload import expand_change
 from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.codec import Layout, StoredAdapter
@@ -49,6 +49,13 @@ def store_replica(command: Aggregate, result: AggregationResult, manifest: Manif
     patch = Patch(base.digest, blobs.put_pieces(list(replica.patch_to(result.adapter))))
     digest = blobs.put_pieces(list(replica.patched(blobs.open(patch.digest))))
     return base.after(patch, digest, result.change_bounds)
+
+
+def check_complete(path: Path, manifest: Manifest, *, is_patch: bool) -> None:
+    """Raise UnknownBlob for a replica or patch of the wrong size. A site would keep resuming a truncated one."""
+    layout = PatchLayout(manifest.replica_layout.ordinary) if is_patch else manifest.replica_layout
+    if (size_bytes := path.stat().st_size) != layout.size_bytes:
+        raise UnknownBlob(f"{layout.whats} is damaged at the coordinator: {size_bytes} of {layout.size_bytes} bytes")
 
 
 def _base_of(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> ReplicaRecord:

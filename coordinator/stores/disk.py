@@ -8,7 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
 
@@ -29,6 +29,7 @@ class DiskUsage:
     used_bytes: int  # used by the state folder
     free_bytes: int  # available to this user on the folder's disk
     awaited_bytes: int = 0  # announced by open uploads but not yet received
+    expanded_bytes: int = 0  # that the open round's compressed updates will take while they are aggregated
 
 
 @dataclass(frozen=True)
@@ -41,16 +42,19 @@ class DiskLimits:
 
 def refusal_of(limits: DiskLimits, room: DiskUsage, size_bytes: int) -> str:
     """Return why an upload of this size would exceed a limit, or an empty string if it fits."""
-    wanted = room.awaited_bytes + size_bytes
+    wanted = room.awaited_bytes + size_bytes + room.expanded_bytes
+    needs = _human(size_bytes)
+    if room.expanded_bytes:
+        needs += f", plus {_human(room.expanded_bytes)} to expand the round's updates"
     if limits.disk_bytes is not None and room.used_bytes + wanted > limits.disk_bytes:
         return (
             f"the state folder holds {_human(room.used_bytes)}, open uploads will add {_human(room.awaited_bytes)} "
-            f"and this one {_human(size_bytes)}, but limits.disk_bytes is {_human(limits.disk_bytes)}"
+            f"and this one {needs}, but limits.disk_bytes is {_human(limits.disk_bytes)}"
         )
     if room.free_bytes - wanted < limits.min_free_bytes:
         return (
             f"the disk has {_human(room.free_bytes)} left, open uploads will take {_human(room.awaited_bytes)} and "
-            f"this one {_human(size_bytes)}, but limits.min_free_bytes keeps {_human(limits.min_free_bytes)} free"
+            f"this one {needs}, but limits.min_free_bytes keeps {_human(limits.min_free_bytes)} free"
         )
     return ""
 
@@ -66,12 +70,14 @@ class Disk:
         clock: Callable[[], float] = time.monotonic,
         free_bytes: Callable[[Path], int] | None = None,
         bytes_below: Callable[[Path], int] | None = None,
+        expanded_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         self._folder = folder
         self._limits = limits
         self._clock = clock
         self._free_bytes = free_bytes or _free_bytes
         self._bytes_below = bytes_below or _bytes_below
+        self._expanded_bytes = expanded_bytes
         self._lock = threading.Lock()
         self._walking = threading.Lock()
         self._awaited: dict[str, tuple[int, float]] = {}  # upload owner -> (reserved bytes, time of last activity)
@@ -86,11 +92,12 @@ class Disk:
         Raises TooBusy, and reserves nothing, if the upload does not fit.
         """
         self._measure_if_old()
+        expanded_bytes = self._expanded_bytes()
         with self._lock:
             self._awaited.pop(owner, None)
             if not size_bytes:
                 return
-            self.refusal = refusal_of(self._limits, self._room(), size_bytes)
+            self.refusal = refusal_of(self._limits, replace(self._room(), expanded_bytes=expanded_bytes), size_bytes)
             if not self.refusal:
                 self._awaited[owner] = size_bytes, self._clock()
                 return

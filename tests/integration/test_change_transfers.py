@@ -12,7 +12,7 @@ from object_store import BUCKET, object_store
 
 from raflora.common.changes.replica import PatchLayout, ReplicaLayout
 from raflora.common.changes.upload import encode_change
-from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, WrongSize
+from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, TooBusy, WrongSize
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, StoredAdapter
 from raflora.common.version import PROTOCOL
@@ -124,6 +124,39 @@ async def test_lost_and_damaged_files_cost_only_a_download_or_an_error(tmp_path)
         blobs.open(offer.replica_digest).write_bytes(bytes(WHOLE))
         await site.send(site.change)
         assert await site.round() == (WHOLE, False)
+
+
+@pytest.mark.parametrize("size_bytes", [WHOLE, WHOLE // 2])
+async def test_a_late_site_gives_up_a_damaged_replica_for_the_whole_round(tmp_path, size_bytes):
+    async with federation(tmp_path) as site:
+        await site.round()
+        offer = (await site.client.fetch_task()).transfer
+        path = FileBlobs(tmp_path / "state/blobs").open(offer.replica_digest)
+        intact = path.read_bytes()
+        for content in (bytes(size_bytes), intact):
+            path.write_bytes(content)
+            assert await site.cache("late").fetch_if_usable(offer) is None
+        await site.round()
+        assert await site.cache("late").fetch_if_usable((await site.client.fetch_task()).transfer)
+
+
+async def test_a_truncated_patch_is_replaced_by_the_replica(tmp_path):
+    async with federation(tmp_path) as site:
+        await site.round()
+        [patch] = (await site.client.fetch_task()).transfer.patches
+        FileBlobs(tmp_path / "state/blobs").open(patch.digest).write_bytes(b"")
+        assert await site.round() == (PATCH + WHOLE, True)
+
+
+async def test_a_change_is_refused_if_the_disk_quota_has_no_room_to_expand_it(tmp_path):
+    journal = f"sqlite:///{tmp_path / 'journal.sqlite'}"
+    async with federation(tmp_path, limits__disk_bytes=2 * LAYOUT.size_bytes, store__journal=journal) as site:
+        await site.train()
+    async with federation(tmp_path, limits__disk_bytes=2 * LAYOUT.size_bytes, store__journal=journal) as site:
+        with pytest.raises(TooBusy, match=f"plus {LAYOUT.size_bytes} bytes to expand"):
+            await site.round()
+    async with federation(tmp_path, limits__disk_bytes=3 * LAYOUT.size_bytes, store__journal=journal) as site:
+        await site.round()
 
 
 async def test_invalid_changes_and_tasks_are_refused(tmp_path):

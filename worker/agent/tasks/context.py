@@ -99,7 +99,7 @@ class TaskContext:
     async def fetch_slice(self) -> Evaluate:
         """Download only the task's slice, and return its location."""
         if self.task.transfer is not None:
-            return await self._from_replica(self.task.transfer, has_remainder=False)
+            return await self._from_replica(self.task.transfer, None)
         return await self._fetch((self.worker.slices, self.task.adapter), (self.worker.remainders, None))
 
     async def fetch_adapter(self) -> Evaluate:
@@ -112,7 +112,7 @@ class TaskContext:
             reference = await self._fetch((cache, task.reference), (cache, task.reference_remainder))
             await asyncio.to_thread(write_durably, file, to_line(reference))
         if task.transfer is not None:
-            return await self._from_replica(task.transfer, has_remainder=task.remainder is not None)
+            return await self._from_replica(task.transfer, task.remainder)
         return await self._fetch((worker.slices, task.adapter), (worker.remainders, task.remainder))
 
     @asynccontextmanager
@@ -194,15 +194,17 @@ class TaskContext:
         self.worker.link.note_download(size_bytes, self.worker.clock.now() - began_at)
         return self._located(slice_path, remainder_path)
 
-    async def _from_replica(self, offer: ChangeTransfer, *, has_remainder: bool) -> Evaluate:
+    async def _from_replica(self, offer: ChangeTransfer, remainder: Blob | None) -> Evaluate:
         worker = self.worker
         began_at = worker.clock.now()
         before = self.replicas.downloaded_bytes
-        replica = await self.within_time_limit(self.replicas.fetch(offer), "download")
+        replica = await self.within_time_limit(self.replicas.fetch_if_usable(offer), "download")
+        if replica is None:  # the coordinator replaces it only when the round ends
+            return await self._fetch((worker.slices, self.task.adapter), (worker.remainders, remainder))
         if size_bytes := self.replicas.downloaded_bytes - before:
             worker.link.note_download(size_bytes, worker.clock.now() - began_at)
         own = await asyncio.to_thread(worker.slices.add, replica.rank_slice(self.slice_layout, self.task.scaling))
-        if not has_remainder:
+        if remainder is None:
             return self._located(own, None)
         rest = await asyncio.to_thread(worker.remainders.add, replica.remainder(self.task.lora_rank))
         return self._located(own, rest)

@@ -10,6 +10,7 @@ import structlog
 from raflora.common.changes.references import ChangeTransfer, Patch
 from raflora.common.changes.replica import PatchLayout, Replica, ReplicaLayout, patches_to_apply
 from raflora.common.errors import AdapterMismatch, CorruptTransfer, UnknownBlob
+from raflora.common.system.durable import write_durably
 from raflora.worker.agent.messages import Blob
 from raflora.worker.agent.transport.downloads import SliceCache
 from raflora.worker.agent.transport.object_store import Transfers
@@ -26,6 +27,7 @@ class ReplicaCache:
     def __init__(self, state_dir: Path, layout: ReplicaLayout, transfers: Transfers, retrier: Retrier) -> None:
         self.layout = layout
         self.downloaded_bytes = 0
+        self._unusable = state_dir / CHANGES / "unusable"  # an empty file for each such replica
         self._replicas = SliceCache(state_dir / CHANGES / "replicas", transfers, retrier, "replica")
         self._patches = SliceCache(state_dir / CHANGES / "patches", transfers, retrier, "patch")
 
@@ -48,6 +50,18 @@ class ReplicaCache:
             await asyncio.to_thread(self.held, offer.patches[-1].base_digest)
         path = await self._download(self._replicas, Blob(offer.replica_digest, self.layout.size_bytes))
         return await asyncio.to_thread(Replica, path, self.layout)
+
+    async def fetch_if_usable(self, offer: ChangeTransfer) -> Replica | None:
+        """Return None for a damaged replica, and from then on, because all steps of a task need the same slice."""
+        marker = self._unusable / offer.replica_digest
+        if await asyncio.to_thread(marker.exists):
+            return None
+        try:
+            return await self.fetch(offer)
+        except (CorruptTransfer, UnknownBlob) as error:
+            log.warning("the replica is unusable, so the exact slice is downloaded", why=str(error))
+            await asyncio.to_thread(write_durably, marker, b"")
+            return None
 
     async def _apply(self, patches: Sequence[Patch], digest: str) -> Replica:
         size_bytes = PatchLayout(self.layout.ordinary).size_bytes
