@@ -153,7 +153,7 @@ class AdapterConfig(Section):
     remainder: Precision = "coarse"
     """Precision of the frozen ranks with `download = "whole"`. `coarse`: 2.7 bits per value. `fine`: 5.3 bits, with
     which low-rank sites train and score better. `ternary`: 1.6 bits. `rotated`: 1.6 bits, with less error for
-    `bases = "data"`. `raflora init` writes `fine`, and one of the others for a large model."""
+    `bases = "data"`. `raflora init` writes `fine`, or another for a large model in recipe 4."""
     transfer: Literal["values", "changes"] = "values"
     """What travels in each round. `values`: the factors themselves. `changes`: their changes in about 2 bits per value,
     or 8 bits in a secure sum. `changes` applies only with `training.optimizer = "muon"`, `download = "whole"` and
@@ -164,11 +164,11 @@ class AdapterConfig(Section):
     core_merge: Literal["mean", "moments"] = "mean"
     """How the sites' core matrices are combined. `mean`: their weighted mean. `moments`: each input direction is
     averaged over the sites that have data in it, for which sites also send input moments. It applies only with
-    `core`. `raflora init` writes `moments` for `causal-lm`."""
+    `core`. `init --recipe 4` writes `moments` for `causal-lm`."""
     bases: Literal["random", "data"] = "random"
     """The directions of the initial adapter, between which core matrices are trained. `data`: estimated from a sketch
     that each site sends before round 1. It applies only with `core`, and cannot be combined with a closed-form head. A
-    warm start keeps its own directions. `raflora init` writes `data` for `causal-lm`."""
+    warm start keeps its own directions. `init --recipe 4` writes `data` for `causal-lm`."""
     head: Literal["trained", "closed-form"] = "trained"
     """How the classification head in `modules_to_save` is fitted. `trained`: by gradient descent, with the adapter.
     `closed-form`: computed from feature statistics that each site sends once, and then frozen. This has no effect
@@ -363,7 +363,7 @@ class MethodConfig(Section):
 
     momentum: Annotated[float, Field(ge=0, lt=1)] | Literal["auto"] = 0.0
     """Server momentum: the fraction of the global adapter's previous change that is added to each round's aggregate.
-    It applies from round 3. `auto` chooses it from the numbers of sites and classes. 0: no momentum. `raflora init`
+    It applies from round 3. `auto` chooses it from the method, sites and classes. 0: no momentum. `raflora init`
     writes `auto`, except with input moments, for multi-label classification and with `--method core`."""
 
     @property
@@ -452,8 +452,8 @@ class TrainingConfig(Section):
     """Optimizer of the core matrices that sites train with their slices (`adapter.core`). `raflora init` writes
     `muon`, unless it sets `optimizer`."""
     drift_correction: bool = False
-    """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It applies only where
-    `core_optimizer = "muon"` does. Each site keeps two copies of the adapter on disk."""
+    """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It needs
+    `core_optimizer = "muon"` and `optimizer = "adamw"`. Each site keeps two copies of the adapter on disk."""
 
 
 class RecoveryConfig(Section):

@@ -36,8 +36,8 @@ def check_core(download: str, method: MethodOptions, *, masked: bool = False) ->
 
 
 def check_momentum(momentum: float | str, method: MethodOptions) -> None:
-    """Raise ConfigError if server momentum is set but the method does not keep the previous global adapter."""
-    if momentum and not make_method(method).averages_changes:
+    """Raise ConfigError if server momentum is a number but the method does not keep the previous global adapter."""
+    if momentum not in (0, "auto") and not make_method(method).averages_changes:
         raise ConfigError(
             f"aggregation.momentum: {method.name} does not support server momentum; remove the setting, or use the "
             "method raflora"

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import Layout, StoredAdapter
+from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.momentum import Momentum, coefficient_of
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest, uses_adapter_muon
@@ -20,7 +21,7 @@ def momentum_of(
     weights = [each.update.num_examples for each in command.inputs]
     num_classes = layer.num_classes if (layer := manifest.closed_form_layer) else 0
     beta = coefficient_of(manifest.aggregation.momentum, weights, manifest.recipe, num_classes)
-    if not beta or not command.earlier_digest:
+    if not beta or not command.earlier_digest or not make_method(manifest.aggregation.options).averages_changes:
         return None
     return Momentum(beta, adapter_of(command.earlier_digest), is_nesterov=uses_adapter_muon(manifest))
 

@@ -16,6 +16,7 @@ from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_ada
 from raflora.coordinator.federation.events import AdapterPublished
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.global_adapter.server_momentum import momentum_of
+from raflora.coordinator.initialization import check_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.engine.run import execute_run
 from raflora.simulation.schedule import check_arms
@@ -96,6 +97,15 @@ def test_an_interrupted_simulation_resumes_to_the_same_bytes(tmp_path):
 def test_a_method_that_discards_the_previous_adapter_rejects_momentum():
     with pytest.raises(ConfigError, match="fedit does not support server momentum"):
         check_arms(run_plan(method={"method": "fedit", "momentum": 0.5}).experiment)
+
+
+@pytest.mark.parametrize("method", ["fedit", "raflora"])
+def test_automatic_momentum_is_off_for_a_method_without_it(method, tmp_path):
+    config = config_of(tmp_path, aggregation__momentum="auto", aggregation__method=method)
+    check_settings(config)
+    inputs = (SimpleNamespace(update=SimpleNamespace(num_examples=5)),) * 6
+    found = momentum_of(Aggregate(3, 1, "b", inputs, earlier_digest="a"), Manifest.of(config, SPEC, ""), str)
+    assert (found is None) == (method == "fedit")
 
 
 @pytest.mark.parametrize(("head", "has_momentum"), [("closed-form", False), ("trained", True)])
