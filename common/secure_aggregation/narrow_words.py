@@ -4,8 +4,9 @@ Each direction is rotated, which makes its values nearly normal, and is no longe
 stochastic, so the sum is unbiased, and no error is carried from one sum into another.
 """
 
+from collections.abc import Sequence
 from hashlib import sha256, shake_128
-from math import ceil, sqrt
+from math import ceil, hypot, sqrt
 
 import numpy as np
 
@@ -17,6 +18,7 @@ MIN_BOUND = 1e-6  # this and the next are multiples of a roster's limit
 MAX_BOUND = 1e3
 _MIN_HEADROOM = 1.5
 _STEPS = 28  # the root mean square at the bound; a sum wraps around only beyond 4.5 times that
+_ROUNDING_VARIANCE = 1 / 6  # of one member's value, in squared steps
 
 
 def headroom_of(members: int) -> float:
@@ -25,6 +27,11 @@ def headroom_of(members: int) -> float:
     Few members add little rounding noise, which leaves room for a site with another optimizer.
     """
     return _MIN_HEADROOM * sqrt(max(1.0, MAX_NARROW_MEMBERS / members))
+
+
+def rounding_error(weights: Sequence[float], members: int) -> float:
+    """Estimate a sum's rounding error over its size, for unrelated changes that arrived with these weights."""
+    return sqrt(_ROUNDING_VARIANCE * len(weights)) * headroom_of(members) / (_STEPS * hypot(*weights))
 
 
 def narrow_words_of(width: int) -> int:

@@ -50,13 +50,14 @@ class RoundReport:
     lacks_cores: bool = False  # as in MaskedSum
     lacks_moments: bool = False  # the federation merges cores by input moments, but this round took their mean
     updates_without_moments: int = 0  # in a federation that asks for them
+    has_coarse_sum: bool = False  # see MaskedSum.is_coarse
 
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""
         content = asdict(self)
         if not self.clipping.clipped_share:  # earlier releases reject the field
             del content["clipping"]["clipped_share"]
-        for name in ("lacks_cores", "lacks_moments", "updates_without_moments"):
+        for name in ("lacks_cores", "lacks_moments", "updates_without_moments", "has_coarse_sum"):
             if not content[name]:
                 del content[name]
         return content

@@ -31,7 +31,13 @@ from raflora.common.lora.moments import LARGEST, core_from_means, name_of_moment
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
 from raflora.common.secure_aggregation.messages import RevealedShares, open_segments
-from raflora.common.secure_aggregation.narrow_words import MAX_BOUND, MIN_BOUND, from_narrow_words, headroom_of
+from raflora.common.secure_aggregation.narrow_words import (
+    MAX_BOUND,
+    MIN_BOUND,
+    from_narrow_words,
+    headroom_of,
+    rounding_error,
+)
 from raflora.common.secure_aggregation.quantization import Numbers, Words, from_words
 from raflora.common.secure_aggregation.roster import Member, Roster
 from raflora.common.secure_aggregation.shamir import recover
@@ -85,6 +91,7 @@ class MaskedSum:
     members: tuple[Member, ...] = ()  # whose changes it holds
     lacks_cores: bool = False  # the federation has core matrices, but too few organizations trained theirs
     change_bounds: tuple[float, ...] = ()  # as in ReplicaRecord
+    is_coarse: bool = False  # so little weight arrived that the rounding of narrow words may exceed the changes
 
 
 def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
@@ -136,7 +143,12 @@ def apply_sum(
                 tensors[tensor.name] = momentum.on_tensor(tensor.name, tensors[tensor.name], was)
     has_cores = not mean.lacks_cores and any(name_of_core(name) in mean.changes for name in merged)
     result = assembled(merged, tensors, Participation(ranks, examples, tuple(levels), has_cores))
-    report = replace(result.report, clipping=Clipping(clipped_share=mean.cut), lacks_cores=mean.lacks_cores)
+    report = replace(
+        result.report,
+        clipping=Clipping(clipped_share=mean.cut),
+        lacks_cores=mean.lacks_cores,
+        has_coarse_sum=mean.is_coarse,
+    )
     return replace(result, report=report, change_bounds=mean.change_bounds)
 
 
@@ -220,7 +232,9 @@ def dequantized(
     cut /= sum(roster.clipping_weights[name] for name in arrived)
     lacks_cores = bool(cores) and of_cores == inf
     next_bounds = _next_bounds(roster, arrived, changes, spec)
-    return MaskedSum(changes, cut, loss, tuple(map(roster.member, sorted(arrived))), lacks_cores, next_bounds)
+    is_coarse = is_narrow and any(rounding_error(each, members) > 1 for each in _open_weights(roster, arrived).values())
+    senders = tuple(map(roster.member, sorted(arrived)))
+    return MaskedSum(changes, cut, loss, senders, lacks_cores, next_bounds, is_coarse)
 
 
 def _numbers_of(
@@ -243,8 +257,7 @@ def _next_bounds(
 ) -> tuple[float, ...]:
     """Return the bounds for the next round's narrow words, from the sum alone. Empty if they are out of range."""
     longest = [0.0, 0.0]
-    for segment in (each for each in range(len(roster.segments)) if roster.opens(each, arrived)):
-        weights = [weight for name, weight in roster.weights(segment).items() if name in arrived]
+    for segment, weights in _open_weights(roster, arrived).items():
         shortening = hypot(*weights) / sum(weights)  # of a mean of unrelated changes
         for piece in (each for each in pieces_of(spec, roster.segments[segment]) if each.is_factor):
             mean = changes[piece.name][slice(*piece.rows), slice(*piece.columns)]
@@ -252,6 +265,15 @@ def _next_bounds(
             longest[piece.is_scaled] = max(longest[piece.is_scaled], length)
     bounds = tuple(length and headroom_of(len(roster.members)) * length / roster.limit for length in longest)
     return bounds if all(MIN_BOUND <= bound <= MAX_BOUND for bound in bounds) else ()
+
+
+def _open_weights(roster: Roster, arrived: Collection[str]) -> dict[int, list[float]]:
+    """Return the senders' weights for each segment that is unmasked."""
+    return {
+        segment: [weight for name, weight in roster.weights(segment).items() if name in arrived]
+        for segment in range(len(roster.segments))
+        if roster.opens(segment, arrived)
+    }
 
 
 def wide_total(inputs: MaskedInputs, count: int) -> WideWords:

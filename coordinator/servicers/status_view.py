@@ -26,7 +26,12 @@ from raflora.coordinator.servicers.reports_view import metrics_reports
 from raflora.coordinator.servicers.training_view import summary_message, training_status
 from raflora.coordinator.watching.participation import pace_of
 from raflora.coordinator.watching.private_quality import size_warning
-from raflora.coordinator.watching.warnings import initialization_warnings, uncovered_rounds, warnings_of
+from raflora.coordinator.watching.warnings import (
+    ignored_settings,
+    initialization_warnings,
+    uncovered_rounds,
+    warnings_of,
+)
 from raflora.v1 import status_pb2 as pb
 
 FRESH_CLIENTS = 100  # with up to this many clients, every request gets a freshly built status
@@ -138,6 +143,7 @@ def _warnings(service: CoordinatorService) -> list[str]:
     return [
         *warnings_of(state, config.aggregation.options),
         *filter(None, [size_warning(service.context.manifest, state)]),
+        *ignored_settings(config),
         *initialization_warnings(config, is_founded=service.context.manifest is not None),
         *service.masked.warnings(service.security.organisation_of),
         *service.sessions.alarms(engine.now),

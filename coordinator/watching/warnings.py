@@ -89,6 +89,20 @@ def initialization_warnings(config: CoordinatorConfig, *, is_founded: bool) -> t
     )
 
 
+def ignored_settings(config: CoordinatorConfig) -> tuple[str, ...]:
+    """Return a warning for each setting that is given but that recipe 5 does not use."""
+    training = config.training
+    is_given = {
+        "drift_correction": training.drift_correction,
+        "core_optimizer": "core_optimizer" in training.model_fields_set and training.core_optimizer == "adamw",
+    }
+    return tuple(
+        f'training.{name} has no effect with training.optimizer = "muon"; it needs `raflora init --recipe 4`'
+        for name in is_given
+        if is_given[name] and training.optimizer == "muon"
+    )
+
+
 def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) -> tuple[HealthWarning, ...]:
     """Return the problems that the finished rounds, given oldest first, indicate for the coming ones."""
     if not history:
@@ -99,6 +113,7 @@ def training_warnings(history: Sequence[RoundRecord], options: MethodOptions) ->
         *_clipped(history),
         *_no_cores(history[-1]),
         *_no_moments(history[-1]),
+        *_coarse_sum(history),
     )
 
 
@@ -252,7 +267,8 @@ def _no_moments(record: RoundRecord) -> Iterator[HealthWarning]:
             "no input moments",
             f"round {record.number} took the plain mean of the core matrices, which learns more slowly: too few sites "
             f"sent input moments, or a secure sum had a worker of an earlier release. {reasons}. A secure sum with "
-            "such a site needs moments from at least four other organizations. Add rounds while the test loss falls",
+            "such a site needs moments from at least four other organizations. Add rounds while the test loss falls; "
+            "see `raflora docs input-moments`",
         )
     elif report.updates_without_moments:
         yield HealthWarning(
@@ -270,6 +286,16 @@ def _no_cores(record: RoundRecord) -> Iterator[HealthWarning]:
             about,
             f"{about} of round {record.number}, so only the slices learned: fewer than aggregation.min_organisations "
             "organizations trained theirs, too few for a secure sum; let more sites that train them take part",
+        )
+
+
+def _coarse_sum(history: Sequence[RoundRecord]) -> Iterator[HealthWarning]:
+    if numbers := [record.number for record in history[-SPAN:] if _report(record).has_coarse_sum]:
+        about = "a secure sum was coarsely rounded"
+        yield HealthWarning(
+            about,
+            f"{about} in round {numbers[-1]}: the sites with most of the records dropped out, so its errors may exceed "
+            "the others' changes. If the test loss has risen, run `raflora rollback`",
         )
 
 

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from masked_sums import Site, roster_of, summed, trained_at
 from numpy_site import NumpyWork, journal_of, material_on, run_plan
 
 from raflora.common.changes.replica import PatchLayout, Replica, ReplicaLayout, first_replica
@@ -12,10 +13,20 @@ from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape, slice_adapter
 from raflora.common.lora.codec import Layout, decode
 from raflora.common.lora.core_matrix import directions, slice_and_core_spec, with_zero_cores
-from raflora.common.secure_aggregation.narrow_words import from_narrow_words, to_narrow_words
+from raflora.common.secure_aggregation.narrow_words import (
+    from_narrow_words,
+    headroom_of,
+    rounding_error,
+    to_narrow_words,
+)
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 from raflora.common.secure_aggregation.training_roster import with_narrow_words
+from raflora.coordinator.aggregation.method import MethodOptions
+from raflora.coordinator.aggregation.secure_aggregation import apply_sum, mean_change
 from raflora.coordinator.federation.events import AdapterPublished
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.global_adapter.merging import MergedRound
+from raflora.coordinator.watching.warnings import training_warnings
 from raflora.simulation.engine.run import execute_run
 
 RANK = 16
@@ -125,6 +136,29 @@ def test_narrow_words_add_up_to_an_unbiased_mean_despite_outliers(members, most)
     assert np.vdot(found, mean) / np.vdot(mean, mean) == pytest.approx(1, abs=0.02)
 
 
+@pytest.mark.parametrize("weight", [0.2, 0.04])
+def test_the_rounding_error_of_narrow_words_is_as_estimated(weight):
+    changes = np.random.default_rng(0).standard_normal((5, 8, 1000))
+    changes /= norm(changes, axis=2, keepdims=True)
+    total = sum(to_narrow_words(each, weight, headroom_of(7))[0] for each in changes)
+    exact = weight * changes.sum(axis=0)
+    error = norm(from_narrow_words(total, 1000, headroom_of(7)) - exact) / norm(exact)
+    assert error == pytest.approx(rounding_error([weight] * 5, 7), rel=0.1)
+
+
+@pytest.mark.parametrize(("lost", "warns"), [("", False), ("fg", False), ("ab", True)])
+def test_the_status_warns_if_the_largest_sites_drop_out_of_a_narrow_sum(tmp_path, lost, warns):
+    sites = [Site(name, 2, 10_000 if name in "ab" else 100) for name in "abcdefg"]
+    roster, kept = roster_of(sites)
+    previous, trained = trained_at(tmp_path, SPEC, sites, 2)
+    inputs, _ = summed(tmp_path, with_narrow_words(roster, (10.0, 10.0)), kept, trained, lost)
+    options = MethodOptions("raflora-factors")
+    result = apply_sum(previous, mean_change(inputs, SPEC, 2), options, (2,), None)
+    record = RoundRecord(1, 1, "", 0, 0, 0, (), MergedRound(result.adapter, "", result.report, 0.0).to_json())
+    assert any("coarsely rounded in round 1" in each.sentence for each in training_warnings([record], options)) == warns
+    assert ("has_coarse_sum" in record.report_json) == warns
+
+
 def test_a_bound_that_is_too_small_shortens_a_change_and_says_so():
     change = START.modules["q"].lora_A.astype(float)
     words, cut_share = to_narrow_words(change, 1.0, 0.01)
@@ -154,3 +188,9 @@ def test_a_resumed_simulation_keeps_its_replica_and_errors(tmp_path):
         replicas.append([event.replica for event in journal_of(folder) if isinstance(event, AdapterPublished)])
     assert replicas[0] == replicas[1]
     assert len(replicas[0][-1].patches) == 4
+
+
+def test_a_secure_sum_without_cores_can_be_simulated(tmp_path):
+    method = {"preset": "init-secure", "set": {"adapter.core": False, "training.optimizer": "muon"}}
+    execute_run(run_plan(method=method), material_on(NumpyWork()), tmp_path)
+    assert sum(isinstance(event, AdapterPublished) for event in journal_of(tmp_path)) == 4
