@@ -230,7 +230,9 @@ class Agent:
         await asyncio.to_thread(set_up_ledger, config, handshake.federation)
         self._opt_outs = opt_out_stamp(config.data)
         before = await asyncio.to_thread(compute_data_stamp, config, model.task)
-        named = config.model_copy(update={"name": self._context.client.client_id})  # for the trainer's log
+        # The name is for the trainer's log. A core matrix's rank may exceed max_rank, which valid settings cannot say.
+        rank = min(config.rank, config.policy.max_rank)
+        named = config.model_copy(update={"name": self._context.client.client_id, "rank": rank})
         loaded = await self._load_in_trainer(Load(named.model_dump_json(), order, handshake.federation))
         # Data that changed while it was being read gets no stamp, so no cached result can match it.
         self._data_stamp = before if before == await asyncio.to_thread(compute_data_stamp, config, model.task) else ""
