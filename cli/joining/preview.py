@@ -188,7 +188,9 @@ def upload_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[s
         )
         if handshake.plans_rounds and has_builtin_steps(config):
             fewest = max(policy.min_examples, (MIN_BATCHES - 1) * handshake.batch_size + 1)
-            yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, records=fewest)
+            sends_sketch = BASIS_SKETCH.name in offer_by_settings(config, handshake).sent
+            what = "An update or a sketch" if sends_sketch else "An update"
+            yield disclosure.SHORT_ROUNDS.format(rounds=MAX_ROUNDS, what=what, records=fewest)
         elif policy.privacy is None:
             yield disclosure.PARTIAL_UPDATES.format(batches=MIN_BATCHES)
     if handshake.protection.is_masked:

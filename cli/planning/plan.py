@@ -248,7 +248,12 @@ def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy
         notes += (_NO_EVALUATION_NOTE,)
     cost = sums.sentence if sums else private_sentence(private) if private else ""
     assumed = PlanAssumptions(
-        inputs, census.named, notes, says_what_privacy_costs=bool(cost), privacy_cost=cost or lacking
+        inputs,
+        census.named,
+        notes,
+        says_what_privacy_costs=bool(cost),
+        privacy_cost=cost or lacking,
+        plans_rounds=bool(on_rounds),
     )
     if format == "json":
         report = plan_json(answer, assumed) | {"privacy": None if private is None else private_json(private)}

@@ -14,7 +14,7 @@ from rich.text import Text
 
 from raflora.cli.planning.cost import FederationPlan, LevelPlan, PlanInputs, PlannedPartition, PlannedSite
 from raflora.cli.planning.dp_forecast import FEWEST_RECORDS, small_sites
-from raflora.cli.planning.footprint import FRAMEWORK_BYTES
+from raflora.cli.planning.footprint import FLOAT32_BYTES, FRAMEWORK_BYTES
 from raflora.cli.support.formatting import NOTHING, counted, human_seconds, named, percent, plain, rank_range
 from raflora.cli.support.output import open_table
 from raflora.common.modes import Protection
@@ -38,6 +38,7 @@ class PlanAssumptions:
     notes: tuple[str, ...] = ()
     says_what_privacy_costs: bool = False  # a privacy forecast is shown; otherwise a note warns about small sites
     privacy_cost: str = ""  # that forecast in words
+    plans_rounds: bool = False  # the coordinator will choose their number, from the speeds that it measures
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,7 @@ def plan_screen(plan: FederationPlan, assumed: PlanAssumptions) -> Group:
         parts += [Text(), _sites_table(assumed.named)]
     for start in range(0, len(plan.levels), _LEVELS_PER_TABLE):
         parts += [Text(), _levels_table(plan.levels[start : start + _LEVELS_PER_TABLE], assumed)]
-    parts += [Text(), _totals_table(plan, assumed.inputs)]
+    parts += [Text(), _totals_table(plan, assumed)]
     if assumed.inputs.config.aggregation.protection is not Protection.PRIVATE:  # where ranks play no part
         parts += [Text(), _collapse_table(plan.partitions), Text(f"Forecast: {plain(plan.forecast.sentence)}", "cyan")]
     parts += [Text(), *(Text(plain(note), "dim") for note in _notes(plan, assumed))]
@@ -79,6 +80,7 @@ def plan_json(plan: FederationPlan, assumed: PlanAssumptions) -> dict[str, Any]:
             "site_mbit": inputs.links.site_mbit,
             "coordinator_mbit": inputs.links.coordinator_mbit,
             "shapes": ESTIMATED if inputs.base.is_estimated else EXACT,
+            "rounds": ESTIMATED if assumed.plans_rounds else EXACT,
             "notes": list(assumed.notes),
         },
         "sites": [
@@ -275,7 +277,8 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
     )
 
 
-def _totals_table(plan: FederationPlan, inputs: PlanInputs) -> Table:
+def _totals_table(plan: FederationPlan, assumed: PlanAssumptions) -> Table:
+    inputs = assumed.inputs
     num_rounds = num_rounds_of(inputs.config)
     table = open_table()
     table.add_column("at the coordinator")
@@ -283,7 +286,7 @@ def _totals_table(plan: FederationPlan, inputs: PlanInputs) -> Table:
         table.add_column(heading, justify="right", no_wrap=True)
     table.add_column("basis", no_wrap=True)
     traffic = plan.traffic
-    bytes_are = EXACT if traffic.is_exact and not inputs.base.is_estimated else ESTIMATED
+    bytes_are = EXACT if traffic.is_exact and not (inputs.base.is_estimated or assumed.plans_rounds) else ESTIMATED
     seconds = plan.round_seconds
     rows = (
         ("sent to the sites", _size(traffic.down_round), _size(traffic.down_total), bytes_are),
@@ -329,6 +332,10 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         "coordinator, shared by the cohort. The round time excludes evaluation and model loading. The totals exclude "
         "downloads after the last round, for personalization and exports.",
     ]
+    if setting.uses_adapter_muon and not setting.is_private:
+        rank = plan.levels[-1].rank
+        extra = _size(FLOAT32_BYTES * inputs.spec.per_rank * rank)
+        notes.append(f'Personalization needs up to {extra} more at rank {rank}, unless a site sets home = "off".')
     if inputs.base.is_estimated:
         notes.append(
             "Without torch, the layers are estimated from the model's files. `raflora spec` lists them exactly."

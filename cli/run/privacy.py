@@ -20,9 +20,10 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE, warn_of_repeating
 from raflora.common.text.formatting import human_bytes
 from raflora.worker.agent.guard.policy_file import with_policy_file
+from raflora.worker.agent.personalization.export import HOME
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.privacy.ledger import LedgerEntry, unit_to_report
-from raflora.worker.agent.privacy.report import PrivacyReport, report_on
+from raflora.worker.agent.privacy.report import PERSONALIZED, PrivacyReport, report_on
 from raflora.worker.config import WorkerConfig
 
 _SHOWN = 25  # the most recent releases in the table
@@ -61,12 +62,15 @@ def privacy(
         last = past.settings if (past := read_history(state)) else None  # the worker's, when it last joined
         last = last and last.model_copy(update={"state_dir": state})
         report = report_on(state, last.policy.privacy, unit=unit_to_report(last)) if last else report_on(state, None)
+        settings = last
     else:
         set_up_logs("text", "error")  # keep the log line about reading the policy file out of the report
         settings, caveats = _with_policy(site_settings_of(config, set_))
         state = existing_folder("state_dir", settings.state_dir, config)
         report = report_on(state, settings.policy.privacy, unit=unit_to_report(settings))
         report = replace(report, not_covered=(*report.not_covered, *caveats))
+    if settings and settings.home == "off" and not (state / HOME).exists():
+        report = replace(report, not_covered=tuple(each for each in report.not_covered if each != PERSONALIZED))
     if (past := read_history(state)) and report.left.other_updates:
         warning = warn_of_repeating(past.federation.load.order.task)
         report = replace(report, not_covered=(*filter(None, [warning]), *report.not_covered))

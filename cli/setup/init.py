@@ -64,6 +64,7 @@ _SEES_UPDATES = (
     "them.\n"
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
+_NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
 _FEW_RECORDS = "Training uses recipe 5, for thousands of records in all. With about 400, --recipe 4 ends better.\n"
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
@@ -177,9 +178,7 @@ def init(
         note = sections.note
     if text:
         text = text.replace("\n[rounds]\n", f"\n[rounds]\n{time_limit}", 1)
-        note += _FEW_RECORDS if tomllib.loads(text)["training"].get("optimizer") == "muon" else ""
-        note += _protection_note(tomllib.loads(text)["aggregation"])
-        note += _PROPOSES.format(updates.epsilon) if updates.epsilon else ""
+        note += "".join(_notes_on(tomllib.loads(text)))
     # Each part is created atomically, so that --if-missing can resume after a crash.
     if authority not in found:
         _make_authority(authority, federation, ",".join(f"{host}:{port}" for host in hosts))
@@ -195,12 +194,17 @@ def init(
     _print_next_steps(note, text, given)
 
 
-def _protection_note(aggregation: Mapping[str, Any]) -> str:
-    if not aggregation.get("masked"):
-        return _SEES_UPDATES
-    if aggregation["method"] == "core":
-        return _SEES_SUMS
-    return _SEES_SUMS + _SHARED_RANK.format(fewest=aggregation.get("min_organisations", MIN_ORGANISATIONS))
+def _notes_on(settings: Mapping[str, Any]) -> Iterator[str]:
+    aggregation = settings["aggregation"]
+    if settings["training"].get("optimizer") == "muon":
+        yield _FEW_RECORDS
+    yield _SEES_SUMS if aggregation.get("masked") else _SEES_UPDATES
+    if "epsilon" in aggregation:
+        yield _PROPOSES.format(aggregation["epsilon"])
+    if aggregation.get("method") == "core":
+        yield _NO_RANKS
+    elif aggregation.get("masked"):
+        yield _SHARED_RANK.format(fewest=aggregation.get("min_organisations", MIN_ORGANISATIONS))
 
 
 def proposed_settings(subject: ModelOptions, updates: UpdateOptions) -> dict[str, Any]:

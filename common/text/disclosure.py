@@ -24,9 +24,9 @@ CLASS_COUNTS = (
 METRICS = "losses and accuracies"
 PROGRESS = "the numbers of training and test records, and the progress and timing of each task"
 SHORT_ROUNDS = (
-    "one update per round, in at most about {rounds:,} rounds, with its number of steps if time runs out. An update or "
-    "a sketch can come from as few as {records} records, and then reveals more of each. To raise this minimum, which "
-    "the coordinator is told: --set policy.min_examples=N"
+    "one update per round, with its number of steps if time runs out. The coordinator plans the rounds: few for small "
+    "sites, and up to about {rounds:,} for large ones. {what} can come from as few as {records} records, and then "
+    "reveals more of each. To raise this minimum, which the coordinator is told: --set policy.min_examples=N"
 )
 PARTIAL_UPDATES = (
     "if a round's time runs out, an update from fewer records, which reveals more of each, and its number of steps: "

@@ -427,5 +427,9 @@ def test_passes_are_planned_as_the_shortest_rounds_that_the_sites_allow(tmp_path
     sites = ("--site", "clinic=8:10000", "--site", "lab=8:2000", "--tokens", "500")
     speeds = ("--tokens-per-second", "clinic=400", "--tokens-per-second", "lab=12000")
     totals = planned(capsys, file, *sites, *speeds)["totals"]
+    assert planned(capsys, file, *sites)["assumed"]["rounds"] == "estimated"
+    for fixed, basis in (((), "estimated"), (("--set", "rounds.num_rounds=3"), "exact")):
+        assert main(["plan", str(file), *sites, *speeds, *fixed]) == 0
+        assert basis in next(line for line in capsys.readouterr().out.splitlines() if "sent to the sites" in line)
     assert totals["rounds"] == 3 * (2000 // (4 * 8))
     assert [site["passes"] for site in totals["time"]["sites"]] == pytest.approx([3, 3])

@@ -126,6 +126,33 @@ async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monk
     assert (tmp_path / "a/adapter/adapter_config.json").exists()
     assert (tmp_path / f"a/slices/{read_history(Path('a')).newest.adapter.digest}.safetensors").exists()
     assert not (tmp_path / "a/changes").exists()
+    assert "personalized" not in await run(capsys, "privacy", "a")
+    assert "personalized" in await run(capsys, "privacy", "--config", "a.toml", "--set", "home=auto")
+    (tmp_path / "a/home").mkdir()
+    assert "personalized" in await run(capsys, "privacy", "a")
+
+
+@pytest.mark.parametrize("flags", [(), pytest.param(("--secure-aggregation",), marks=pytest.mark.nightly)])
+async def test_recipe_5_learns_although_the_disk_damages_every_replica(flags, tmp_path, monkeypatch, capsys):
+    def damaging(path, manifest, *, is_patch):
+        with path.open("r+b") as file:
+            file.write(bytes(8))
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("raflora.coordinator.service.check_complete", damaging)  # just before each download
+    sites = dict.fromkeys("abc" if flags else "a", ())
+    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), sites)
+    assert [len(each["contributions"]) for each in rounds] == [len(sites)] * 2
+    assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
+
+
+async def test_a_private_language_model_takes_a_site_whose_max_rank_is_below_the_cores(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    holdout = 'data.test=""'
+    sites = {"a": (holdout, "policy.max_rank=8"), "b": (holdout,), "c": (holdout,)}
+    _, _, rounds = await federate(capsys, ("--epsilon", "8"), sites, records=96, overrides=("rounds.evaluate_every=0",))
+    assert [len(each["contributions"]) for each in rounds] == [3, 3]
+    assert read_history(Path("a")).federation.global_rank > 8
 
 
 async def test_a_round_takes_a_third_of_an_epoch_unless_a_site_needs_more_records(tmp_path, monkeypatch, capsys):
@@ -198,6 +225,7 @@ async def test_a_worker_without_moments_still_contributes(flags, older, tmp_path
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert "Bases: estimated from the sketches of 3 sites" in status
     assert ("round 2 took the plain mean of the core matrices" in status) == bool(flags)
+    assert "Free disk space" not in status
     assert ("1 of the 4 updates in round 2 had no input moments" in status) == (not flags)
 
 
@@ -304,3 +332,17 @@ async def test_a_worker_of_recipe_5_that_is_killed_after_training_sends_the_same
         sent.append([each["digest"] for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update"])
     assert sent[0] == sent[1]
     assert len(set(sent[0])) == 3
+
+
+@pytest.mark.nightly
+async def test_a_secure_federation_of_recipe_5_goes_on_with_other_settings(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    await federate(capsys, ("--recipe", "5", "--secure-aggregation"), dict.fromkeys("abc", ()))
+    changes = ("learning_rate=3e-3", "decay=cosine", "final_fraction=0.5", "local_steps=9", "batch_size=4")
+    operator = ("--identity", "fed/operator", "--format", "json")
+    async with serving(settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=OPTIONS)):
+        await run(capsys, "set", "rounds.num_rounds=4", *(f"training.{each}" for each in changes), *operator)
+        await asyncio.gather(*(work(settings_of(WorkerConfig, Path(f"{name}.toml"))) for name in "abc"))
+        rounds = json.loads(await run(capsys, "rounds", *operator))["rounds"]
+    assert [plan.local_steps for plan in read_history(Path("a")).rounds] == [4, 4, 9, 9]
+    assert rounds[3]["federated_metrics"]["eval_loss"] < rounds[1]["federated_metrics"]["eval_loss"]

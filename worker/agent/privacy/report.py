@@ -24,6 +24,10 @@ from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import FILE as RULE_FILE
 from raflora.worker.split_rule import read_rule
 
+PERSONALIZED = (
+    "a personalized adapter, which is trained without noise and stays at the site: protect it like the records"
+)
+
 
 @dataclass(frozen=True)
 class EgressSummary:
@@ -183,7 +187,7 @@ def _not_covered(left: EgressSummary, policy: PrivacyPolicy | None, unit: Privac
     found += (f"sums over the test records, for {QUANTITIES[name].title}" for name in left.other_sums)
     found += (
         "how long a training took, and whether it failed",
-        "a personalized adapter, which is trained without noise and stays at the site: protect it like the records",
+        PERSONALIZED,
         "training on the same records by other workers, unless they share this ledger (privacy_ledger)",
         "a person's records that lack a group or have different ones"
         if unit.kind == "person"
