@@ -271,7 +271,8 @@ class RoundsConfig(Section):
     none for `round_deadline_seconds`. 0: do not wait. `raflora init` writes 72000, which is 20 hours."""
     finish_in: Annotated[str, AfterValidator(_checked_duration)] = NO_LIMIT
     """The time for all rounds, such as "12h", counted from the first task. Each round gets an equal share of the time
-    left, and slow sites upload partial updates. `raflora set rounds.finish_in=12h` counts from then on."""
+    left, and slow sites upload partial updates. `raflora set rounds.finish_in=12h` counts from then on. The final
+    scoring of answers and personalization take extra time."""
     rejoin_seconds: float = Field(default=120.0, ge=0)
     """After a stall or a pause, the time in seconds that the next round waits for the previous round's clients to
     reconnect. 0: do not wait."""
@@ -480,8 +481,8 @@ class EvaluationConfig(Section):
     limit of 1024 for `scored_answers`."""
     scored_answers: int = Field(default=0, ge=0, le=100_000)
     """Number of test records per site that a language model answers when training ends, both as it started and with the
-    best adapter. It applies to the `loss` method, and also asks for the variance of the loss. `raflora init` writes 50.
-    0: neither."""
+    best adapter. It applies to the `loss` method, but not to DPO, and also asks for the variance of the loss.
+    `raflora init` writes 50. 0: neither."""
     match: Literal["exact", "last-number"] = "last-number"
     """How the `generation` method compares an answer with the reference. `exact`: the texts must be equal except for
     whitespace. `last-number`: the numbers after `####`, or else the last numbers, must be equal, as in GSM8K."""

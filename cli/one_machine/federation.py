@@ -316,7 +316,7 @@ class _StatusPoller:
             raise Failed(f"the federation paused itself: {status.explanation}")
         now = time.monotonic()
         progress = (status.clients_known, status.phase, status.round, _steps_done(status))
-        if progress != self._progress:
+        if progress != self._progress or any(each.is_advancing for each in status.assignments):
             self._has_progressed = bool(self._progress)
             self._progress = progress
             self._changed_at = now

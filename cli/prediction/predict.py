@@ -27,6 +27,7 @@ from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_screen, stderr_console, to_json
 from raflora.cli.support.roles import site_settings_of
 from raflora.common.errors import ConfigError
+from raflora.common.reports.answer_scores import FIELD_F1, ROUGE_L, VALID_JSON, scores_from
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.report import report_of, wilson
 from raflora.common.tasks import Input, task_spec
@@ -175,12 +176,8 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
     screen = None
     verdict = ""
     if isinstance(tally, AnswerTally):
-        found = wilson(tally.num_right, tally.num_answers)
-        summary["report"] = {"metrics": {"exact_match": asdict(found)}, "match": tally.match}
-        lines.append(
-            f"Exact match ({tally.match}) on {counted(labeled, 'reference answer')}: {100 * found.value:.1f} % "
-            f"[{100 * (found.low or 0):.1f}, {100 * (found.high or 0):.1f}] at 95 % confidence."
-        )
+        summary["report"], sentences = _answer_report(tally)
+        lines += sentences
     elif isinstance(tally, TermTally):
         metrics = tally.metrics()
         summary["report"] = {"metrics": {name: {"value": value} for name, value in metrics.items()}}
@@ -198,3 +195,17 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
         print_screen(screen)
     if verdict:
         stderr_console().print(f"warning: {verdict}", soft_wrap=True)
+
+
+def _answer_report(tally: AnswerTally) -> tuple[dict[str, Any], list[str]]:
+    """Return the exact match of all answers, and the scores of those with a JSON or long reference, also in words."""
+    titles = {FIELD_F1: "F1 by field", VALID_JSON: "Valid JSON", ROUGE_L: "ROUGE-L"}
+    scores = [("exact_match", tally.num_answers, wilson(tally.num_right, tally.num_answers))]
+    scores += [(s.metric, s.num_records, s.after) for s in scores_from(tally.sums.tolist()) if s.metric in titles]
+    titles["exact_match"] = f"Exact match ({tally.match})"
+    sentences = [
+        f"{titles[metric]} on {counted(count, 'reference answer')}: {100 * found.value:.1f} % "
+        f"[{100 * (found.low or 0):.1f}, {100 * (found.high or 0):.1f}] at 95 % confidence."
+        for metric, count, found in scores
+    ]
+    return {"metrics": {metric: asdict(found) for metric, _, found in scores}, "match": tally.match}, sentences

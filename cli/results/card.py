@@ -118,7 +118,7 @@ def _title(origin: Origin, details: ExportDetails) -> str:
 
 
 def _summary(origin: Origin, details: ExportDetails) -> str:
-    unchecked = "" if origin.is_evaluated else "**This model was never evaluated.** "
+    unchecked = "**This model was never evaluated.** " if origin.was_never_evaluated else ""
     clients = f" by {counted(sum(group.clients for group in origin.groups), 'client')}" if origin.groups else ""
     truncated = "" if details.rank == origin.global_rank else f", truncated to rank {details.rank}"
     padded = "" if details.written_rank == details.rank else f" and zero-padded to rank {details.written_rank}"

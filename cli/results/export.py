@@ -328,7 +328,7 @@ def _write_folder(
     elif gguf and not origin.answer_ends:
         origin = replace(origin, answer_ends=_stop_tokens(origin, replace(base, model=checkpoint)))
     published, layers = _with_checked_layers(replace(published, origin=origin), checkpoint, form)
-    origin = published.origin
+    origin = _with_system_placement(published.origin, checkpoint)
     with staged(folder) as staging:
         details = _write(staging, published, form, base, ModelLocation(name, origin.base_model, form.merged))
         use = _usage(folder, origin, details, form, base)
@@ -378,6 +378,23 @@ def _with_checked_layers(
         is_renamed=True,
     )
     return LoadedAdapter(renamed(published.adapter, published_name), published.scaling, origin), layers
+
+
+def _with_system_placement(origin: Origin, checkpoint: str) -> Origin:
+    """Record where training put a site's system message, if the base model's tokenizer is available locally."""
+    asked = origin.asked
+    if not (asked and asked.chat and asked.system_message and find_spec("torch") and find_spec("peft")):
+        return origin
+    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
+
+    silence_libraries()  # must run before the next import loads them
+    from raflora.worker.trainer.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
+
+    render = prompt_renderer(Path(checkpoint), origin.chat_template, origin.template_variables)
+    joined = replace(asked, joins_system_message=True)
+    if render and (prompt := render(asked.messages("Why?"))) and prompt == render(joined.messages("Why?")):
+        return replace(origin, asked=joined)
+    return origin
 
 
 def _write(
@@ -473,7 +490,10 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
     load = tuple(loading_lines(origin, here))
     unknown = () if form.merged else tuple(unknown_base(here.base_model))
     unknown += tuple(preprocessing_warnings(origin))
-    unknown += () if origin.is_evaluated else ("warning: never evaluated: nothing shows that this adapter works",)
+    if origin.was_never_evaluated:
+        unknown += ("warning: never evaluated: nothing shows that this adapter works",)
+    elif not origin.is_evaluated:
+        unknown += ("note: this export records no scores; `raflora status` shows those of the federation",)
     if origin.best and origin.best.round != origin.round:
         unknown += (
             f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it",

@@ -105,16 +105,18 @@ class PromptFormat:
     chat: bool  # whether the chat template of the base model's tokenizer is applied
     prompt_template: str  # used if `chat` is false; {prompt} is replaced by the question
     system_message: str = ""  # of one site, in its own exports
+    joins_system_message: bool = False  # to the question, as in training if the chat template has no system role
 
     @property
     def full_template(self) -> str:
         """The prompt template behind the system message."""
         return with_system_message(self.system_message, self.prompt_template)
 
-    @property
-    def first_messages(self) -> list[dict[str, str]]:
-        """The messages with which every chat starts."""
-        return [{"role": "system", "content": self.system_message}] if self.system_message else []
+    def messages(self, question: str) -> list[dict[str, str]]:
+        """Return the messages that ask a question."""
+        if self.joins_system_message or not self.system_message:
+            return [{"role": "user", "content": with_system_message(self.system_message, question)}]
+        return [{"role": "system", "content": self.system_message}, {"role": "user", "content": question}]
 
 
 @dataclass(frozen=True)
@@ -163,13 +165,17 @@ class Origin:
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
-    is_copy_of_best: bool = False  # a site's copy of the best adapter, whose scores only the coordinator has
 
     @property
     def is_evaluated(self) -> bool:
         """Whether the record shows that any of the federation's adapters was scored."""
         has_metrics = self.measured and (self.measured.federated or self.measured.central)
-        return bool(self.best or has_metrics or self.answer_scores or self.is_copy_of_best)
+        return bool(self.best or has_metrics or self.answer_scores)
+
+    @property
+    def was_never_evaluated(self) -> bool:
+        """Whether it is known that none was. A site's folders and `export_dir` record nothing about the rounds."""
+        return bool(self.adapter_digest or self.groups) and not self.is_evaluated
 
     def __post_init__(self) -> None:
         used = self.preprocessing

@@ -5,7 +5,7 @@ from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
-from raflora.cli.results.origin import Origin
+from raflora.cli.results.origin import Origin, PromptFormat
 from raflora.cli.support.formatting import plain
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing, with_system_message
 from raflora.common.tasks import SEQ2SEQ, Input, Target, task_spec, whisper_suppression
@@ -29,7 +29,7 @@ def encoding_lines(origin: Origin) -> list[str]:
         return list(_image_text_lines(used, system))
     options = f"truncation=True, max_length={used.max_length}, return_tensors='pt'"
     if spec.input is Input.PROMPT:
-        tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used, system=system)
+        tokens = _prompt_tokens(used, options) if spec.is_encoder_decoder else _prompt_tokens(used, asked=origin.asked)
         return [f"def encode(prompt): return {tokens}{_WITH_CONTEXT if used.has_context else ''}", *_option_lines(used)]
     if spec.target is Target.TAGS:
         return [
@@ -151,9 +151,15 @@ def _reading_lines(used: Preprocessing) -> Generator[str, None, str]:
     return f"on_white({image}).convert({used.image_mode!r})"
 
 
-def _prompt_tokens(used: Preprocessing, options: str = "return_tensors='pt'", *, system: str = "") -> str:
+def _prompt_tokens(
+    used: Preprocessing, options: str = "return_tensors='pt'", *, asked: PromptFormat | None = None
+) -> str:
+    system = asked.system_message if asked else ""
     if used.prompt_format == CHAT:
         options = f"add_generation_prompt=True{_variables(used)}, return_dict=True, return_tensors='pt'"
+        if asked and asked.joins_system_message:
+            question = f"{with_system_message(system, '')!r} + prompt"
+            return f"tokenizer.apply_chat_template([{{'role': 'user', 'content': {question}}}], {options})"
         first = f"{{'role': 'system', 'content': {system!r}}}, " if system else ""
         return f"tokenizer.apply_chat_template([{first}{{'role': 'user', 'content': prompt}}], {options})"
     template = with_system_message(system, used.prompt_template or "{prompt}")

@@ -141,7 +141,7 @@ def example_request(
     question: dict[str, object]
     if asked is not None and asked.chat:
         path = "chat/completions"
-        question = {"messages": [*asked.first_messages, {"role": "user", "content": _QUESTION}]}
+        question = {"messages": asked.messages(_QUESTION)}
         question |= {"chat_template_kwargs": variables} if variables else {}
     else:
         template = "{prompt}" if asked is None else asked.full_template

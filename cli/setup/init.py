@@ -144,7 +144,7 @@ def init(
         Path | None, Parameter(help="Warm start from the LoRA adapter in this PEFT folder, which also names the model.")
     ] = None,
     finish_in: Annotated[
-        str, Parameter(help="Time for all rounds, such as 12h. Slow sites then train on only a part of their records.")
+        str, Parameter(help="Time for all rounds, such as 12h, without the final scoring. Slow sites train less.")
     ] = NO_LIMIT,
     updates: UpdateOptions = UpdateOptions(),
     subject: ModelOptions = ModelOptions(),

@@ -262,6 +262,7 @@ def _assignment(service: CoordinatorService, assignment: Assignment) -> pb.Assig
     if assignment.lease_token > 0 and not assignment.is_done:
         progress = service.counters.progress.get(assignment.client_id, Progress())
         status.activity = _activity(service, assignment, progress)
+        status.is_advancing = progress.is_advancing and not status.late
         status.step = progress.step
         status.total_steps = progress.total_steps
         status.train_loss = progress.train_loss or nan

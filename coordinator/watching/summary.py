@@ -72,7 +72,8 @@ def summary_of(
         quality = _with_participation(quality, state, manifest, shown)
     if manifest is not None and pace is not None and not state.is_paused:
         sentences = pace_sentences(pace, participation_in(state, manifest, state.adapter_round))
-        next_step = replace(next_step, details=(*next_step.details, *sentences))
+        scoring = ["The final scoring of answers takes extra time."] * state.known_rules.scores_answers
+        next_step = replace(next_step, details=(*next_step.details, *sentences, *scoring))
     return Summary(quality=quality, protection=protection, next_step=next_step, score=shown)
 
 

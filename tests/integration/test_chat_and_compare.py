@@ -19,10 +19,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raflora.cli.main import main
 from raflora.cli.results.origin import PromptFormat
 from raflora.cli.support.formatting import plain_lines
+from raflora.common.reports.preprocessing import CHAT, Preprocessing
 from raflora.v1 import status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.prediction.chat import TextStream
+from raflora.worker.trainer.prediction.rendering import prompt_renderer
 from raflora.worker.trainer.tasks.language.replies import AnswerReader
 
 pytestmark = pytest.mark.torch
@@ -167,6 +169,46 @@ def test_the_comparison_scores_the_last_answer_of_records_that_have_one(capsys):
     assert echo["adapter"]["text"] == echo["reference"]
     assert (echo["adapter"]["is_cut"], echo["adapter"]["rouge_l"]) == (True, 0)
     assert report["comparison"]["num_references"] == 2
+
+
+def test_predict_scores_json_answers_by_field(capsys):
+    write_records({"prompt": "Dose?", "response": each} for each in ('{"a": 1, "b": 3}', '{"a": 1, "b": 2}', "No"))
+    tokenizer = AutoTokenizer.from_pretrained("base")
+    written = iter(tokenizer('{"a": 1, "b": 2}' + tokenizer.eos_token)["input_ids"])
+
+    def dictate(module, _, output):
+        if hasattr(module, "lm_head"):
+            output.logits[..., next(written)] = 99
+
+    with torch.nn.modules.module.register_module_forward_hook(dictate):
+        assert main(["predict", "adapter", "in.jsonl", "--out", "out.csv"]) == 0
+    printed = capsys.readouterr().out
+    assert "on 3 reference answers: 33.3 %" in printed
+    assert "F1 by field on 2 reference answers: 75.0 %" in printed
+    assert "Valid JSON on 2 reference answers: 100.0 %" in printed
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        "",
+        "{{ raise_exception('No system role') if messages[0].role == 'system' }}",
+        "{% set messages = messages | rejectattr('role', 'eq', 'system') | list %}",
+    ],
+    ids=["accepted", "refused", "dropped"],
+)
+def test_an_export_puts_the_system_message_where_training_did(start, capsys):
+    Path("base/chat_template.jinja").write_text(start + CHAT_TEMPLATE)
+    asked = PromptFormat(chat=True, prompt_template="{prompt}", system_message='Say "North".')
+    save_export(Path("base"), Path("adapter"), asked=asked, preprocessing=Preprocessing(64, prompt_format=CHAT))
+    assert main(["export", "out", "--from", "adapter", "--for", "vllm", "--format", "json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    names = {}
+    exec("\n".join(report["load"]), names)  # noqa: S102
+    prompt = names["tokenizer"].decode(names["encode"]("Who?")["input_ids"][0])
+    assert asked.system_message in prompt
+    assert prompt == prompt_renderer(Path("base"), "", {})(asked.messages("Who?"))
+    assert ('"role": "system"' in "".join(report["serve"])) == (not start)
 
 
 def test_a_record_stays_text_in_the_terminal_the_page_and_the_spreadsheet(capsys):

@@ -121,7 +121,7 @@ def test_json_output_includes_the_vllm_command(
     assert "/v1/chat/completions" in capsys.readouterr().out, "the folder records the chat format"
     assert (told["rank"], told["written_rank"]) == (4, 8)
     assert told["serve"][0].startswith("vllm serve tiny-vit --enable-lora --max-lora-rank 8")
-    unknown, layers, request = (each for each in told["warnings"] if "never evaluated" not in each)
+    unknown, layers, request = (each for each in told["warnings"] if "records no scores" not in each)
     assert "'tiny-vit' is neither a local folder nor a Hub ID (USER/NAME); pass --model" in unknown
     assert "the adapter targets query, value" in layers
     assert "with --worker WORKER.TOML" in request
@@ -134,7 +134,7 @@ def test_the_given_base_model_name_is_used_in_every_file(
     again = tmp_path / "again"
     with serving(canned) as address:
         assert export(folder, address, "--model", "org/vit") == 0
-    assert "warning" not in capsys.readouterr().out.replace("warning: never evaluated", "")
+    assert "warning" not in capsys.readouterr().out
     assert main(["export", str(again), "--from", str(folder)]) == 0
     for made in (folder, again):
         assert json.loads((made / CONFIG_FILE).read_text())["base_model_name_or_path"] == "org/vit"

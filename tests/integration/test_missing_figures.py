@@ -30,6 +30,7 @@ async def test_withheld_figures_are_missing_and_the_status_says_first_that_nothi
         status = await observer.finished()
         screen = await shown(capsys, address, "status")
         last = json.loads(await shown(capsys, address, "status", "--format", "json"))["last_round"]
+        assert "warning: never evaluated" in await shown(capsys, address, "export", str(tmp_path / "out"))
     assert "Never evaluated" in screen.splitlines()[3]
     assert "loss -" in screen
     assert {last["train_loss"], last["eval_loss"], last["accuracy"], last["contributions"][0]["train_loss"]} == {None}

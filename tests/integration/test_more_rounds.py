@@ -90,6 +90,7 @@ async def test_an_exported_adapter_records_the_new_number_of_rounds(tmp_path: Pa
     )
     try:
         origin = origin_of_published(await asyncio.wait_for(exported.get(), 60))
+        assert not origin.was_never_evaluated, "export_dir is written before the evaluation"
     finally:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)

@@ -104,6 +104,7 @@ async def test_a_site_gets_a_stock_peft_folder_and_an_accurate_gain_report(
     assert gain["sentence"].startswith("On your 30 test records: local-only ")
     assert gain["sentence"] in said
     assert gain["sentence"] in again  # a restarted worker logs the result again, without training
+    assert [each.name for each in config.state_dir.glob("adapter*")] == ["adapter"]
     model = PeftModel.from_pretrained(ViTForImageClassification.from_pretrained(site), home).eval()
     assert model.peft_config["default"].r == 8  # the ranks above the site's own are in it
     assert (told.gain.alone, told.gain.home, told.gain.kept) == (gain["alone"], gain["home"], gain["kept"])
@@ -133,11 +134,12 @@ async def test_a_site_keeps_its_class_prior_as_a_stock_peft_folder_if_that_score
     async with serving(federation) as address:
         data = DataConfig(train=str(site / "train.jsonl"), test=str(site / "test.jsonl"))
         config = site_in(site, address, data, policy=SitePolicy(may_send_gain=True))
-        await worked(config)
+        said = await worked(config)
         async with observing(address) as observer:
             (told,) = (await observer.status.ListClients(status_pb2.ListClientsRequest())).clients
 
     home = config.state_dir / "home"
+    assert said[-1] == f"to use this site's personalized adapter, run `raflora predict {home} FILE`"
     gain = await request_personalization(config.state_dir)
     assert (gain.kept, gain.personalization, told.gain.kept) == ("home", "class-prior", "home")
     assert f"lack 1 of 2 classes ({SIDES[0]})" in gain.sentence

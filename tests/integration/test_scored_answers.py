@@ -3,6 +3,7 @@
 import asyncio
 import io
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from raflora.cli.joining.join import JoinOptions, ensure_settings
 from raflora.cli.main import main
 from raflora.cli.results.origin import read_origin
 from raflora.cli.support.roles import settings_of
+from raflora.common.system import failpoints
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.stores.event_codec import snapshot_of
 from raflora.worker.agent.privacy.accounting import compute_epsilon
@@ -66,6 +68,27 @@ async def summary(run, folder="fed"):
     return json.loads(await run("status", "--identity", f"{folder}/operator", "--format=json"))["summary"]
 
 
+async def check_a_restart_keeps_the_download_and_other_files(site):
+    def interrupt(step):
+        if step == "download.completed":
+            raise OSError("interrupted")
+
+    folder = site.state_dir / "adapter"
+    shutil.rmtree(folder)
+    folder.mkdir()
+    (folder / "README.md").write_text("mine")
+    failpoints.arm(interrupt)
+    try:
+        await work(site)
+        assert any(site.state_dir.glob("best-download/*"))
+        await work(site)  # completes the remainder
+        await work(site)  # has nothing left to download
+    finally:
+        failpoints.arm(None)
+    assert not (site.state_dir / "best-download").exists()
+    assert [file.read_text() for file in folder.iterdir()] == ["mine"]
+
+
 async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, capsys, monkeypatch):
     # The last round cannot beat the first by this margin.
     rounds = ("rounds.num_rounds=2", "evaluation.min_delta=99", "training.local_steps=40", "recovery.max_rollbacks=0")
@@ -75,9 +98,10 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
         shown = " ".join(capsys.readouterr().out.split())
         assert VOICE in shown
         assert "policy.may_send_answer_scores=false" in shown
-        second = await joined(run, "b", "policy.may_send_answer_scores=false")
+        second = await joined(run, "b", "policy.may_send_answer_scores=false", "compared_prompts=0")
         assert "data.system_message=" in capsys.readouterr().out
         await asyncio.gather(work(first), work(second))
+        await check_a_restart_keeps_the_download_and_other_files(second)
         found = await summary(run)
         assert "round 1 is the best" in await run("export", "last", *OPERATOR)
         await run("export", "--best", "best", *OPERATOR)
@@ -85,11 +109,10 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
             True,
             False,
         ]
-        assert VOICE in await run("export", "served", "--worker", "a.toml", "--for", "vllm", *OPERATOR)
     assert found["quality"]["headline"].startswith("Missing from the score: b.")
     assert [("answer_scores" in text_of(f"{name}/egress.jsonl")) for name in "ab"] == [True, False]
     assert VOICE not in text_of("a/egress.jsonl") + snapshot_of(stored(config))
-    assert found["score"]["round"] == read_origin(Path("b/adapter")).round == 1
+    assert found["score"]["round"] == read_origin(Path("b/adapter-2")).round == 1
     assert "best adapter (round 1)" in text_of("a/comparison.html")
 
     # A warm start's starting point is its adapter.
@@ -117,6 +140,7 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
         json.loads(await run("chat", "a/adapter", "--format=json"))["text"]
         == load("a/adapter").predict("a test 1?").text
     )
+    assert VOICE in await run("export", "--from", "best", "served", "--worker", "a.toml", "--for", "vllm")
     assert VOICE in await run("export", "--from", "a/adapter", "copy")
     assert "never evaluated" not in text_of("copy/README.md")
 

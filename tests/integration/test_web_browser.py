@@ -90,6 +90,25 @@ def test_text_from_clients_is_never_rendered_as_html(browser: Browser) -> None:
             assert "\u202e" not in browser.run("return document.documentElement.outerHTML")
 
 
+def test_a_period_stays_beside_a_command_that_wraps(browser: Browser) -> None:
+    canned = federation(sites=3, rounds=3)
+    canned.status.summary.next_step.details.append(f"Or keep it: `raflora export {'--best ' * 30}FOLDER`.")
+    with serving(canned) as address, web(address) as page:
+        page.has_read()
+        browser.open(page.url)
+        browser.wait_for("document.querySelector('.answer p code')")
+        gap = browser.run("""
+            const code = [...document.querySelectorAll('.answer p code')].at(-1);
+            const [command, period] = [code, code.nextSibling].map((node) => {
+              const range = new Range();
+              range.selectNodeContents(node);
+              return [...range.getClientRects()].at(-1);
+            });
+            return period.left - command.right;
+        """)
+    assert abs(gap) < 1
+
+
 def test_a_thousand_sites_can_be_found_and_listed(browser: Browser) -> None:
     with serving(federation(sites=1000, rounds=2)) as address, web(address) as page:
         page.has_read()

@@ -17,6 +17,7 @@ from scripted_coordinator import Script, ScriptedCoordinator
 from raflora.common.errors import CorruptTransfer, Unavailable, UnknownBlob
 from raflora.common.system import failpoints
 from raflora.common.transport.transfer import CHUNK_BYTES, PartFile
+from raflora.worker.agent.final_adapter import STALL_SECONDS, fetch_unless_stalled
 from raflora.worker.agent.messages import Blob
 from raflora.worker.agent.transport import client as client_module
 from raflora.worker.agent.transport import downloads, uploads
@@ -213,6 +214,28 @@ async def test_cancelling_a_download_does_not_close_the_file_while_a_thread_writ
     part = line.folder / "slices" / f"{BLOB.digest}.part"
     # The blocked chunk, and the next one if it had already arrived.
     assert part.read_bytes() in (CONTENT[:CHUNK_BYTES], CONTENT[: 2 * CHUNK_BYTES])
+
+
+async def test_the_final_download_ends_only_if_it_stalls_and_then_resumes(
+    line: Line, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop = asyncio.get_running_loop()
+    now = loop.time
+    pauses: list[float] = []
+    monkeypatch.setattr(loop, "time", lambda: now() + sum(pauses))
+
+    async def pause(_: float) -> None:
+        pauses.append(0.6 * STALL_SECONDS)
+
+    cache = SliceCache(line.folder / "slices", line.client, Retrier(line.folder, Clock(sleep=pause)))
+    line.coordinator.script.cut_downloads_after = [1000] * 20 + [0] * 20
+    with pytest.raises(Unavailable, match="no progress for 300 s"):
+        await fetch_unless_stalled(cache, BLOB, max_seconds=86_400)
+    assert line.coordinator.served_bytes == 20_000
+
+    line.coordinator.script.cut_downloads_after = []
+    assert (await fetch_unless_stalled(cache, BLOB, max_seconds=86_400)).read_bytes() == CONTENT
+    assert line.coordinator.served_bytes == len(CONTENT)
 
 
 async def test_a_message_that_cannot_be_parsed_is_a_damaged_download(tmp_path: Path) -> None:

@@ -27,10 +27,13 @@ from raflora.coordinator.defaults import evaluation_section
 from raflora.coordinator.manifest import WarmStart
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate, write_texts
 from raflora.worker.trainer.model.adapter import add_reference, load_model, write_adapter
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.model.precision import _needs_float32_range, overflows
+from raflora.worker.trainer.prediction.tally import TermTally
+from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
 from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.registry import task_named
 
@@ -125,6 +128,22 @@ def test_a_multilingual_model_gets_its_language_tokens(
     letter = torch.tensor([tokenizer.convert_tokens_to_ids("a")])
     model.base.lm_head.register_forward_hook(lambda _, __, out: out.index_fill(-1, letter, 99.0))
     assert write_texts(model, [example], preparation.collator, 3, **QUIET) == ["aaa"]
+
+
+@pytest.mark.parametrize(("limit", "terms"), [(2, [0, 0]), (4, [0, 1 / 3])], ids=["cut", "stopped"])
+def test_only_a_whole_text_is_scored_and_against_its_whole_target(tmp_path: Path, limit: int, terms: Any) -> None:
+    model = loaded("seq2seq", save_t5(tmp_path))
+    record = {"prompt": "a a " * 5, "response": "a a " * 5}
+    preparation, examples = prepared(model, record, max_length=8)
+    tokenizer = preparation.collator.tokenizer
+    written = iter([*tokenizer.encode("a a", add_special_tokens=False), tokenizer.eos_token_id][:limit] * 2)
+    model.base.lm_head.register_forward_hook(lambda _, __, out: out.index_fill(-1, torch.tensor([next(written)]), 99))
+    pace = EvaluationOptions(None, QUIET["report"])
+    assert text_terms(model, examples, preparation.collator, limit, pace)[0] == pytest.approx(terms)
+    records = TextRecords("seq2seq", DataConfig(max_length=8))
+    tally = TermTally(lambda _: {}, records.reference)
+    TextWriter(model, records, (), limit).predict([Row("line 1", Path(), record)], 1, tally)
+    assert tally.terms[0][0] == pytest.approx(terms)
 
 
 def test_a_translation_column_without_a_direction_is_refused(tmp_path: Path) -> None:

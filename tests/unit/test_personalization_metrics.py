@@ -64,7 +64,7 @@ def test_token_accuracy_counts_all_tokens_as_the_federation_does() -> None:
 def test_a_model_that_finds_no_rare_case_is_not_reported_as_a_success() -> None:
     found = class_scores(np.zeros(500, np.int64), np.array([1] * 10 + [0] * 490), "")
     scores = found.scores.tolist()
-    assert "federated 98.0 % accuracy (" in gain_sentence(Outcomes(scores, scores, scores, metric=found.metric))
+    assert "personalized 98.0 % accuracy (" in gain_sentence(Outcomes(scores, scores, scores, metric=found.metric))
     result = Evaluated(500, found.others, metric=found.metric, missed_classes=found.missed_classes)
     assert rare_classes_note(result, ("no", "yes")) == (
         " The kept adapter's balanced accuracy is 50.0 %. The kept adapter is no more accurate than always giving the "

@@ -95,6 +95,14 @@ def test_the_card_names_a_base_model_only_if_it_is_known(tmp_path: Path, base_mo
     assert "''" not in card
 
 
+@pytest.mark.parametrize(("global_rank", "words"), [(2, "has its full rank"), (4, "is truncated to rank 2")])
+def test_the_card_says_whether_a_copy_is_whole(tmp_path: Path, global_rank: int, words: str) -> None:
+    adapter = Adapter_({"q": Factors(np.ones((2, 3)), np.ones((3, 2)))}, {})
+    federation = Federation(Load("{}", ModelOrder("custom", (), (), (), 2, 7)), "f" * 64, "float32", global_rank)
+    made = ExportContents(adapter, 1.0, Adapter.TOGETHER, "", "", "")
+    assert words in _card(tmp_path, made, TrainingHistory(federation))
+
+
 def test_the_gains_table_names_the_kept_adapter(capsys: pytest.CaptureFixture[str]) -> None:
     gain = Gain("", Adapter.HOME, 100, alone=0.7, together=0.8, home=0.9, give_or_take=0.1)
     kept = {str(adapter): replace(gain, kept=adapter) for adapter in Adapter}

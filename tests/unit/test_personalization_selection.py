@@ -80,7 +80,10 @@ def test_agreement_on_a_few_records_leaves_a_wide_confidence_interval() -> None:
 
 def test_the_sentence_has_both_numbers_their_difference_and_its_uncertainty() -> None:
     told = gain_sentence(outcomes(alone=70, together=75, home=90))
-    assert told == ("On your 100 test records: local-only 70.0 %, federated 90.0 % (+20.0 +/- 8.2 at 95 % confidence).")
+    assert told == (
+        "On your 100 test records: local-only 70.0 %, personalized 90.0 % (+20.0 +/- 8.2 at 95 % confidence)."
+    )
+    assert "federated 95.0 %" in gain_sentence(outcomes(alone=70, together=95, home=75))
 
 
 def test_the_sentence_says_when_the_difference_is_not_significant() -> None:
@@ -90,7 +93,7 @@ def test_the_sentence_says_when_the_difference_is_not_significant() -> None:
 
 def test_the_sentence_says_when_local_only_training_is_better() -> None:
     told = gain_sentence(outcomes(alone=95, together=60, home=75))
-    assert "local-only 95.0 %, federated 75.0 % (-20.0 +/- " in told
+    assert "local-only 95.0 %, personalized 75.0 % (-20.0 +/- " in told
     assert told.endswith("Local-only training is better here, so that adapter is kept.")
 
 
@@ -111,7 +114,7 @@ def test_insufficient_test_data_gives_a_reason_and_no_score(found: Outcomes, sen
 
 def test_without_a_local_only_baseline_there_is_no_comparison() -> None:
     told = gain_sentence(Outcomes((), right(70), right(90)))
-    assert told.startswith("On your 100 test records: federated 90.0 %; no local-only baseline was trained")
+    assert told.startswith("On your 100 test records: personalized 90.0 %; no local-only baseline was trained")
 
 
 @pytest.mark.parametrize(("rate", "tried"), [(1e-3, [1e-3, 4e-3, 16e-3]), (1e-2, [1e-2, 4e-2]), (0.1, [0.1])])

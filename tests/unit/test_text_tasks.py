@@ -62,3 +62,8 @@ def test_the_word_error_rate_is_that_of_the_corpus() -> None:
     task = SpeechToText()
     terms = task.compare(["No chest pain, today.", "Yes", "..."], ["no chest pain today", "", "oh"])
     assert task.text_scores(terms).others["wer"] == pytest.approx(2 / 5)
+
+
+def test_no_word_of_a_cut_transcript_is_right_and_its_insertions_still_count() -> None:
+    terms = SpeechToText().compare(["no pain"] * 3, ["no pain", "no pain", "no pain a a a"], [False, True, True])
+    assert terms.tolist() == [[0, 2], [2, 2], [3, 2]]

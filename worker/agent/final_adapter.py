@@ -1,10 +1,11 @@
 """The download of a finished federation's adapter, and the reading of its files."""
 
+import asyncio
 from pathlib import Path
 
 import structlog
 
-from raflora.common.errors import AdapterMismatch, RafloraError
+from raflora.common.errors import AdapterMismatch, RafloraError, Unavailable
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype, decode
 from raflora.common.lora.core_matrix import core_spec
@@ -12,11 +13,11 @@ from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayo
 from raflora.common.modes import TrainedParts
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.guard import validation
-from raflora.worker.agent.messages import FinalAdapter
+from raflora.worker.agent.messages import Blob, FinalAdapter
 from raflora.worker.agent.transport.downloads import SliceCache
 from raflora.worker.trainer_protocol import End, Evaluate, RemainderFile
 
-FETCH_SECONDS = 300.0  # timeout for fetching the final adapter; the coordinator may exit when the federation ends
+STALL_SECONDS = 300.0  # without a chunk; the operator may stop the coordinator when the federation ends
 
 log = structlog.get_logger()
 
@@ -35,7 +36,7 @@ async def deliver_final_adapter(context: WorkerContext, terms: JoinTerms, result
 async def fetch_result(
     context: WorkerContext, terms: JoinTerms, result: FinalAdapter, folder: Path | None = None
 ) -> Evaluate:
-    """Download an adapter into the caches or a folder, and return its location. Raises AdapterMismatch."""
+    """Download an adapter into the caches or a folder, and locate it. Raises AdapterMismatch or Unavailable."""
     validation.check_result(result)
     most = terms.global_rank if terms.trained_parts is TrainedParts.CORE else terms.max_rank
     if not 1 <= result.lora_rank <= most:
@@ -48,10 +49,11 @@ async def fetch_result(
         if blob.size_bytes != size_bytes or size_bytes > context.config.policy.max_update_bytes:
             raise AdapterMismatch(f"result: the {what} has {blob.size_bytes} bytes, expected exactly {size_bytes}")
     own = None if folder is None else SliceCache(folder, context.transfers, context.retrier)
-    path = await (own or context.slices).fetch(result.adapter)
+    max_seconds = context.config.policy.max_task_seconds
+    path = await fetch_unless_stalled(own or context.slices, result.adapter, max_seconds)
     remainder = None
     if result.remainder is not None:
-        found = await (own or context.remainders).fetch(result.remainder)
+        found = await fetch_unless_stalled(own or context.remainders, result.remainder, max_seconds)
         remainder = RemainderFile(str(found.absolute()), terms.global_rank)
     return Evaluate(
         slice_path=str(path.absolute()),
@@ -60,6 +62,23 @@ async def fetch_result(
         wire_dtype=terms.wire_dtype.value,
         remainder=remainder,
     )
+
+
+async def fetch_unless_stalled(cache: SliceCache, blob: Blob, max_seconds: float) -> Path:
+    """Download a blob while its chunks keep arriving. Raises Unavailable, after which another call resumes it."""
+    now = asyncio.get_running_loop().time
+    stall = asyncio.timeout(STALL_SECONDS)
+
+    def extend() -> None:
+        if not stall.expired():
+            stall.reschedule(now() + STALL_SECONDS)
+
+    try:
+        async with asyncio.timeout(max_seconds), stall:
+            return await cache.fetch(blob, extend)
+    except TimeoutError:
+        why = f"made no progress for {STALL_SECONDS:g} s" if stall.expired() else "exceeded policy.max_task_seconds"
+        raise Unavailable(f"the download of the adapter {why}") from None
 
 
 def read_result(given: Evaluate, spec: AdapterSpec) -> tuple[Adapter, Remainder]:

@@ -390,7 +390,7 @@ class Agent:
         await self._personalization.conclude(polled.result)
         if config.trainer.script:
             await deliver_final_adapter(self._context, terms, polled.result)
-        copy.log_usage()
+        copy.log_usage(self._personalization.final_gain)
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:
         """Run a task and return whether it completed, as opposed to being revoked or reported as failed."""

@@ -5,8 +5,8 @@ Both stay in the state folder. A failure is only logged.
 
 import asyncio
 import shlex
+import shutil
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import structlog
 
@@ -15,14 +15,17 @@ from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker.agent.answer_page import wants_answer_page, write_answer_page
 from raflora.worker.agent.context import JoinTerms, WorkerContext
-from raflora.worker.agent.final_adapter import FETCH_SECONDS, fetch_result, read_result
+from raflora.worker.agent.final_adapter import fetch_result, read_result
 from raflora.worker.agent.messages import FinalAdapter, PollResult
-from raflora.worker.agent.personalization.export import ExportContents, with_remainder, write_personalized
+from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.agent.personalization.history import Federation, TrainingHistory, read_history, record_result
+from raflora.worker.agent.personalization.pipeline import Gain
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import Evaluate, Load, Loaded
 
 FOLDER = "adapter"  # in the state folder
+_DOWNLOAD = "best-download"  # stays until the copy is written, so that a restarted worker resumes the download
+_OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
 _NO_COPY = "no copy of the federation's adapter; start the worker again while the coordinator runs"
 
 log = structlog.get_logger()
@@ -35,7 +38,7 @@ class SiteCopy:
         self._context = context
         self._terms = terms
         self._loaded = loaded
-        self._folder = context.config.state_dir / FOLDER
+        self._task = context.trainer.order.order.task if context.trainer.order else CUSTOM
         self._usage = ""
 
     async def keep(self, polled: PollResult, opt_outs: FileStamp, *, will_personalize: bool) -> None:
@@ -50,32 +53,34 @@ class SiteCopy:
             if will_personalize and wants_answer_page(context) and polled.result and polled.result != result:
                 await self._fetch_last(polled.result)
             # In the caches, an earlier round would displace the last one, which personalization and audits read.
-            with TemporaryDirectory(dir=context.config.state_dir) as scratch:
-                folder = None if result == polled.result else Path(scratch)
-                async with asyncio.timeout(FETCH_SECONDS):
-                    given = await fetch_result(context, self._terms, result, folder)
-                if folder is None:  # it may have displaced the last task's adapter
-                    await asyncio.to_thread(record_result, context.config.state_dir, result)
-                await asyncio.to_thread(self._write, load, given, name, result.round, is_best=bool(polled.best))
-                self._usage = _usage(name, load.order.task, self._folder)
-                await write_answer_page(context, given, name, opt_outs)
+            download = context.config.state_dir / _DOWNLOAD
+            is_last = result == polled.result
+            log.info(f"fetching {name}")
+            given = await fetch_result(context, self._terms, result, None if is_last else download)
+            if is_last:  # it may have displaced the last task's adapter
+                await asyncio.to_thread(record_result, context.config.state_dir, result)
+            folder = await asyncio.to_thread(self._write, load, given, name, result.round)
+            self._usage = _usage(name, self._task, folder)
+            await write_answer_page(context, given, name, opt_outs)
+            await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)
         except (RafloraError, OSError) as error:
-            log.warning(_NO_COPY, why=str(error) or "the coordinator did not hand it out")
+            log.warning(_NO_COPY, why=str(error))
         except Exception:
             log.exception(_NO_COPY)  # the federation succeeded, so the worker must not fail
 
-    def log_usage(self) -> None:
-        """Say how to use the copy, if there is one."""
+    def log_usage(self, gain: Gain | None) -> None:
+        """Say how to use the copy, and then the site's own adapter if personalization has kept one."""
         if self._usage:
             log.info(self._usage)
+        if gain and gain.kept in _OWN_ADAPTERS:
+            log.info(_usage(_OWN_ADAPTERS[gain.kept], self._task, self._context.config.state_dir / HOME))
 
     async def _fetch_last(self, last: FinalAdapter) -> None:
         """Cache the adapter for personalization, since the coordinator may stop while the page is written."""
-        async with asyncio.timeout(FETCH_SECONDS):
-            await fetch_result(self._context, self._terms, last)
+        await fetch_result(self._context, self._terms, last)
         await asyncio.to_thread(record_result, self._context.config.state_dir, last)
 
-    def _write(self, load: Load, given: Evaluate, name: str, number: int | None, *, is_best: bool) -> None:
+    def _write(self, load: Load, given: Evaluate, name: str, number: int | None) -> Path:
         terms = self._terms
         loaded = self._loaded
         contents = ExportContents(
@@ -88,11 +93,26 @@ class SiteCopy:
             preprocessing=loaded.preprocessing,
             title="Global adapter",
             round=number,
-            is_copy_of_best=is_best,
         )
         federation = Federation(load, terms.manifest_digest, terms.wire_dtype.value, terms.global_rank)
         past = read_history(self._context.config.state_dir) or TrainingHistory(federation)  # an evaluator has none
-        write_personalized(self._folder, contents, past)
+        folder = _claim_folder(self._context.config.state_dir, terms.manifest_digest)
+        write_personalized(folder, contents, past)
+        return folder
+
+
+def _claim_folder(state_dir: Path, manifest_digest: str) -> Path:
+    """Return the first of `adapter`, `adapter-2`, ... that is empty or marked as this federation's, and mark it."""
+    marker = f".copy-of-{manifest_digest[:12]}"
+    folder = state_dir / FOLDER
+    number = 1
+    while not (folder / marker).exists() and (folder.is_file() or any(folder.glob("*"))):
+        log.warning("left unchanged, because it is not the copy of this federation's adapter", path=str(folder))
+        number += 1
+        folder = state_dir / f"{FOLDER}-{number}"
+    folder.mkdir(exist_ok=True)
+    (folder / marker).touch()
+    return folder
 
 
 def _usage(name: str, task: str, folder: Path) -> str:

@@ -24,9 +24,12 @@ function filled(element, attributes, children) {
   return element;
 }
 
-// Render a sentence, with the parts between backticks as code.
+// Render a sentence, with the parts between backticks as code. Each shares a box with the punctuation after it.
 export const said = (sentence) =>
-  String(sentence).split("`").map((part, index) => (index % 2 ? el("code", {}, part) : part));
+  String(sentence).split(/(`[^`]*`[.,;:]?)/).map((part, index) => {
+    const [, code, punctuation] = part.split("`");
+    return index % 2 ? el("span", { class: "quoted" }, el("code", {}, code), punctuation) : part;
+  });
 
 // Patch the DOM to match the wanted nodes, changing only what differs, to preserve focus, selection and scrolling.
 export function show(parent, ...wanted) {

@@ -480,7 +480,7 @@ class BestAdapter(_message.Message):
     def __init__(self, round: _Optional[int] = ..., digest: _Optional[str] = ..., metric: _Optional[str] = ..., value: _Optional[float] = ..., source: _Optional[str] = ..., evaluations_since: _Optional[int] = ..., patience: _Optional[int] = ..., num_examples: _Optional[int] = ...) -> None: ...
 
 class AssignmentStatus(_message.Message):
-    __slots__ = ("client_id", "lora_rank", "state", "activity", "step", "total_steps", "train_loss", "silent_seconds", "late", "failures", "last_failure", "waiting_seconds")
+    __slots__ = ("client_id", "lora_rank", "state", "activity", "step", "total_steps", "train_loss", "silent_seconds", "late", "failures", "last_failure", "waiting_seconds", "is_advancing")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     LORA_RANK_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -493,6 +493,7 @@ class AssignmentStatus(_message.Message):
     FAILURES_FIELD_NUMBER: _ClassVar[int]
     LAST_FAILURE_FIELD_NUMBER: _ClassVar[int]
     WAITING_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    IS_ADVANCING_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     lora_rank: int
     state: AssignmentState
@@ -505,7 +506,8 @@ class AssignmentStatus(_message.Message):
     failures: int
     last_failure: str
     waiting_seconds: float
-    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., state: _Optional[_Union[AssignmentState, str]] = ..., activity: _Optional[str] = ..., step: _Optional[int] = ..., total_steps: _Optional[int] = ..., train_loss: _Optional[float] = ..., silent_seconds: _Optional[float] = ..., late: bool = ..., failures: _Optional[int] = ..., last_failure: _Optional[str] = ..., waiting_seconds: _Optional[float] = ...) -> None: ...
+    is_advancing: bool
+    def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., state: _Optional[_Union[AssignmentState, str]] = ..., activity: _Optional[str] = ..., step: _Optional[int] = ..., total_steps: _Optional[int] = ..., train_loss: _Optional[float] = ..., silent_seconds: _Optional[float] = ..., late: bool = ..., failures: _Optional[int] = ..., last_failure: _Optional[str] = ..., waiting_seconds: _Optional[float] = ..., is_advancing: bool = ...) -> None: ...
 
 class CollapseForecast(_message.Message):
     __slots__ = ("smallest_rank", "largest_rank", "factor", "half_life_rounds", "sentence")

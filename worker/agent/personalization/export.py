@@ -38,11 +38,6 @@ _CLASS_PRIOR_NOTE = (
     "Its bias reveals this site's class shares,\n"
     "without differential privacy. It leaves this machine only if someone here copies it."
 )
-_SHARING_NOTES = {
-    Kept.HOME: _PRIVACY_NOTE,
-    Kept.TOGETHER: "Every site has it, up to its own rank.",
-    Kept.ALONE: _PRIVACY_NOTE,
-}
 
 
 @dataclass(frozen=True)
@@ -60,7 +55,6 @@ class ExportContents:
     has_baseline: bool = True  # a local-only adapter was trained
     title: str = "Personalized adapter"
     round: int | None = None  # of the global adapter; None: the last one that this site trained
-    is_copy_of_best: bool = False
 
     @property
     def is_class_prior(self) -> bool:
@@ -121,7 +115,6 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "software_version": software_version(),
         "chat_template": federation.load.order.chat_template,
         **({} if made.preprocessing is None else {"preprocessing": asdict(made.preprocessing)}),
-        **({"is_copy_of_best": True} if made.is_copy_of_best else {}),
         **_own_prompt_format(made.preprocessing, past),
     }
 
@@ -145,6 +138,14 @@ def _method(made: ExportContents, past: TrainingHistory) -> str:
     return _METHOD[made.kept]
 
 
+def _sharing_note(made: ExportContents, global_rank: int) -> str:
+    if made.kept is not Kept.TOGETHER:
+        return _CLASS_PRIOR_NOTE if made.is_class_prior else _PRIVACY_NOTE
+    if made.adapter.rank < global_rank:
+        return f"This copy is truncated to rank {made.adapter.rank}; the operator can export rank {global_rank}."
+    return "This copy has its full rank."
+
+
 def _card(folder: Path, made: ExportContents, past: TrainingHistory) -> str:
     where, base = (shlex.quote(printable(str(name))) for name in (folder.absolute(), made.base_model))
     # A custom script's model may have no name or path.
@@ -163,7 +164,7 @@ tags:
 
     {made.sentence}
 
-This is {_method(made, past)}. {_CLASS_PRIOR_NOTE if made.is_class_prior else _SHARING_NOTES[made.kept]}
+This is {_method(made, past)}. {_sharing_note(made, past.federation.global_rank)}
 
     federation  {printable(past.federation.load.federation)}
 {line}    rank        {made.adapter.rank}

@@ -28,11 +28,7 @@ _NOTABLE = 0.05  # a balanced accuracy this far below the accuracy is reported
 
 
 def gain_sentence(outcomes: Outcomes) -> str:
-    """Describe the site's gain over local-only training, with its 95% confidence interval.
-
-    "Federated" is the adapter that the site keeps. If the site keeps the local-only adapter, "federated" is the
-    personalized adapter that it could have kept instead.
-    """
+    """Describe the site's gain over local-only training, with its 95% confidence interval."""
     count = len(outcomes.home)
     if outcomes.untold:
         return f"{_NO_COMPARISON}{outcomes.untold}."
@@ -43,16 +39,16 @@ def gain_sentence(outcomes: Outcomes) -> str:
         records = "1 test record is" if count == 1 else f"{count} test records are"
         return f"{_NO_COMPARISON}your {records} {why}."
     kept = choose(outcomes)
-    federated = outcomes.of(Adapter.HOME if kept is Adapter.ALONE else kept)
+    name, scores = _compared(outcomes)
     if not outcomes.alone:
-        score = f"federated {_percent(share(federated))} %{_unit(outcomes)}"
+        score = f"{name} {_percent(share(scores))} %{_unit(outcomes)}"
         return f"On your {count} test records: {score}; no local-only baseline was trained."
-    is_clear = outcomes.difference(federated, than=outcomes.alone).is_clear
+    is_clear = outcomes.difference(scores, than=outcomes.alone).is_clear
     verdict = "is better" if is_clear else "scores higher"
     ending = f" Local-only training {verdict} here, so that adapter is kept." if kept is Adapter.ALONE else ""
     if not is_clear:
         ending += _MORE_RECORDS
-    return f"On your {count} test records: {_comparison(outcomes, federated)}.{ending}"
+    return f"On your {count} test records: {_comparison(outcomes)}.{ending}"
 
 
 def lacking_classes_note(kept: Adapter, labels: Sequence[str], class_counts: Sequence[int]) -> str:
@@ -111,21 +107,27 @@ def first_sentence(outcomes: Outcomes) -> str:
 
 def sentence_so_far(outcomes: Outcomes, part: float) -> str:
     """Describe the provisional result after the fraction `part` of local-only training."""
-    federated = outcomes.of(Adapter.HOME if choose(outcomes) is Adapter.ALONE else choose(outcomes))
+    name, scores = _compared(outcomes)
     return (
         f"Provisional, after {100 * part:.0f} % of local-only training: local-only {_percent(share(outcomes.alone))} % "
-        f"so far, federated {_percent(share(federated))} %{_unit(outcomes)}. The baseline may still catch up."
+        f"so far, {name} {_percent(share(scores))} %{_unit(outcomes)}. The baseline may still catch up."
     )
 
 
-def _comparison(outcomes: Outcomes, federated: Sequence[float]) -> str:
-    """Format the local-only score, the federated score and their difference."""
-    gained = outcomes.difference(federated, than=outcomes.alone)
+def _compared(outcomes: Outcomes) -> tuple[str, Sequence[float]]:
+    """Return the name and scores of the kept adapter, or of the personalized one if the local-only one is kept."""
+    return ("federated", outcomes.together) if choose(outcomes) is Adapter.TOGETHER else ("personalized", outcomes.home)
+
+
+def _comparison(outcomes: Outcomes) -> str:
+    """Format the local-only score, the score that is compared with it, and their difference."""
+    name, scores = _compared(outcomes)
+    gained = outcomes.difference(scores, than=outcomes.alone)
     # Subtract the rounded scores, so that the difference matches the numbers shown.
-    points = _rounded(share(federated)) - _rounded(share(outcomes.alone))
+    points = _rounded(share(scores)) - _rounded(share(outcomes.alone))
     verdict = "" if gained.is_clear else ": too close to tell"
     return (
-        f"local-only {_percent(share(outcomes.alone))} %, federated {_percent(share(federated))} %{_unit(outcomes)} "
+        f"local-only {_percent(share(outcomes.alone))} %, {name} {_percent(share(scores))} %{_unit(outcomes)} "
         f"({points:+.1f} +/- {_percent(gained.give_or_take)} at 95 % confidence{verdict})"
     )
 

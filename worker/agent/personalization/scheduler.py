@@ -14,7 +14,7 @@ from raflora.common.errors import RafloraError
 from raflora.common.system.file_stamp import NO_FILE, FileStamp
 from raflora.common.telemetry.metric_names import CUSTOM_SCORE
 from raflora.worker.agent.context import JoinTerms, WorkerContext
-from raflora.worker.agent.final_adapter import FETCH_SECONDS, fetch_result
+from raflora.worker.agent.final_adapter import fetch_result
 from raflora.worker.agent.gpu_sharing.scheduler import POLL_SECONDS
 from raflora.worker.agent.messages import FinalAdapter, PollResult
 from raflora.worker.agent.notices import send_gain
@@ -52,6 +52,7 @@ class PersonalizationScheduler:
         self._terms: JoinTerms | None = None
         self._digests = DataDigests()
         self._opt_outs = NO_FILE  # the stamp of the list with which the trainer has loaded the data
+        self.final_gain: Gain | None = None  # set by `conclude`
         self._uses_idle_time = False
         self._idle_task: asyncio.Task[None] | None = None
         config = self._worker.config
@@ -117,14 +118,12 @@ class PersonalizationScheduler:
             context = await self._context(self._loaded)
             if context is None:
                 return
-            async with asyncio.timeout(FETCH_SECONDS):
-                handed = await fetch_result(self._worker, self._terms, result)
+            handed = await fetch_result(self._worker, self._terms, result)
             await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
             gain = await personalize_adapter(context, handed)
             log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
+            self.final_gain = gain
             await self._report_gain(gain)
-        except TimeoutError:
-            log.warning("no adapter of this site's own: the coordinator did not hand out the last one")
         except RafloraError as error:
             log.warning("no adapter of this site's own", why=str(error))
         except Exception:

@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -58,7 +58,7 @@ class SliceCache:
         self._client = client
         self._retrier = retrier
 
-    async def fetch(self, blob: Blob) -> Path:
+    async def fetch(self, blob: Blob, on_chunk: Callable[[], None] = lambda: None) -> Path:
         """Download a blob unless it is cached, and return its path. Raises CorruptTransfer if it stays corrupt."""
         check_digest(blob.digest, self._what)
         target = file_of(self._folder, blob.digest)
@@ -67,7 +67,7 @@ class SliceCache:
         await asyncio.to_thread(self._make_room, blob)
         for attempt in range(1, MAX_CORRUPT_DOWNLOADS + 1):
             try:
-                await self._complete(blob, target)
+                await self._complete(blob, target, on_chunk)
                 return target
             except CorruptTransfer as error:
                 log.warning("a download arrived damaged", error=str(error), attempt=attempt)
@@ -92,14 +92,14 @@ class SliceCache:
                 self._make_room(blob)
             return part.replace(target)
 
-    async def _complete(self, blob: Blob, target: Path) -> None:
+    async def _complete(self, blob: Blob, target: Path, on_chunk: Callable[[], None]) -> None:
         expected = ExpectedBlob(blob.digest, blob.size_bytes, whose=f"{self._what} {blob.digest[:12]}")
         part = await _opened(target.with_suffix(_PART), expected)
         thread = ThreadPoolExecutor(1, thread_name_prefix="slice")
         disk = OneBehind(thread)  # runs all file operations; hashes and writes a chunk while the next one arrives
         try:
             if not part.is_complete:
-                await self._retrier.run(lambda: self._continue(part, disk, blob))
+                await self._retrier.run(lambda: self._continue(part, disk, blob, on_chunk))
             await disk.start(partial(part.finish, target))
             await disk.settle()
             reach("download.completed")
@@ -107,7 +107,7 @@ class SliceCache:
             # A second cancellation does not wait for this, but the file is never closed while the thread writes it.
             await asyncio.shield(_clean_up(part, disk, thread))
 
-    async def _continue(self, part: PartFile, disk: OneBehind, blob: Blob) -> None:
+    async def _continue(self, part: PartFile, disk: OneBehind, blob: Blob, on_chunk: Callable[[], None]) -> None:
         """Resume the download with one call. Raises Unavailable if the stream ends early."""
         offset = part.committed_bytes
         try:
@@ -117,6 +117,7 @@ class SliceCache:
                         raise CorruptTransfer(f"{self._what} {blob.digest[:12]}: a chunk without bytes")
                     await disk.start(partial(part.append, offset, chunk))
                     offset += len(chunk)
+                    on_chunk()
             await disk.settle()
         finally:
             await disk.abandon()

@@ -26,6 +26,7 @@ from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
 from raflora.worker.trainer.measuring.example_values import EXAMPLE_VALUES
 from raflora.worker.trainer.measuring.generation import (
+    CutTexts,
     DecodingOptions,
     PromptedAnswer,
     generate_answers,
@@ -300,8 +301,11 @@ def text_terms(
     """Let an encoder-decoder model write its texts, and return the terms of their metrics, [examples, terms]."""
     task: Any = model.task
     batch = pace.memory_batch or _BATCH
-    texts = write_texts(model, examples, collator, max_new_tokens, batch=batch, report=pace.report)
-    terms: Numbers = task.compare([examples[number]["reference"] for number in range(len(examples))], texts)
+    cuts = CutTexts(is_deferred=True)
+    texts = write_texts(model, examples, collator, max_new_tokens, batch=batch, report=pace.report, cuts=cuts)
+    references = [examples[number]["reference"] for number in range(len(examples))]
+    terms: Numbers = task.compare(references, texts, cuts.were_cut)
+    cuts.warn()
     return terms
 
 

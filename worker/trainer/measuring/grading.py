@@ -1,19 +1,24 @@
 """The grade of a generated answer, by the metric that suits its reference. No model is used."""
 
 import json
+import re
 from collections import Counter
 from collections.abc import Iterator
-from typing import Any, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade
+from raflora.worker.trainer.tasks.language.answers import comparable_text
 from raflora.worker.trainer.tasks.seq2seq import rouge_l, words_of
 
 _SHORT_WORDS = 5
+_FINAL_PERIOD = re.compile(r"[.\u3002\u0964\u06d4]\Z")  # also that of Chinese and Japanese, Hindi and Urdu
+_CODE_FENCE = re.compile(r"\A```(json)?|```\Z", re.IGNORECASE)
 _Field: TypeAlias = tuple[tuple[str, ...], str]  # the keys that lead to a value, and that value
 
 
 def metric_for(reference: str) -> str:
     """Return the metric for answers to a record with this reference."""
+    reference = comparable_text(reference)
     if _fields_in(reference):
         return FIELD_F1
     return EXACT_MATCH if len(words_of(reference)) <= _SHORT_WORDS else ROUGE_L
@@ -24,6 +29,8 @@ def grade(reference: str, *, answer: str, is_cut: bool) -> Grade:
     if is_cut:
         return Grade()
     metric = metric_for(reference)
+    reference = comparable_text(reference)
+    answer = comparable_text(answer)
     if metric == EXACT_MATCH:
         return Grade(float(_normalized(answer) == _normalized(reference)), has_stopped=True)
     if metric == ROUGE_L:
@@ -35,17 +42,20 @@ def grade(reference: str, *, answer: str, is_cut: bool) -> Grade:
 
 
 def _normalized(text: str) -> str:
-    return " ".join(text.casefold().split()).removesuffix(".")
+    return _FINAL_PERIOD.sub("", " ".join(text.casefold().replace("\N{MINUS SIGN}", "-").split()))
 
 
 def _fields_in(text: str) -> Counter[_Field]:
     """Return the fields of a JSON object or list, which may be in a code fence. Any other text has none."""
-    bare = text.strip().removeprefix("```json").removeprefix("```").removesuffix("```")
     try:
-        value = json.loads(bare)
+        value = json.loads(_CODE_FENCE.sub("", text.strip()), parse_constant=_refuse_constant)
         return Counter(_fields_of(value, ()) if isinstance(value, dict | list) else ())
     except (ValueError, RecursionError):
         return Counter()
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not JSON, although Python reads it")
 
 
 def _fields_of(value: Any, keys: tuple[str, ...]) -> Iterator[_Field]:

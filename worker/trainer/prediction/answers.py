@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from raflora.common.errors import ConfigError
+from raflora.common.reports.answer_scores import Grade, record_vector
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.rows import Row, is_null, parse_literal
 from raflora.worker.trainer.measuring.generation import (
@@ -13,6 +14,7 @@ from raflora.worker.trainer.measuring.generation import (
     PromptedAnswer,
     generate_answers,
 )
+from raflora.worker.trainer.measuring.grading import grade, metric_for
 from raflora.worker.trainer.prediction.model import InferenceModel
 from raflora.worker.trainer.prediction.tally import AnswerTally
 from raflora.worker.trainer.tasks.language.answers import normalize_answer
@@ -149,4 +151,6 @@ class AnswerWriter:
                 tally.num_answers += 1
                 is_equal = expected is not None and normalize_answer(tally.match, answer.text) == expected
                 tally.num_right += is_equal and not answer.is_cut
+                found = grade(wanted, answer=answer.text, is_cut=answer.is_cut)
+                tally.sums += record_vector(metric_for(wanted), before=Grade(), after=found)
         return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]

@@ -16,6 +16,7 @@ from raflora.worker.trainer.measuring.generation import (
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.prediction.answers import AnswerRecords
 from raflora.worker.trainer.prediction.compared import ComparedRecord, ScoredAnswer
+from raflora.worker.trainer.tasks.language.answers import comparable_text
 from raflora.worker.trainer.tasks.seq2seq import rouge_l
 from raflora.worker.trainer.tasks.task import ModelError, longest_input
 from raflora.worker.trainer.training import Report
@@ -65,7 +66,8 @@ def _answers(
             if not math.isfinite(likelihood):
                 raise ModelError(f"the model's output is not finite in {model.base.dtype}; try the dtype float32")
             loss = -likelihood / _num_scored(model, question)
-            answer = replace(answer, loss=loss, rouge_l=0.0 if is_cut else rouge_l(question.reference, text))
+            score = 0.0 if is_cut else rouge_l(comparable_text(question.reference), comparable_text(text))
+            answer = replace(answer, loss=loss, rouge_l=score)
         answers.append(answer)
     return answers
 

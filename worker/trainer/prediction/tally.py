@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from raflora.common.reports.answer_scores import SIZE
 from raflora.common.reports.counting import Probabilities, count_entities, count_predictions
 from raflora.common.reports.counts import ClassCounts, add_counts
 from raflora.worker.readers.rows import Row
@@ -103,3 +104,4 @@ class AnswerTally:
     match: str  # one of trainer_protocol.MATCHES
     num_answers: int = 0
     num_right: int = 0
+    sums: Probabilities = field(default_factory=lambda: np.zeros(SIZE))  # of the vectors of `record_vector`

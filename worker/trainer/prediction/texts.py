@@ -71,7 +71,7 @@ class TextWriter:
             self._model, examples, collator, self._most, batch=batch_size, report=lambda *_: None, cuts=self.cuts
         )
         if tally is not None:
-            pairs = zip(references, texts, strict=True)
-            if known := [pair for pair in pairs if pair[0] is not None]:
+            results = zip(references, texts, self.cuts.were_cut[-len(texts) :], strict=True)
+            if known := [each for each in results if each[0] is not None]:
                 tally.terms.append(self._records.task.compare(*zip(*known, strict=True)))
         return [Prediction(text=text) for text in texts]

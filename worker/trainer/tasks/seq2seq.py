@@ -1,6 +1,7 @@
 """Sequence-to-sequence learning with an encoder-decoder model, such as T5 or BART. Speech to text builds on it."""
 
 import re
+import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -40,15 +41,15 @@ from raflora.worker.trainer_protocol import EXACT
 REFERENCE = "reference"  # the key of an example's target text, with which generated texts are compared
 _IGNORED = -100
 _MEASURED_TOGETHER = 256  # records
-# rouge-score's own tokenizer drops everything but a-z and 0-9. In scripts without spaces, each character is a word.
-_WORD = re.compile(
-    r"[\u0e00-\u0e7f\u3040-\u9fff]|(?:(?![\u0e00-\u0e7f\u3040-\u9fff])[^\W_]|[\u0300-\u036f\u0900-\u0dff])+"
-)
+# Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces, so each character is a word.
+_UNSPACED = re.compile(r"[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u9fff]")
 
 
 def words_of(text: str) -> list[str]:
-    """Return the words that ROUGE compares."""
-    return _WORD.findall(text.lower())
+    """Return the words that ROUGE compares. rouge-score's own tokenizer drops everything but a-z and 0-9."""
+    text = unicodedata.normalize("NFC", text.lower())
+    kept = "".join(char if unicodedata.category(char)[0] in "LMN" else " " for char in text)  # letters, marks, numbers
+    return _UNSPACED.sub(r" \g<0> ", kept).split()
 
 
 def rouge_l(reference: str, text: str) -> float:
@@ -122,11 +123,16 @@ class Seq2Seq(TokenMetrics):
         """Return the record's target text. Raises DataError."""
         return response_in(row, config.response_column, config.answer_form)
 
-    def compare(self, references: Sequence[str], outputs: Sequence[str]) -> Numbers:
-        """Return the terms of the metrics, [records, terms]: whether the texts are equal, and their ROUGE-L."""
+    def compare(self, references: Sequence[str], outputs: Sequence[str], were_cut: Sequence[bool] = ()) -> Numbers:
+        """Return the terms of the metrics, [records, terms]: whether the texts are equal, and their ROUGE-L.
+
+        An output that was cut at the token limit is wholly wrong, because its rest could say anything.
+        """
         pairs = list(zip(references, outputs, strict=True))
         equal = [normalize_answer(EXACT, wanted) == normalize_answer(EXACT, text) for wanted, text in pairs]
-        return np.column_stack([equal, [rouge_l(*pair) for pair in pairs]]).astype(np.float64)
+        terms = np.column_stack([equal, [rouge_l(*pair) for pair in pairs]]).astype(np.float64)
+        terms[np.flatnonzero(were_cut)] = 0
+        return terms
 
     def text_scores(self, terms: Numbers) -> RecordScores:
         """Return each record's score, with the metrics of all records as `others`."""

@@ -46,19 +46,25 @@ class SpeechToText(Seq2Seq):
         tokenizer = tokenizer_in(folder)
         prompt: dict[str, Any] = {"language": labels[0], "task": "transcribe"} if known else {}
         tokenizer.set_prefix_tokens(**prompt, predict_timestamps=False)
-        collator = Seq2SeqCollator(default_data_collator, tokenizer, prompt | whisper_suppression(settings.to_dict()))
+        generating = prompt | whisper_suppression(settings.to_dict())
+        # After a stray timestamp, Whisper would decode a part of the batch again, which hides which texts were cut.
+        generating["force_unique_generate_call"] = True
+        collator = Seq2SeqCollator(default_data_collator, tokenizer, generating)
         return _Recordings(extractor, collator, model.config.max_target_positions, config)
 
     def reference(self, row: Row, config: DataConfig) -> str:
         """See Seq2Seq."""
         return row.text(config.text_column).strip()
 
-    def compare(self, references: Sequence[str], outputs: Sequence[str]) -> Numbers:
+    def compare(self, references: Sequence[str], outputs: Sequence[str], were_cut: Sequence[bool] = ()) -> Numbers:
         """Return each record's word errors and reference words. Case and punctuation outside numbers are ignored."""
         import jiwer  # noqa: PLC0415 # an extra, which `audio` has asked for
 
         found = (jiwer.process_words(_plain(a), _plain(b)) for a, b in zip(references, outputs, strict=True))
         terms = [(o.substitutions + o.deletions + o.insertions, o.substitutions + o.deletions + o.hits) for o in found]
+        for number in np.flatnonzero(were_cut):  # no word of a cut output counts as right
+            errors, words = terms[number]
+            terms[number] = max(errors, words), words
         return np.array(terms, np.float64)
 
     def text_scores(self, terms: Numbers) -> RecordScores:

@@ -5,6 +5,7 @@ These are pure functions over texts and rows that do not use a model.
 
 import re
 import string
+import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
@@ -33,9 +34,14 @@ class Choices:
     right: int  # the index of the correct choice
 
 
+def comparable_text(text: str) -> str:
+    """Return an answer without a leading reasoning block, and with one encoding for each accented letter."""
+    return unicodedata.normalize("NFC", _REASONING.sub("", text))
+
+
 def normalize_answer(match: str, text: str) -> str | Decimal | None:
     """Return the value to compare: the text with whitespace collapsed, or for "last-number" its number, if any."""
-    text = _REASONING.sub("", text)
+    text = comparable_text(text)
     return answered_number(text) if match == LAST_NUMBER else " ".join(text.split())
 
 
