@@ -12,8 +12,9 @@ The last two take `secure`, changes such as `aggregation.momentum=0` or `weight_
 
   iid             the training records are shuffled among the sites
   unit-rows       a slice's lora_A has rows of unit length, as in recipe 5
+  slow-link       transfers take about as long, relative to training, as those and the aggregation of an 8B model
 
-Transfers take no time.
+Otherwise, transfers take no time.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -44,6 +45,7 @@ from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.timing import Speed
 from raflora.worker.trainer.quiet import silence_libraries
 
 _PASSES = 3
@@ -51,6 +53,7 @@ _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
 LAST_BLOCK = tuple(f"h.5.{name}" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj"))
 _TARGETS = {testbed.MODEL: (), "distilbert/distilgpt2": LAST_BLOCK}  # empty: all blocks
+_SLOW_LINK = Speed(2.0, bytes_per_second=2800.0)
 _SETTING = ("model", "source", "records", "global_rank", "ranks")
 _SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
 
@@ -86,7 +89,8 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
         return mean_losses(bed, [_trained_alone(bed, everyone, float(words[0]))])
     manifest = _manifest(bed, kind, words, global_rank)
     sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
-    setup = Setup(manifest, _shuffled(sites) if "iid" in words else sites, bed.work)
+    speeds = {site.client_id: _SLOW_LINK for site in sites} if "slow-link" in words else {}
+    setup = Setup(manifest, _shuffled(sites) if "iid" in words else sites, bed.work, speeds=speeds)
     checkpoint = initialize_federation(setup).checkpoint
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint

@@ -1,7 +1,7 @@
 """Rounds that the coordinator plans, beside fixed ones with the same passes: `python -m benchmarks.short_rounds DATA`.
 
-Without --experiment, sites of equal size train the testbed (testbed_sites.py). With it, the model, data and sites are
-those of a built-in experiment. Transfers take no time, so the rounds are as short as the sites' sizes allow.
+The model, data and sites are those of a built-in experiment. Transfers take no time, so the rounds are as short as the
+sites' sizes allow.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -14,7 +14,6 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks import testbed_sites
 from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from raflora.cli.studies.resolution import ExperimentOptions, resolve_experiment
@@ -48,17 +47,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder that holds the data sets")
-    parser.add_argument("--records", type=int, default=3000, help="at each site of the testbed")
-    parser.add_argument("--secure", action="store_true", help="train the testbed under secure aggregation")
-    parser.add_argument("--experiment", nargs="+", metavar="NAME_AND_KEY=VALUE")
+    parser.add_argument("--experiment", nargs="+", required=True, metavar="NAME_AND_KEY=VALUE")
     parser.add_argument("--arms", nargs="+", default=["fixed", "planned"], help='or such as "planned muon_ratio=100"')
     parser.add_argument("--results", type=Path, default=Path("runs/short-rounds.jsonl"))
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
-    name = " ".join(given.experiment or [f"testbed {given.records}{' secure' * given.secure}"])
+    name = " ".join(given.experiment)
     with TemporaryDirectory() as folder:
-        setting = (_of_experiment if given.experiment else _of_testbed)(given, Path(folder))
+        setting = _of_experiment(given, Path(folder))
         rows = run_missing_arms(given.results, {"setting": name}, given.arms, lambda arm: run(setting, arm))
     print_table(_SHOWN, [[str(row.get(key, "")) for key in _SHOWN] for row in rows])
 
@@ -89,15 +86,6 @@ def run(setting: Setting, arm: str) -> dict[str, Any]:
     for split, row in zip(("validation", "test"), scores, strict=True):
         found |= {f"{split}_{key}": round(row[key], 4) for key in ("loss", "calibrated_loss", "accuracy") if key in row}
     return found
-
-
-def _of_testbed(given: argparse.Namespace, folder: Path) -> Setting:
-    bed = testbed_sites.load_testbed(given.data, dict.fromkeys(testbed_sites.SHARES, 1.0), given.records, folder)
-    config = testbed_sites.default_config(
-        {"num_rounds": testbed_sites.DEFAULTS.rounds}, recipe="4", masked=given.secure
-    )
-    test = EvaluationSet("validation", np.concatenate([site.test for site in bed.sites]))
-    return Setting(config, bed.work, bed.sites, test)
 
 
 def _of_experiment(given: argparse.Namespace, folder: Path) -> Setting:

@@ -82,7 +82,7 @@ def run(bench: Testbed, slowest: str, arm: str) -> Row:
     }
     work = bench.work
     setup = Setup(
-        Manifest.of(default_config(rounds, recipe="5"), work.spec, work.base_model_digest),
+        Manifest.of(default_config(rounds), work.spec, work.base_model_digest),
         bench.sites,
         work,
         speeds=speeds,

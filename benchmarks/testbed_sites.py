@@ -11,7 +11,7 @@ import numpy as np
 
 from benchmarks import testbed
 from raflora.common.lora.adapter import Adapter
-from raflora.common.recipe.defaults import RecipeChoice, defaults_of
+from raflora.common.recipe.defaults import defaults_of
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_settings
 from raflora.simulation.clients.local_work import EvaluationSet
@@ -78,9 +78,9 @@ def load_splits(
     return Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), sites)
 
 
-def default_config(rounds: Mapping[str, Any], *, recipe: RecipeChoice, masked: bool = False) -> CoordinatorConfig:
-    """Return what `raflora init --recipe` writes, with these settings in [rounds] and without evaluations."""
-    settings = default_settings(GLOBAL_RANK, TASK, masked=masked, recipe=recipe)
+def default_config(rounds: Mapping[str, Any]) -> CoordinatorConfig:
+    """Return what `raflora init` writes, with these settings in [rounds] and without evaluations."""
+    settings = default_settings(GLOBAL_RANK, TASK)
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": testbed.MODEL, "task": TASK}
     return CoordinatorConfig.model_validate(
