@@ -53,7 +53,7 @@ _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
 LAST_BLOCK = tuple(f"h.5.{name}" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj"))
 _TARGETS = {testbed.MODEL: (), "distilbert/distilgpt2": LAST_BLOCK}  # empty: all blocks
-_SLOW_LINK = Speed(2.0, bytes_per_second=2800.0)
+_SLOW_LINK = Speed(2.0, bytes_per_second=3600.0)
 _SETTING = ("model", "source", "records", "global_rank", "ranks")
 _SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
 
