@@ -226,14 +226,16 @@ async def test_the_final_download_ends_only_if_it_stalls_and_then_resumes(
 
     async def pause(_: float) -> None:
         pauses.append(0.6 * STALL_SECONDS)
+        if not line.coordinator.script.cut_downloads_after:
+            await asyncio.Event().wait()  # so that no call is under way when the time runs out
 
-    cache = SliceCache(line.folder / "slices", line.client, Retrier(line.folder, Clock(sleep=pause)))
-    line.coordinator.script.cut_downloads_after = [1000] * 20 + [0] * 20
+    clock = Clock(now=lambda: 0.0, sleep=pause, chance=lambda: 0.0)  # a reminder would split a pause in two
+    cache = SliceCache(line.folder / "slices", line.client, Retrier(line.folder, clock))
+    line.coordinator.script.cut_downloads_after = [1000, 1000, 1000, 0]
     with pytest.raises(Unavailable, match="no progress for 300 s"):
         await fetch_unless_stalled(cache, BLOB, max_seconds=86_400)
-    assert line.coordinator.served_bytes == 20_000
+    assert line.coordinator.served_bytes == 3000
 
-    line.coordinator.script.cut_downloads_after = []
     assert (await fetch_unless_stalled(cache, BLOB, max_seconds=86_400)).read_bytes() == CONTENT
     assert line.coordinator.served_bytes == len(CONTENT)
 
