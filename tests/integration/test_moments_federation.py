@@ -113,9 +113,17 @@ async def test_a_site_that_declines_or_has_a_budget_still_contributes(flags, tmp
 
 
 @MODES
+async def test_recipe_5_takes_a_site_with_a_budget(flags, tmp_path, monkeypatch, capsys):
+    """DP noise has no seed, so the loss is not compared."""
+    monkeypatch.chdir(tmp_path)
+    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), {"a": (), "b": (), "c": BUDGET}, records=96)
+    assert [len(each["contributions"]) for each in rounds] == [3, 3]
+
+
+@MODES
 async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    sites = {"a": ("rank=2",), "b": (), "c": (), "d": BUDGET}
+    sites = {"a": ("rank=2",), "b": (), "c": (), "d": ()}
     consents, status, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, records=96)
     assert (sent_by("a"), "sketch" in consents["a"], "clipped" in status) == ((0, 0), False, False)
     assert [(plan.uses_adapter_muon, plan.local_steps) for plan in read_history(Path("a")).rounds] == [(True, 4)] * 2
