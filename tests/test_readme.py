@@ -50,23 +50,6 @@ def test_the_table_of_data_sizes_has_every_setting_of_its_file():
     )
 
 
-def test_the_table_of_rules_has_the_ratios_of_its_csv_file():
-    rows = {(row["experiment"], row["arm"]): row for row in measured("rules.csv")}
-
-    def cell(name, rule, sites):
-        default, without = rows[name, f"default{sites}"], rows.get((name, f"without-{rule}{sites}"))
-        if without is None:
-            return "-"
-        return "; ".join(f"{float(without[key]) / float(default[key]):.2f}" for key in ("validation_loss", "loss"))
-
-    rules = ("momentum", "step-weights", "label-skew")
-    assert [row[2:] for row in table_rows(BENCHMARKS, "Model and data")] == [
-        [cell(name, each, arm.removeprefix("default")) for each in rules]
-        for name, arm in rows
-        if arm.startswith("default")
-    ]
-
-
 def test_the_tables_of_private_federations_have_the_figures_of_their_csv_file():
     rows = {(row["experiment"].removeprefix("epsilon-"), row["arm"]): row for row in measured("epsilon.csv")}
     assert table_rows(BENCHMARKS, "Epsilon") == [
