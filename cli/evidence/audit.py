@@ -103,6 +103,8 @@ async def audit(
     ]
     rows = (words.attack_row(f"{name}, per {kind}", one) for kind, own in attacks.items() for name, one in own.items())
     by_unit = {kind: {name: asdict(one) for name, one in own.items()} for kind, own in attacks.items()}
+    if found.verdict is Verdict.TOO_SMALL:
+        notes.append("Sites without a privacy budget can also be tested together (`raflora audit --all-sites`).")
     sentences = [*words.findings_sentences(found, f"{unit.kind}s"), *notes]
     return _report(
         found, "", [(words.ATTACK_COLUMNS, *rows)], sentences, {"by_unit": by_unit} if format == "json" else {}

@@ -85,7 +85,8 @@ async def data_lines(
 ) -> list[str]:
     """Count the site's data as the worker will, in a trainer process. If that fails, return the reason instead.
 
-    Raises ConfigError if the data is unusable and the site has a budget, opt-outs, a language model or a folder.
+    Raises ConfigError if the data is unusable and the site has a budget, opt-outs, a language model or a folder,
+    or if a language model cannot read it.
     """
     if config.trainer.script:
         return ["not counted, because a custom training script reads the data"]
@@ -95,10 +96,11 @@ async def data_lines(
         found = await (trainer or TrainerProcess(config.policy.max_task_seconds)).preview(_request(config, handshake))
     except TaskFailed as error:
         # Nobody should consent to a control that cannot work, or without seeing what a chat template drops.
-        needs_counts = config.policy.privacy or config.data.opt_out or task_spec(handshake.model.task).is_language_model
+        spec = task_spec(handshake.model.task)
+        needs_counts = config.policy.privacy or config.data.opt_out or spec.is_language_model
         is_file = file_of(Source(config.data.train).path).is_file()
-        lacks_processor = error.word == "model_error" and task_spec(handshake.model.task).is_vision_language
-        if (error.word == DataError.reason and (needs_counts or not is_file)) or lacks_processor:
+        is_model_unusable = error.word == "model_error" and (spec.is_language_model or spec.is_vision_language)
+        if (error.word == DataError.reason and (needs_counts or not is_file)) or is_model_unusable:
             raise ConfigError(str(error)) from None
         return [f"{NOT_COUNTED}: {plain(str(error))}"]
     task = handshake.model.task

@@ -75,7 +75,7 @@ class SiteStep:
     micro_batch: PositiveInt | None = None
     """Examples per forward pass, like a worker's batch_size. Default: training.batch_size."""
     max_length: PositiveInt | None = None
-    """Tokens per example, like a worker's data.max_length. Default: 256, or 2048 with images."""
+    """Tokens per example, like a worker's data.max_length. Default: 256 (2048 with images), or a larger --tokens."""
     dtype: Dtype | None = None
     """The dtype of the frozen weights in memory. Default: the checkpoint's dtype, or bfloat16 with quantization."""
     quantization: Quantization | None = None
@@ -178,6 +178,8 @@ def plan(
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
     setting = replace(_setting_of(config, base, step, worker), is_private=budget is not None)
+    if speeds.tokens and step.max_length is None and worker is None:
+        setting = replace(setting, tokens=max(setting.tokens, speeds.tokens))
     given = Census(
         sites, site, probe, examples, budget is not None, speeds.tokens_per_second, speeds.tokens or setting.tokens
     )

@@ -27,7 +27,7 @@ from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_screen, stderr_console, to_json
 from raflora.cli.support.roles import site_settings_of
 from raflora.common.errors import ConfigError
-from raflora.common.reports.answer_scores import FIELD_F1, ROUGE_L, VALID_JSON, scores_from
+from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, VALID_JSON, scores_from
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.report import report_of, wilson
 from raflora.common.tasks import Input, task_spec
@@ -198,11 +198,20 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
 
 
 def _answer_report(tally: AnswerTally) -> tuple[dict[str, Any], list[str]]:
-    """Return the exact match of all answers, and the scores of those with a JSON or long reference, also in words."""
-    titles = {FIELD_F1: "F1 by field", VALID_JSON: "Valid JSON", ROUGE_L: "ROUGE-L"}
-    scores = [("exact_match", tally.num_answers, wilson(tally.num_right, tally.num_answers))]
-    scores += [(s.metric, s.num_records, s.after) for s in scores_from(tally.sums.tolist()) if s.metric in titles]
-    titles["exact_match"] = f"Exact match ({tally.match})"
+    """Return the exact match of all answers, and the scores by kind of reference, also in words."""
+    titles = {
+        EXACT_MATCH: f"Exact match ({tally.match})",
+        "short_exact_match": "Short references: exact match",
+        FIELD_F1: "JSON references: F1 by field",
+        VALID_JSON: "JSON references: valid JSON",
+        ROUGE_L: "Long references: ROUGE-L",
+    }
+    scores = [(EXACT_MATCH, tally.num_answers, wilson(tally.num_right, tally.num_answers))]
+    for each in scores_from(tally.sums.tolist()):
+        if each.metric in (FIELD_F1, VALID_JSON, ROUGE_L):
+            scores.append((each.metric, each.num_records, each.after))
+        elif each.metric == EXACT_MATCH and each.num_records < tally.num_answers:
+            scores.append(("short_exact_match", each.num_records, each.after))
     sentences = [
         f"{titles[metric]} on {counted(count, 'reference answer')}: {100 * found.value:.1f} % "
         f"[{100 * (found.low or 0):.1f}, {100 * (found.high or 0):.1f}] at 95 % confidence."

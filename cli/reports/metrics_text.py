@@ -262,4 +262,5 @@ def _steps(points: Sequence[pb.CurvePoint]) -> Iterator[tuple[float, float]]:
 def mean_scope(gains: pb.GainsSummary) -> str:
     """Return the words that follow "points", such as " of accuracy at 2 sites". An older coordinator gives none."""
     where = f" at {counted(gains.mean_sites, 'site')}" if 0 < gains.mean_sites < gains.sites else ""
-    return f" of {plain(gains.metric_name)}{where}" if gains.metric_name else ""
+    how = f" with personalization, {100 * gains.global_mean:+.1f} without" if gains.personalized_sites else ""
+    return f" of {plain(gains.metric_name)}{where}{how}" if gains.metric_name else ""

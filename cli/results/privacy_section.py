@@ -19,8 +19,7 @@ _NEXT_STEPS = {
     Verdict.REVIEW: "The model continues rare passages of training texts verbatim more than of test texts. Read them "
     "at the site. If one is personal, remove it from the data and train again, or train under a privacy budget.",
     Verdict.TOO_SMALL: f"A pass needs {leakage.MIN_TEST_UNITS} or more in the test split, and intervals that end below "
-    f"an AUC of {leakage.MAX_PASSING_AUC}. Hold out more in the next training. Sites without a privacy budget can "
-    "also be tested together (`raflora audit --all-sites`).",
+    f"an AUC of {leakage.MAX_PASSING_AUC}. Hold out more in the next training.",
     Verdict.PASSED: "Keep this report with the export, and test again after any further training.",
 }
 

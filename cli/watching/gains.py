@@ -19,6 +19,11 @@ def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
 
     `silent` is the number of sites that report no gain.
     """
+    return Text.assemble(("Gain over local-only training: ", "dim"), gains_text(gains, silent))
+
+
+def gains_text(gains: status_pb2.GainsSummary, silent: int) -> Text:
+    """Render `gains_line` without its title, which the dashboard shows separately."""
     unclear = gains.sites - gains.better - gains.worse
     parts = [
         f"{gains.better} of {counted(gains.sites, 'site')} better",
@@ -27,7 +32,6 @@ def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
         *([f"{silent} more did not report"] if silent else []),
     ]
     return Text.assemble(
-        ("Gain over local-only training: ", "dim"),
         (f"{100 * gains.mean:+.1f} points", "bold"),
         f"{mean_scope(gains)}; {', '.join(parts)}",
     )

@@ -25,7 +25,17 @@ class Gain:
     @property
     def difference(self) -> float:
         """The site's gain from the federation. Negative if local-only training was better."""
-        return (self.together if self.kept == "together" else self.home) - self.alone
+        return (self.home if self.is_personalized else self.together) - self.alone
+
+    @property
+    def is_personalized(self) -> bool:
+        """Whether `difference` is that of the personalized adapter, and not of the global one."""
+        return self.kept != "together"
+
+    @property
+    def is_clear(self) -> bool:
+        """Whether the confidence interval excludes 0."""
+        return abs(self.difference) > self.give_or_take
 
 
 @dataclass(frozen=True)
@@ -46,6 +56,8 @@ class Gains:
     mean: float  # over the sites that report `metric_name`
     metric_name: str = ""  # the most common metric
     mean_sites: int = 0  # the sites behind `mean`
+    personalized_sites: int = 0  # those of them whose gain is the personalized adapter's
+    global_mean: float = 0.0  # `mean` with the global adapter at every site
 
 
 def check_gain(gain: Gain, client_id: str) -> None:
@@ -65,9 +77,18 @@ def gains_of(gains: Iterable[Gain]) -> Gains | None:
     reported = list(gains)
     if not reported:
         return None
-    clear = [gain.difference for gain in reported if abs(gain.difference) > gain.give_or_take]
+    clear = [gain.difference for gain in reported if gain.is_clear]
     better = sum(difference > 0 for difference in clear)
     names = [gain.metric_name or "accuracy" for gain in reported]
     name, count = Counter(sorted(names)).most_common(1)[0]
-    mean = sum(gain.difference for gain, own in zip(reported, names, strict=True) if own == name) / count
-    return Gains(len(reported), better, len(clear) - better, mean, name, count)
+    averaged = [gain for gain, own in zip(reported, names, strict=True) if own == name]
+    return Gains(
+        sites=len(reported),
+        better=better,
+        worse=len(clear) - better,
+        mean=sum(gain.difference for gain in averaged) / count,
+        metric_name=name,
+        mean_sites=count,
+        personalized_sites=sum(gain.is_personalized for gain in averaged),
+        global_mean=sum(gain.together - gain.alone for gain in averaged) / count,
+    )

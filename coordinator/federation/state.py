@@ -18,7 +18,7 @@ from raflora.common.modes import Protection
 from raflora.common.recipe.round_plan import ADAMW_BLOCKS, ADAMW_OVERHEAD_SHARE, evaluation_interval
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
-from raflora.common.reports.sums import ANSWER_SCORES
+from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.coordinator.federation.claims import PrivacyClaim, weakest
 from raflora.coordinator.federation.gains import Gain
 from raflora.coordinator.federation.head import Head, Retraining
@@ -350,6 +350,16 @@ class State:
     def is_scoring(self) -> bool:
         """Whether the open round scores generated answers."""
         return self.open is not None and self.open.quantity == ANSWER_SCORES
+
+    @property
+    def is_audit_pending(self) -> bool:
+        """Whether a leakage test is requested or open."""
+        return self.wants_audit or (self.open is not None and self.open.quantity == LEAKAGE)
+
+    @property
+    def reported_gains(self) -> dict[str, Gain]:
+        """The latest gain of each member that has reported one."""
+        return {name: client.gain for name, client in self.clients.items() if client.gain and not client.is_shut_out}
 
     def start_of(self, number: int) -> int:
         """Return the round whose adapter a round starts from."""

@@ -115,7 +115,7 @@ def status_of(service: CoordinatorService) -> pb.FederationStatus:
         status.assignments.extend(_assignment(service, a) for a in opened.assignments)
     if state.best is not None:
         status.best.CopyFrom(_best(state.best, state))
-    if (gains := gains_of(c.gain for c in state.clients.values() if c.gain and not c.is_shut_out)) is not None:
+    if (gains := gains_of(state.reported_gains.values())) is not None:
         status.gains.CopyFrom(pb.GainsSummary(**asdict(gains)))
     if service.context.manifest is not None:
         _add_rounds(status, service, service.context.manifest)

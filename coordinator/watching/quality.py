@@ -50,7 +50,15 @@ _METHODS = {
     ROUGE_L: "Longer references are scored by ROUGE-L.",
     STOPPED: "An answer that does not end scores 0.",
 }
-_WRONG_FACTS = "Similar wording can hide wrong facts. Each site can check them in its `comparison.html`."
+_REFERENCES = {EXACT_MATCH: "short", FIELD_F1: "JSON", VALID_JSON: "JSON", ROUGE_L: "long"}
+_WRONG_FACTS = (
+    "This is not the share of right answers: similar wording can hide wrong facts. Each site can check them in its "
+    "`comparison.html`."
+)
+_FEWER_RECORDS = (
+    "Answers are scored on fewer records than the other figures: each site takes a sample, and leaves out records that "
+    "are too long and any kind of reference of which it has very few."
+)
 
 
 def shown_score(state: State, evaluated: MainScore) -> MainScore:
@@ -62,7 +70,7 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     """Describe the adapter whose evaluation gave this score."""
     score = shown_score(state, evaluated)
     others = (each for each in _all_scores(state, evaluated) if each != score or score.has_too_few)
-    more = (*(_in_full(state, each) for each in others), *_methods(state))
+    more = (*(_in_full(state, each) for each in others), *_methods(state, evaluated))
     if score.has_too_few:
         advice = f"A score needs at least {MIN_TEST_RECORDS}. Sites add test records with `data.test`."
         return Answer("Too few test records to judge", (_source(state, score), advice), more=more)
@@ -78,15 +86,23 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
 def _all_scores(state: State, evaluated: MainScore) -> Iterator[MainScore]:
     yield from (generated := answer_scores(state))
     yield evaluated
-    if evaluated.rules.metric == LOSS and not generated:
-        # Token accuracy can be high although every answer is wrong in its one important word.
-        rules = (replace(evaluated.rules, metric=name) for name in (*SCORES, "token_accuracy", WHOLE_ANSWERS))
-        yield from filter(None, (score_in(state, evaluated.round, each) for each in rules))
+    names = [*SCORES, "token_accuracy"] if evaluated.rules.metric == LOSS and not generated else []
+    if evaluated.rules.metric != WHOLE_ANSWERS:
+        # Token accuracy and ROUGE-L can be high although every answer is wrong in its one important word.
+        names.append(WHOLE_ANSWERS)
+    rules = (replace(evaluated.rules, metric=name) for name in names)
+    yield from filter(None, (score_in(state, evaluated.round, each) for each in rules))
 
 
-def _methods(state: State) -> Iterator[str]:
+def _methods(state: State, evaluated: MainScore) -> Iterator[str]:
     if methods := [_METHODS[each.rules.metric] for each in answer_scores(state) if each.rules.metric in _METHODS]:
         yield " ".join(methods)
+    if 0 < _num_answered(state) < evaluated.num_examples:
+        yield _FEWER_RECORDS
+
+
+def _num_answered(state: State) -> int:
+    return max((each.num_examples for each in answer_scores(state)), default=0)
 
 
 def _caveats(state: State, score: MainScore) -> Iterator[str]:
@@ -109,7 +125,8 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
 
 def _in_full(state: State, score: MainScore) -> str:
     initial = f" Round 0: {_figure(score, score.initial.value)}." if score.initial else ""
-    return f"{_headline(score)}. {_interval(score)}{initial} {_source(state, score)}"
+    caveat = " (too few records to judge)" if score.has_too_few else ""
+    return f"{_headline(score)}{caveat}. {_interval(score)}{initial} {_source(state, score)}"
 
 
 def _headline(score: MainScore) -> str:
@@ -156,7 +173,12 @@ def _source(state: State, score: MainScore) -> str:
     which = ", the best trained one," if state.best and state.best.round == score.round else ""
     count = f"{score.num_examples:,} " if score.num_examples else ""
     when = f"in round {score.round}{which}" if score.round else "in round 0, before training,"
-    return f"Measured {when} on {count}test records at {named_sites(state, score.sites)}."
+    sites = named_sites(state, score.sites)
+    if score.is_generated and score.num_examples < (total := _num_answered(state)):
+        # The sum does not show which of the sites have this kind of reference.
+        kind = _REFERENCES[score.rules.metric]
+        return f"Measured {when} on {count}test records with a {kind} reference, out of {total:,} answered at {sites}."
+    return f"Measured {when} on {count}test records at {sites}."
 
 
 def _figure(score: MainScore, value: float) -> str:

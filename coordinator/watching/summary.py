@@ -24,6 +24,7 @@ from raflora.coordinator.watching.main_score import MainScore, main_score
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.participation_words import (
     absence_headline,
+    named_sites,
     pace_sentences,
     sample_sentences,
     training_sentences,
@@ -33,6 +34,7 @@ from raflora.coordinator.watching.quality import quality_of, shown_score
 from raflora.coordinator.watching.verdict import Trend, Verdict
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
+_AUDIT_EXPORT = "`raflora audit --config FILE --adapter FOLDER`"
 
 _findings_from = lru_cache(maxsize=4)(leakage.findings_from)  # a status is built often
 
@@ -66,6 +68,7 @@ def summary_of(
         protection = replace(protection, details=details, needs_attention=True)
     has_head = task_spec(config.model.task).has_head
     quality = quality_of(state, score, has_head=has_head) if score else _without_score(verdict)
+    quality = replace(quality, details=(*quality.details, *_gain_sentences(state)))
     next_step = _after_alarm(tests) or _before_end(state, score, verdict) or _at_end(state, config, score, verdict)
     shown = score and shown_score(state, score)
     if manifest is not None and state.rules is not None:
@@ -75,6 +78,18 @@ def summary_of(
         scoring = ["The final scoring of answers takes extra time."] * state.known_rules.scores_answers
         next_step = replace(next_step, details=(*next_step.details, *sentences, *scoring))
     return Summary(quality=quality, protection=protection, next_step=next_step, score=shown)
+
+
+def _gain_sentences(state: State) -> Iterator[str]:
+    """Say where joining has paid off, if any site has reported that."""
+    sites: dict[str, set[str]] = {}
+    for name, gain in state.reported_gains.items():
+        outcome = ("better" if gain.difference > 0 else "worse") if gain.is_clear else "too close to tell"
+        adapter = "personalized" if gain.is_personalized else "global"
+        sites.setdefault(f"{outcome} with the {adapter} adapter", set()).add(name)
+    if parts := [f"{words} at {named_sites(state, frozenset(sites[words]))}" for words in sorted(sites)]:
+        silent = any(client.gain is None for client in state.clients.values() if client.rounds_contributed)
+        yield f"Compared with local-only training: {'; '.join(parts)}.{' No other site has reported.' * silent}"
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:
@@ -190,9 +205,12 @@ def _leakage_sentences(
         yield f"Leakage test of round {audit.round} at {num_tested} of {len(sites)} sites: {verdict}."
     if tests and all(audit.round != number for audit in tests):
         yield f"Round {number} has not been tested."
+        yield f"Each site can test an export of it with {_AUDIT_EXPORT}."
     if leakage.Verdict.PASSED in tests.values():
         yield "A pass is evidence, not proof."
-    if not tests:
+    if state.is_audit_pending:
+        yield "A leakage test of the last round is pending. `raflora audit --all-sites` shows its progress."
+    elif not tests:
         protection = config.aggregation.protection
         is_joint = protection is Protection.PLAIN or (
             protection is Protection.SECURE and config.aggregation.secure_reports
@@ -202,6 +220,8 @@ def _leakage_sentences(
         alone = "Each site can run `raflora audit --config FILE`"
         how = "`raflora audit --all-sites` requests it" if is_joint else alone
         yield f"Leakage test: no result. {how}."
+    if not tests and state.has_finished and number != state.adapter_round:
+        yield f"That tests round {state.adapter_round}. For an export of round {number}, sites run {_AUDIT_EXPORT}."
 
 
 def _after_alarm(tests: dict[Audit, leakage.Verdict]) -> Answer | None:

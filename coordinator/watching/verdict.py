@@ -17,6 +17,7 @@ from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force, sites_in_score
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import train_loss_of
+from raflora.coordinator.watching.main_score import score_in
 from raflora.coordinator.watching.participation_words import named_sites
 from raflora.coordinator.watching.private_quality import noised_score
 
@@ -126,7 +127,7 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
     last = points[-1]
     best = max(points, key=lambda point: point.merit)
     gain, drop = _thresholds(best, rules)
-    if last.merit >= best.merit - drop:
+    if last.merit >= best.merit - drop or _is_in_interval(state, last.value, best, rules):
         return None
     course = _course(state, rules.metric, best, last)
     is_over = state.has_finished
@@ -135,6 +136,14 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
         sentence = f"overfitting: {course}, while the training loss fell"
         return Verdict(Trend.OVERFITTING, sentence, _EXPORT if is_over else f"{_stop(state)}, and {_EXPORT}")
     return Verdict(Trend.UNSTABLE, f"unstable: {course}", _EXPORT if is_over else f"lower the rate with {lower}")
+
+
+def _is_in_interval(state: State, value: float, point: _Point, rules: StoppingRules) -> bool:
+    """Return whether a value is inside the 95 % interval that the summary shows for a point."""
+    score = score_in(state, point.record.number, rules)
+    if score is None or score.estimate.low is None or score.estimate.high is None:
+        return False
+    return score.estimate.low <= value <= score.estimate.high
 
 
 def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> Verdict:

@@ -185,7 +185,8 @@ def test_predict_scores_json_answers_by_field(capsys):
     printed = capsys.readouterr().out
     assert "on 3 reference answers: 33.3 %" in printed
     assert "F1 by field on 2 reference answers: 75.0 %" in printed
-    assert "Valid JSON on 2 reference answers: 100.0 %" in printed
+    assert "valid JSON on 2 reference answers: 100.0 %" in printed
+    assert "Short references: exact match on 1 reference answer: 0.0 %" in printed
 
 
 @pytest.mark.parametrize(
@@ -268,6 +269,8 @@ async def test_a_site_gets_a_page_when_the_federation_ends(kind, tmp_path):
     page = site.state_dir / "comparison.html"
     before, after = map(float, re.search(r"base model (\d+\.\d+), adapter (\d+\.\d+)", page.read_text()).groups())
     assert page.read_text().count("<section>") == 12
+    assert "(the folder `home`) is not shown" in page.read_text()
+    assert "ROUGE-L covers all references here" in page.read_text()
     assert page.stat().st_mode & 0o077 == 0
     assert after < before == pytest.approx(wanted, abs=1e-3)
     if kind in ("chat", "core"):

@@ -72,3 +72,13 @@ async def test_a_tool_call_that_the_template_cannot_render_is_refused_before_con
         with pytest.raises(ConfigError, match=r"line 25: message 2 has tool_calls, .* not render; remove such records"):
             await joined(capsys, "a", [*CHATS, KINDS["Tool call"]])
     assert "uploads" not in capsys.readouterr().out
+
+
+async def test_a_model_without_a_chat_template_is_refused_before_consent(capsys):
+    config = await founded("Llama 3")
+    Path("model/chat_template.jinja").unlink()
+    async with serving(config):
+        with pytest.raises(ConfigError, match="no chat template"):
+            await joined(capsys, "a", CHATS)
+    assert "uploads" not in capsys.readouterr().out
+    assert not Path("a.toml").exists()

@@ -433,3 +433,14 @@ def test_passes_are_planned_as_the_shortest_rounds_that_the_sites_allow(tmp_path
         assert basis in next(line for line in capsys.readouterr().out.splitlines() if "sent to the sites" in line)
     assert totals["rounds"] == 3 * (2000 // (4 * 8))
     assert [site["passes"] for site in totals["time"]["sites"]] == pytest.approx([3, 3])
+
+
+@pytest.mark.parametrize(("options", "tokens"), [("500", 500), ("100", 256), ("500 --max-length 2000", 2000)])
+def test_memory_is_estimated_for_at_least_the_mean_length(options, tokens, tmp_path, capsys):
+    config = {"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    assert (
+        main(["plan", "--model", str(tmp_path), "--task", "causal-lm", "--sites", "8x3", "--tokens", *options.split()])
+        == 0
+    )
+    assert f"examples of {tokens} tokens" in " ".join(capsys.readouterr().out.split())

@@ -85,13 +85,13 @@ def test_an_existing_federation_asks_for_nothing_new():
     assert wanted_sums(config) == ["leakage"]
 
 
-def trained(*offering):
+def trained(*offering, last_loss=2.0):
     """A federation whose first of two rounds was the best."""
     state = started(num_rounds=2, evaluate_every=1, stopping=StoppingRules("eval_loss", False), scores_answers=True)
     for client in map(state.clients.get, offering):
         state = state.with_client(replace(client, profile=replace(client.profile, scores_answers=True)))
-    for loss in (1.0, 2.0):
-        result = Evaluation(100, {"eval_loss": loss}, sums={"loss_spread": (100, 299)})
+    for loss in (1.0, last_loss):
+        result = Evaluation(100, {"eval_loss": loss, "whole_answers": 0.56}, sums={"loss_spread": (100, 299)})
         state = answered(after(*one_round(), start=state), result)
     return state
 
@@ -139,3 +139,34 @@ def test_sites_with_the_same_questions_all_count_but_add_no_records():
         state = after(claims(name), evaluates(name, evaluation=Evaluation(40, sums=sums)), start=state)
     assert quality(state).headline.startswith("50 %")
     assert quality(state).details[-1].endswith("on 40 test records at ada, bob.")
+
+
+def quality_with_short_references_at_one_site():
+    state = trained("ada", "bob")
+    for name, kinds in (("ada", [ROUGE_L] * 15 + [EXACT_MATCH] * 6), ("bob", [ROUGE_L] * 20)):
+        total = np.sum([record_vector(kind, before=Grade(), after=RIGHT) for kind in kinds], axis=0)
+        result = Evaluation(len(kinds), sums={ANSWER_SUMS.name: tuple(total.tolist())})
+        state = after(claims(name), evaluates(name, evaluation=result), start=state)
+    return quality(state)
+
+
+def test_similar_wording_does_not_hide_how_few_answers_are_identical():
+    found = quality_with_short_references_at_one_site()
+    assert found.headline == "Answers share 100 % of their wording with the reference answer"
+    assert found.details[-1].startswith("This is not the share of right answers")
+    assert any(each.startswith("Answers identical to the reference 56.0 %.") for each in found.more)
+
+
+def test_a_score_of_one_kind_of_reference_explains_its_count():
+    found = quality_with_short_references_at_one_site()
+    assert "on 35 test records with a long reference, out of 41 answered" in " ".join(found.details)
+    assert "(too few records to judge)" in found.more[0]
+    assert found.more[0].endswith("on 6 test records with a short reference, out of 41 answered at ada, bob.")
+    assert found.more[-1].startswith("Answers are scored on fewer records")
+
+
+@pytest.mark.parametrize(("loss", "is_unstable"), [(1.19, False), (1.2, True)])
+def test_a_loss_is_unstable_only_outside_the_best_round_s_interval(loss, is_unstable):
+    state = trained(last_loss=loss)
+    assert quality(state).details[0] == "95 % interval: 0.804 to 1.196."
+    assert (verdict_of(state, 1.0).trend == "unstable") == is_unstable

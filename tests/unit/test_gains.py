@@ -64,7 +64,14 @@ def test_only_a_significant_difference_counts_as_better_or_worse() -> None:
     unclear = replace(GAIN, together=0.82, kept="together")
     found = gains_of([GAIN, worse, unclear])
     assert found == Gains(
-        sites=3, better=1, worse=1, mean=pytest.approx((0.10 - 0.07 + 0.02) / 3), metric_name="accuracy", mean_sites=3
+        sites=3,
+        better=1,
+        worse=1,
+        mean=pytest.approx((0.10 - 0.07 + 0.02) / 3),
+        metric_name="accuracy",
+        mean_sites=3,
+        personalized_sites=2,
+        global_mean=pytest.approx((0.04 - 0.13 + 0.02) / 3),
     )
     assert gains_of([]) is None
 
@@ -74,7 +81,9 @@ def test_only_gains_in_the_same_metric_are_averaged() -> None:
     found = gains_of([GAIN, balanced, balanced])
     assert found is not None
     line = str(gains_line(pb.GainsSummary(**asdict(found))))
-    assert "+40.0 points of balanced_accuracy at 2 sites; 3 of 3 sites better" in line
+    assert (
+        "+40.0 points of balanced_accuracy at 2 sites with personalization, +34.0 without; 3 of 3 sites better" in line
+    )
     assert "metric_name" not in repr(entry_of(GainReported(ADA, GAIN), 1, 0.0))
     assert event_of(entry_of(GainReported(ADA, balanced), 1, 0.0)) == GainReported(ADA, balanced)
 
@@ -97,6 +106,7 @@ def test_screens_and_metrics_show_the_gains() -> None:
         "silent": 5,
         "mean": 0.0167,
         "scope": "",
+        "words": "+1.7 points; 1 of 3 sites better, 1 worse, 1 inconclusive, 5 more did not report",
     }
     assert build_overview(pb.FederationStatus(), ())["gains"] is None
 

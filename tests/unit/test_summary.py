@@ -10,12 +10,14 @@ import pytest
 from plans import config_of
 from rounds import EVERYBODY, after, claims, evaluates, one_round, started
 
+from raflora.cli.results.privacy_section import findings_sentences
 from raflora.cli.watching.summary import with_identity
 from raflora.common.privacy.scores import metric_name, noised_metrics, num_rows
-from raflora.common.reports.leakage import ATTACKS, counts_by_score, leakage_vector
+from raflora.common.reports.leakage import ATTACKS, counts_by_score, findings_of, leakage_vector
 from raflora.common.tasks import TASKS, Target
 from raflora.coordinator.federation.claims import PrivacyClaim
-from raflora.coordinator.federation.requests import RequestAudit
+from raflora.coordinator.federation.gains import Gain
+from raflora.coordinator.federation.requests import ReportGain, RequestAudit
 from raflora.coordinator.federation.rounds import Audit, Evaluation, Pooled
 from raflora.coordinator.federation.state import Membership, Phase, Planning, State, StoppingRules
 from raflora.coordinator.watching.main_score import main_score
@@ -216,6 +218,7 @@ def test_a_leakage_test_counts_only_for_its_own_round_and_sites(shift: int, verd
     found = summary(state)
     expected = (f"Leakage test of round 2 at 2 of 3 sites: {verdict}.", "Round 1 has not been tested.")
     assert found.protection.details[2:4] == expected
+    assert found.protection.details[4].endswith("`raflora audit --config FILE --adapter FOLDER`.")
     assert found.next_step.command.split()[1] == command
 
 
@@ -260,11 +263,16 @@ def test_a_score_on_few_records_has_a_warning(records: int, warns: bool) -> None
     assert ("improv" in f"{found.quality} {found.next_step}") != warns
 
 
-def test_a_leakage_test_after_the_end_changes_no_answer() -> None:
+def test_a_leakage_test_after_the_end_changes_only_its_own_sentence() -> None:
     state = finished("accuracy", 0.5, 0.7, 0.8, 0.9, 0.89)
     testing = after(RequestAudit(), start=state)
     assert testing.phase is Phase.EVALUATING
-    assert summary(testing) == summary(state)
+    assert replace(summary(testing), protection=summary(state).protection) == summary(state)
+    *same, offer, remedy, warm_start = summary(state).protection.details
+    pending = "A leakage test of the last round is pending. `raflora audit --all-sites` shows its progress."
+    assert offer.endswith("requests it.")
+    assert summary(testing).protection.details == (*same, pending, remedy, warm_start)
+    assert remedy.startswith("That tests round 4. For an export of round 3, sites run `raflora audit")
     assert summary(state).next_step.details == ("This is round 3. Without `--best`, you get the last round, 4.",)
 
 
@@ -274,3 +282,20 @@ def test_planned_rounds_are_compared_with_round_0_and_not_with_the_short_round_1
     verdict = verdict_of(replace(state, rules=replace(state.known_rules, planning=Planning(1, True))), 0.1)
     assert verdict.trend is trend
     assert f"from {start} in round 0 to 0.8 in round 3 at ada, bob, cem" in verdict.sentence
+
+
+def test_the_summary_says_where_joining_paid_off_and_with_which_adapter():
+    reports = ReportGain("ada", Gain(1, 0.93, 1, 0.17, "home")), ReportGain("bob", Gain(0.5, 0.9, 0.8, 0.1, "together"))
+    state = after(*reports, start=finished("accuracy", 0.5, 0.9))
+    assert summary(state).quality.details[-1] == (
+        "Compared with local-only training: better with the global adapter at bob; "
+        "too close to tell with the personalized adapter at ada. No other site has reported."
+    )
+    state = after(ReportGain("cem", Gain(0.9, 0.5, 0.6, 0.1, "alone")), start=state)
+    assert summary(state).quality.details[-1].endswith("; worse with the personalized adapter at cem.")
+
+
+def test_the_findings_of_a_joint_leakage_test_do_not_propose_one():
+    scores = np.arange(20.0)
+    advice, *_ = findings_sentences(findings_of(dict.fromkeys(ATTACKS, counts_by_score(scores, scores)), None))
+    assert advice.endswith("Hold out more in the next training.")

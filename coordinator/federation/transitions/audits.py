@@ -20,8 +20,7 @@ def request_audit(state: State, request: RequestAudit, now: float) -> Decision:
         why = "would spend the sites' privacy budgets" if is_private else "need aggregation.secure_reports"
         raise InvalidRequest(f"histograms of training records {why}; each site can run `raflora audit` by itself")
     has_result = _is_idle(state) and any(audit.round == state.adapter_round for audit in state.audits)
-    is_open = state.open is not None and state.open.quantity == LEAKAGE
-    if state.wants_audit or is_open or (has_result and not request.again):
+    if state.is_audit_pending or (has_result and not request.again):
         return NOTHING
     sites = (client for _, client in sorted(state.clients.items()) if not client.is_shut_out)
     return Outcome.ACCEPTED, (_opened(state, sites, now) if _is_idle(state) else AuditRequested(),)

@@ -802,20 +802,24 @@ class Gain(_message.Message):
     def __init__(self, alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ...) -> None: ...
 
 class GainsSummary(_message.Message):
-    __slots__ = ("sites", "better", "worse", "mean", "metric_name", "mean_sites")
+    __slots__ = ("sites", "better", "worse", "mean", "metric_name", "mean_sites", "personalized_sites", "global_mean")
     SITES_FIELD_NUMBER: _ClassVar[int]
     BETTER_FIELD_NUMBER: _ClassVar[int]
     WORSE_FIELD_NUMBER: _ClassVar[int]
     MEAN_FIELD_NUMBER: _ClassVar[int]
     METRIC_NAME_FIELD_NUMBER: _ClassVar[int]
     MEAN_SITES_FIELD_NUMBER: _ClassVar[int]
+    PERSONALIZED_SITES_FIELD_NUMBER: _ClassVar[int]
+    GLOBAL_MEAN_FIELD_NUMBER: _ClassVar[int]
     sites: int
     better: int
     worse: int
     mean: float
     metric_name: str
     mean_sites: int
-    def __init__(self, sites: _Optional[int] = ..., better: _Optional[int] = ..., worse: _Optional[int] = ..., mean: _Optional[float] = ..., metric_name: _Optional[str] = ..., mean_sites: _Optional[int] = ...) -> None: ...
+    personalized_sites: int
+    global_mean: float
+    def __init__(self, sites: _Optional[int] = ..., better: _Optional[int] = ..., worse: _Optional[int] = ..., mean: _Optional[float] = ..., metric_name: _Optional[str] = ..., mean_sites: _Optional[int] = ..., personalized_sites: _Optional[int] = ..., global_mean: _Optional[float] = ...) -> None: ...
 
 class FetchAdapterRequest(_message.Message):
     __slots__ = ("lora_rank", "digest", "offset", "best", "round", "initial", "header_only", "starts_export")

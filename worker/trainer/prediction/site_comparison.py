@@ -54,7 +54,10 @@ def site_page(
     found = compare_answers(model, questions, replace(options, max_new_tokens=limit), batch=batch, report=report)
     notes = [
         f"The base model and {adapter_name} on {len(found)} of this site's {len(rows)} test records, with answers "
-        f"of at most {limit} tokens. This page quotes the records, so protect it as you protect them."
+        f"of at most {limit} tokens. This page quotes the records, so protect it as you protect them.",
+        "A personalized adapter (the folder `home`) is not shown. "
+        "For its page, run `raflora predict FOLDER FILE --compare --out PAGE.html`.",
+        "ROUGE-L covers all references here, but only long ones in the worker's log and in `raflora status`.",
     ]
     if num_left_out := count - len(found):
         notes.append(f"Left out for lack of a separate prompt within data.max_length: {num_left_out}.")
