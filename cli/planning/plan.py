@@ -177,9 +177,7 @@ def plan(
     spec, base = _shapes(config, subject.model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
-    setting = replace(_setting_of(config, base, step, worker), is_private=budget is not None)
-    if speeds.tokens and step.max_length is None and worker is None:
-        setting = replace(setting, tokens=max(setting.tokens, speeds.tokens))
+    setting = replace(_setting_of(config, base, step, worker, speeds), is_private=budget is not None)
     given = Census(
         sites, site, probe, examples, budget is not None, speeds.tokens_per_second, speeds.tokens or setting.tokens
     )
@@ -277,7 +275,9 @@ def _budget_of(worker: WorkerConfig | None, promised: PrivacyOptions) -> Privacy
     return validate(PrivacyPolicy, {"epsilon": promised.epsilon, "delta": promised.delta}, "--epsilon, --delta")
 
 
-def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, worker: WorkerConfig | None) -> StepSetting:
+def _setting_of(
+    config: CoordinatorConfig, base: BaseFacts, step: SiteStep, worker: WorkerConfig | None, speeds: Speeds
+) -> StepSetting:
     quantization: str = step.quantization or (worker.model.quantization if worker else "none")
     dtype: str = step.dtype or (worker.model.dtype if worker else "auto")
     if dtype == "auto":
@@ -288,10 +288,11 @@ def _setting_of(config: CoordinatorConfig, base: BaseFacts, step: SiteStep, work
     spec = task_spec(config.model.task)
     usual_length = IMAGE_TEXT_TOKENS if spec.is_vision_language else _MAX_LENGTH
     num_texts = 2 if spec.target is Target.PREFERENCE else 1  # per record
+    max_length = step.max_length or (worker.data.max_length if worker else None)
     parts = trained_parts_of(config)
     return StepSetting(
         micro_batch=step.micro_batch or (worker and worker.batch_size) or config.training.batch_size,
-        tokens=num_texts * (step.max_length or (worker.data.max_length if worker else usual_length)),
+        tokens=num_texts * max_length if max_length else max(num_texts * usual_length, speeds.tokens or 0),
         dtype=dtype,
         quantization=quantization,
         checkpoints_gradients=checkpoints,

@@ -259,6 +259,18 @@ def _steps(points: Sequence[pb.CurvePoint]) -> Iterator[tuple[float, float]]:
         before = x
 
 
+def gains_words(gains: pb.GainsSummary, silent: int) -> tuple[str, str]:
+    """Return the mean gain, and the words that follow it. `silent` is the number of sites that report none."""
+    unclear = gains.sites - gains.better - gains.worse
+    parts = [
+        f"{gains.better} of {counted(gains.sites, 'site')} better",
+        *([f"{gains.worse} worse"] if gains.worse else []),
+        *([f"{unclear} inconclusive"] if unclear else []),
+        *([f"{silent} more did not report"] if silent else []),
+    ]
+    return f"{100 * gains.mean:+.1f} points", f"{mean_scope(gains)}; {', '.join(parts)}"
+
+
 def mean_scope(gains: pb.GainsSummary) -> str:
     """Return the words that follow "points", such as " of accuracy at 2 sites". An older coordinator gives none."""
     where = f" at {counted(gains.mean_sites, 'site')}" if 0 < gains.mean_sites < gains.sites else ""

@@ -6,8 +6,8 @@ from typing import Protocol
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.reports.metrics_text import mean_scope
-from raflora.cli.support.formatting import NOTHING, counted, percent, plain
+from raflora.cli.reports.metrics_text import gains_words
+from raflora.cli.support.formatting import NOTHING, percent, plain
 from raflora.cli.support.output import open_table
 from raflora.v1 import status_pb2
 
@@ -19,22 +19,8 @@ def gains_line(gains: status_pb2.GainsSummary, silent: int = 0) -> Text:
 
     `silent` is the number of sites that report no gain.
     """
-    return Text.assemble(("Gain over local-only training: ", "dim"), gains_text(gains, silent))
-
-
-def gains_text(gains: status_pb2.GainsSummary, silent: int) -> Text:
-    """Render `gains_line` without its title, which the dashboard shows separately."""
-    unclear = gains.sites - gains.better - gains.worse
-    parts = [
-        f"{gains.better} of {counted(gains.sites, 'site')} better",
-        *([f"{gains.worse} worse"] if gains.worse else []),
-        *([f"{unclear} inconclusive"] if unclear else []),
-        *([f"{silent} more did not report"] if silent else []),
-    ]
-    return Text.assemble(
-        (f"{100 * gains.mean:+.1f} points", "bold"),
-        f"{mean_scope(gains)}; {', '.join(parts)}",
-    )
+    mean, rest = gains_words(gains, silent)
+    return Text.assemble(("Gain over local-only training: ", "dim"), (mean, "bold"), rest)
 
 
 class SiteGain(Protocol):

@@ -74,11 +74,11 @@ async def test_a_tool_call_that_the_template_cannot_render_is_refused_before_con
     assert "uploads" not in capsys.readouterr().out
 
 
-async def test_a_model_without_a_chat_template_is_refused_before_consent(capsys):
+async def test_a_model_without_a_chat_template_is_refused_before_consent(capsys, tmp_path):
     config = await founded("Llama 3")
-    Path("model/chat_template.jinja").unlink()
+    (tmp_path / "model/chat_template.jinja").unlink()
     async with serving(config):
         with pytest.raises(ConfigError, match="no chat template"):
             await joined(capsys, "a", CHATS)
     assert "uploads" not in capsys.readouterr().out
-    assert not Path("a.toml").exists()
+    assert not (tmp_path / "a.toml").exists()
