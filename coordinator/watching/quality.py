@@ -174,9 +174,9 @@ def _source(state: State, score: MainScore) -> str:
     count = f"{score.num_examples:,} " if score.num_examples else ""
     when = f"in round {score.round}{which}" if score.round else "in round 0, before training,"
     sites = named_sites(state, score.sites)
-    if score.is_generated and score.num_examples < (total := _num_answered(state)):
+    kind = _REFERENCES.get(score.rules.metric)
+    if kind and score.is_generated and score.num_examples < (total := _num_answered(state)):
         # The sum does not show which of the sites have this kind of reference.
-        kind = _REFERENCES[score.rules.metric]
         return f"Measured {when} on {count}test records with a {kind} reference, out of {total:,} answered at {sites}."
     return f"Measured {when} on {count}test records at {sites}."
 
