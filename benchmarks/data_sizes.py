@@ -52,7 +52,11 @@ _PASSES = 3
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
 LAST_BLOCK = tuple(f"h.5.{name}" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj"))
-_TARGETS = {testbed.MODEL: (), "distilbert/distilgpt2": LAST_BLOCK}  # empty: all blocks
+_MODELS = {  # the base model and its adapted layers; empty: all blocks
+    testbed.MODEL: (testbed.MODEL, ()),
+    "distilbert/distilgpt2": ("distilbert/distilgpt2", LAST_BLOCK),
+    "distilgpt2-all-blocks": ("distilbert/distilgpt2", ()),
+}
 _SLOW_LINK = Speed(2.0, bytes_per_second=3600.0)
 _SETTING = ("model", "source", "records", "global_rank", "ranks")
 _SHOWN = (*_SETTING, "arm", "rounds", "validation", "test")
@@ -62,7 +66,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder that holds the data sets")
-    parser.add_argument("--model", choices=_TARGETS, default=testbed.MODEL)
+    parser.add_argument("--model", choices=_MODELS, default=testbed.MODEL)
     parser.add_argument("--source", choices=SOURCES, default="multidogo")
     parser.add_argument("--records", type=int, default=2000, help="at all sites together")
     parser.add_argument("--global-rank", type=int, default=32)
@@ -167,12 +171,11 @@ def mean_losses(bed: Testbed, adapters: Sequence[Adapter]) -> dict[str, float]:
 
 
 def _load(given: argparse.Namespace, folder: Path) -> Testbed:
+    model, targets = _MODELS[given.model]
     sizes = given.records, _HELD_OUT, _HELD_OUT
-    splits = [pairs_by_site(given.model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
+    splits = [pairs_by_site(model, *each) for each in zip(SOURCES[given.source](given.data), sizes, strict=True)]
     ranks = dict(zip(sorted(splits[0]), cycle(given.ranks)))
-    return load_splits(
-        [split[name] for split in splits for name in ranks], ranks, folder, given.model, _TARGETS[given.model]
-    )
+    return load_splits([split[name] for split in splits for name in ranks], ranks, folder, model, targets)
 
 
 def pairs_by_site(model: str, records: Sequence[Record], count: int) -> dict[str, list[testbed.Pair]]:
