@@ -75,3 +75,20 @@ def test_the_table_of_private_language_models_has_the_figures_of_its_file():
         [cell(records, step + changes) for step in ("normalized", "orthogonal")]
         for records, changes in ((300, ""), (2000, ""), (20000, ""), *proxies)
     ]
+
+
+def test_the_gains_of_the_rules_are_those_of_their_file():
+    losses = {(row["experiment"], row["arm"]): float(row["loss"]) for row in measured("rules.csv")}
+
+    def rise(without):
+        percents = {
+            round(100 * (loss / losses[name, arm.replace(without, "default")] - 1))
+            for (name, arm), loss in losses.items()
+            if arm.startswith(without)
+        }
+        return " to ".join(map(str, sorted({min(percents), max(percents)})))
+
+    page = (ROOT / BENCHMARKS).read_text(encoding="utf-8")
+    assert f"is {rise('without-label-skew')} % higher without the label-skew rule" in page
+    assert f", {rise('without-step-weights')} % without step weights" in page
+    assert f"and {rise('without-momentum')} % without momentum" in page
