@@ -440,12 +440,11 @@ class TrainingConfig(Section):
     batch_size: int = Field(default=16, ge=1)
     """Batch size: the number of examples per optimizer step."""
     weight_decay: float = Field(default=0.0, ge=0)
-    """Weight decay of the AdamW optimizer. 0 disables weight decay."""
+    """Weight decay, as in AdamW. 0 disables weight decay."""
     max_grad_norm: float = Field(default=1.0, gt=0)
-    """Maximum gradient norm, for gradient clipping."""
+    """Maximum gradient norm, for gradient clipping. It does not shorten Muon's steps; `learning_rate` does."""
     warmup_steps: int = Field(default=0, ge=0, le=1_000_000)
-    """Number of learning rate warmup steps at the start of every round, since each round resets the optimizer. 0: no
-    warmup."""
+    """Number of learning rate warmup steps at the start of every round. 0: no warmup."""
     lora_dropout: float = Field(default=0.0, ge=0, lt=1)
     """LoRA dropout probability, applied to the input of `lora_A` during training. 0 disables dropout."""
     optimizer: Literal["adamw", "muon"] = "adamw"
