@@ -24,7 +24,7 @@ from raflora.cli.planning.image_tokens import image_tokens_note
 from raflora.cli.planning.rounds import with_planned_rounds
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
-from raflora.cli.setup.init import UpdateOptions, proposed_settings
+from raflora.cli.setup.init import Passes, UpdateOptions, proposed_settings
 from raflora.cli.setup.init_model import ModelOptions
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
 from raflora.cli.support.output import Format, print_screen
@@ -32,6 +32,7 @@ from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
 from raflora.common.lora.adapter import AdapterSpec, check_rank
 from raflora.common.modes import Protection, TrainedParts
+from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.settings import load_settings
 from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, Target, task_spec
 from raflora.common.text.text_files import read_text
@@ -128,6 +129,10 @@ class PlannedModel(ModelOptions):
     """A Hub ID or a folder. No weights are downloaded. Default: adapter.spec or model.base_model of FEDERATION."""
     secure_aggregation: bool = False
     """Plan a new federation with secure aggregation."""
+    recipe: RecipeChoice = "5"
+    """The recipe of a new language model."""
+    passes: Passes = None
+    """Passes over each site's records. The default depends on the task."""
 
 
 def plan(
@@ -171,7 +176,9 @@ def plan(
     if federation is None:
         config = _new_config(subject, budget, set_, offline=offline)
     elif subject != PlannedModel(subject.model):
-        raise ConfigError(f"{federation} already sets the task and the protection; leave it out, or use --set")
+        raise ConfigError(
+            f"{federation} already sets the task, the training and the protection; leave it out, or use --set"
+        )
     else:
         config = settings_of(CoordinatorConfig, federation, overrides=set_)
     spec, base = _shapes(config, subject.model, offline=offline)
@@ -209,7 +216,12 @@ def _new_config(
         read_metadata(source)  # without it, `init` would guess the task and the rank
     except MetadataUnavailable as error:
         raise ConfigError(f"--model: {error}; {_FROM_FOLDER}") from None
-    updates = UpdateOptions(masked=subject.secure_aggregation or None, epsilon=budget.epsilon if budget else None)
+    updates = UpdateOptions(
+        masked=subject.secure_aggregation or None,
+        epsilon=budget.epsilon if budget else None,
+        passes=subject.passes,
+        recipe=subject.recipe,
+    )
     settings = proposed_settings(replace(subject, model=source), updates)
     settings["model"]["base_model"] = subject.model
     return load_settings(CoordinatorConfig, None, overrides=overrides, given=settings)

@@ -106,6 +106,8 @@ usual_learning_rate = {usual_rate:<11} # leave this as it is when you try anothe
 [training]
 {training}{evaluation}"""
 
+Passes = Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))]
+
 
 @Parameter(name="*")
 @dataclass(frozen=True)
@@ -122,7 +124,7 @@ class UpdateOptions:
     epsilon: Annotated[float | None, Parameter(validator=Number(gt=0, lte=100))] = None
     """Design the federation for differential privacy, and propose this budget to each site; 8 is a usual choice.
     Implies --secure-aggregation."""
-    passes: Annotated[float | None, Parameter(validator=Number(gte=0.001, lte=10_000))] = None
+    passes: Passes = None
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task."""
     recipe: RecipeChoice = "5"
     """How the rank slices of a language model (causal-lm) are trained. Recipe 4 suits a few hundred records, and

@@ -444,3 +444,19 @@ def test_memory_is_estimated_for_at_least_the_mean_length(options, tokens, tmp_p
         == 0
     )
     assert f"examples of {tokens} tokens" in " ".join(capsys.readouterr().out.split())
+
+
+@pytest.mark.parametrize("options", [("--recipe", "4"), ("--passes", "1")])
+def test_a_plan_with_the_options_of_init_equals_that_of_its_settings(options, tmp_path, capsys):
+    config = {"model_type": "llama", "hidden_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    model = "--model", str(tmp_path), "--task", "causal-lm"
+    assert main(["init", str(tmp_path / "fed"), "--name", "localhost", *model, *options]) == 0
+
+    def plan_of(*subject):
+        capsys.readouterr()
+        assert main(["plan", *subject, "--sites", "8x3", "--examples", "2000", "--format", "json"]) == 0
+        return json.loads(capsys.readouterr().out) | {"federation": "any name"}
+
+    assert plan_of(*model, *options) == plan_of(str(tmp_path / "fed/federation.toml"), "--model", str(tmp_path))
+    assert plan_of(*model, *options) != plan_of(*model)
