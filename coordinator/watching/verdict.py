@@ -127,11 +127,11 @@ def _fall(state: State, points: Sequence[_Point], rules: StoppingRules, lower: s
     last = points[-1]
     best = max(points, key=lambda point: point.merit)
     gain, drop = _thresholds(best, rules)
-    if last.merit >= best.merit - drop or _is_in_interval(state, last.value, best, rules):
+    is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
+    if last.merit >= best.merit - drop or (not is_lasting and _is_in_interval(state, last.value, best, rules)):
         return None
     course = _course(state, rules.metric, best, last)
     is_over = state.has_finished
-    is_lasting = all(point.merit < best.merit - gain for point in points[-2:])
     if is_lasting and _train_loss(last) < _train_loss(best):
         sentence = f"overfitting: {course}, while the training loss fell"
         return Verdict(Trend.OVERFITTING, sentence, _EXPORT if is_over else f"{_stop(state)}, and {_EXPORT}")
@@ -152,8 +152,8 @@ def _progress(state: State, points: Sequence[_Point], rules: StoppingRules) -> V
     last = points[-1]
     best = max(points, key=lambda point: point.merit)
     before = max(points[:-window], key=lambda point: point.merit)
-    gain, _ = _thresholds(best, rules)
-    if is_over and best is not last:
+    gain, drop = _thresholds(best, rules)
+    if (is_over and best is not last) or last.merit < best.merit - drop:
         before = best
     if last.merit > before.merit + gain:
         before = _instead_of_trial(state, before, rules)

@@ -85,12 +85,14 @@ def test_an_existing_federation_asks_for_nothing_new():
     assert wanted_sums(config) == ["leakage"]
 
 
-def trained(*offering, last_loss=2.0):
-    """A federation whose first of two rounds was the best."""
-    state = started(num_rounds=2, evaluate_every=1, stopping=StoppingRules("eval_loss", False), scores_answers=True)
+def trained(*offering, losses=(1.0, 2.0), num_rounds=2):
+    """A federation with a round for each loss. By default, the first of two was the best."""
+    state = started(
+        num_rounds=num_rounds, evaluate_every=1, stopping=StoppingRules("eval_loss", False), scores_answers=True
+    )
     for client in map(state.clients.get, offering):
         state = state.with_client(replace(client, profile=replace(client.profile, scores_answers=True)))
-    for loss in (1.0, last_loss):
+    for loss in losses:
         result = Evaluation(100, {"eval_loss": loss, "whole_answers": 0.56}, sums={"loss_spread": (100, 299)})
         state = answered(after(*one_round(), start=state), result)
     return state
@@ -167,6 +169,11 @@ def test_a_score_of_one_kind_of_reference_explains_its_count():
 
 @pytest.mark.parametrize(("loss", "is_unstable"), [(1.19, False), (1.2, True)])
 def test_a_loss_is_unstable_only_outside_the_best_round_s_interval(loss, is_unstable):
-    state = trained(last_loss=loss)
+    state = trained(losses=(1.0, loss))
     assert quality(state).details[0] == "95 % interval: 0.804 to 1.196."
     assert (verdict_of(state, 1.0).trend == "unstable") == is_unstable
+
+
+@pytest.mark.parametrize(("rises", "trend"), [((1.19,), "plateau"), ((1.06, 1.12, 1.19), "unstable")])
+def test_a_rise_within_the_interval_is_no_improvement_and_counts_if_it_lasts(rises, trend):
+    assert verdict_of(trained(losses=(1.3, 1.0, *rises), num_rounds=9), 1.0).trend == trend
