@@ -129,8 +129,8 @@ class PlannedModel(ModelOptions):
     """A Hub ID or a folder. No weights are downloaded. Default: adapter.spec or model.base_model of FEDERATION."""
     secure_aggregation: bool = False
     """Plan a new federation with secure aggregation."""
-    recipe: RecipeChoice = "5"
-    """The recipe of a new language model."""
+    recipe: RecipeChoice | None = None
+    """The recipe of a new language model. Default: that of `raflora init`."""
     passes: Passes = None
     """Passes over each site's records. The default depends on the task."""
 
@@ -220,7 +220,7 @@ def _new_config(
         masked=subject.secure_aggregation or None,
         epsilon=budget.epsilon if budget else None,
         passes=subject.passes,
-        recipe=subject.recipe,
+        recipe=subject.recipe or UpdateOptions.recipe,
     )
     settings = proposed_settings(replace(subject, model=source), updates)
     settings["model"]["base_model"] = subject.model
