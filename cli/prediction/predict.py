@@ -201,7 +201,7 @@ def _answer_report(tally: AnswerTally) -> tuple[dict[str, Any], list[str]]:
     """Return the exact match of all answers, and the scores by kind of reference, also in words."""
     titles = {
         EXACT_MATCH: f"Exact match ({tally.match})",
-        "short_exact_match": "Short references: exact match",
+        "short_exact_match": "Short references: exact match (as in `raflora status`)",
         FIELD_F1: "JSON references: F1 by field",
         VALID_JSON: "JSON references: valid JSON",
         ROUGE_L: "Long references: ROUGE-L",

@@ -89,7 +89,8 @@ def _gain_sentences(state: State) -> Iterator[str]:
         sites.setdefault(f"{outcome} with the {adapter} adapter", set()).add(name)
     if parts := [f"{words} at {named_sites(state, frozenset(sites[words]))}" for words in sorted(sites)]:
         silent = any(client.gain is None for client in state.clients.values() if client.rounds_contributed)
-        yield f"Compared with local-only training: {'; '.join(parts)}.{' No other site has reported.' * silent}"
+        others = " No other site has reported." if silent else ""
+        yield f"Compared with local-only training when each site last finished: {'; '.join(parts)}.{others}"
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:

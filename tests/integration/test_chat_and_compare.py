@@ -186,7 +186,7 @@ def test_predict_scores_json_answers_by_field(capsys):
     assert "on 3 reference answers: 33.3 %" in printed
     assert "F1 by field on 2 reference answers: 75.0 %" in printed
     assert "valid JSON on 2 reference answers: 100.0 %" in printed
-    assert "Short references: exact match on 1 reference answer: 0.0 %" in printed
+    assert "Short references: exact match (as in `raflora status`) on 1 reference answer: 0.0 %" in printed
 
 
 @pytest.mark.parametrize(

@@ -288,7 +288,7 @@ def test_the_summary_says_where_joining_paid_off_and_with_which_adapter():
     reports = ReportGain("ada", Gain(1, 0.93, 1, 0.17, "home")), ReportGain("bob", Gain(0.5, 0.9, 0.8, 0.1, "together"))
     state = after(*reports, start=finished("accuracy", 0.5, 0.9))
     assert summary(state).quality.details[-1] == (
-        "Compared with local-only training: better with the global adapter at bob; "
+        "Compared with local-only training when each site last finished: better with the global adapter at bob; "
         "too close to tell with the personalized adapter at ada. No other site has reported."
     )
     state = after(ReportGain("cem", Gain(0.9, 0.5, 0.6, 0.1, "alone")), start=state)

@@ -55,7 +55,7 @@ def site_page(
     notes = [
         f"The base model and {adapter_name} on {len(found)} of this site's {len(rows)} test records, with answers "
         f"of at most {limit} tokens. This page quotes the records, so protect it as you protect them.",
-        "A personalized adapter (the folder `home`) is not shown. "
+        "Any personalized adapter (the folder `home`) is not shown. "
         "For its page, run `raflora predict FOLDER FILE --compare --out PAGE.html`.",
         "ROUGE-L covers all references here, but only long ones in the worker's log and in `raflora status`.",
     ]
