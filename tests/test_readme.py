@@ -33,13 +33,17 @@ def figure_of(row):
 
 def test_the_table_of_small_federations_has_every_experiment_with_a_pooled_reference():
     rows = {(row["experiment"], row["arm"].removesuffix("-rank-128")): row for name in SMALL for row in measured(name)}
+
+    def cells(name):
+        pooled, default, secure = (rows.get((name, arm)) for arm in ("pooled", "default", "secure"))
+        recipe_4 = "same"
+        if name.startswith("language-"):  # their arms `default` and `secure` have recipe 4
+            default, secure, recipe_4 = rows[name, "recipe-5"], None, figure_of(default)
+        key = "score" if default["score"] else "loss"
+        return [*map(figure_of, (pooled, default, secure)), f"{float(default[key]) / float(pooled[key]):.2f}", recipe_4]
+
     assert [row[1:] for row in table_rows(RESULTS, "Model, sites and metric")] == [
-        [
-            *(figure_of(rows.get((name, each))) for each in ("pooled", "default", "secure")),
-            f"{float(row['score_over_pooled'] or row['loss_over_pooled']):.2f}",
-        ]
-        for (name, arm), row in rows.items()
-        if arm == "default" and (name, "pooled") in rows
+        cells(name) for name, arm in rows if arm == "default" and (name, "pooled") in rows
     ]
 
 

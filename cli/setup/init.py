@@ -65,7 +65,7 @@ _SEES_UPDATES = (
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
-_FEW_RECORDS = "Training uses recipe 5, for thousands of records in all. With about 400, --recipe 4 ends better.\n"
+_FEW_RECORDS = "Training uses recipe 5, for thousands of records in all. With about 400, --recipe 4 may end better.\n"
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
     "policy.privacy for DP-SGD (`raflora docs dp-sgd`)"
