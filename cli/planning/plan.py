@@ -176,9 +176,7 @@ def plan(
     if federation is None:
         config = _new_config(subject, budget, set_, offline=offline)
     elif subject != PlannedModel(subject.model):
-        raise ConfigError(
-            f"{federation} already sets the task, the training and the protection; leave it out, or use --set"
-        )
+        raise ConfigError(f"{federation} already sets the options of `raflora init`; leave it out, or use --set")
     else:
         config = settings_of(CoordinatorConfig, federation, overrides=set_)
     spec, base = _shapes(config, subject.model, offline=offline)
