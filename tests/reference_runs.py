@@ -1,6 +1,7 @@
 """Federations that earlier releases began, and that any later release can finish.
 
-Release 0.5.0 began a plain, a secure and a private classifier, and 0.6.0 a plain and a secure language model.
+Release 0.5.0 began a plain, a secure and a private classifier, 0.6.0 a plain and a secure language model, and 0.7.0 the
+same with recipe 5, which has planned rounds and no exchange.
 `python tests/reference_runs.py MODE` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the
 state folders of the coordinator and five sites at two stops: in the first exchange of head statistics or sketches, and
 in round 2 of 3. At both, four sites have answered and the fifth is at work. It also holds this file and its trainer as
@@ -37,7 +38,6 @@ PROGRAM = Path(__file__).resolve()
 TRAINER = PROGRAM.with_name("reference_trainer.py")
 _STARTUP = PROGRAM.with_name("startup")
 _COMMAND = (sys.executable, str(TRAINER))
-STOPS = ("head", "round")
 LATE_SITE = "dan"  # it has no privacy budget, so all the noise of a stopped sum follows from the stored secrets
 STOPPED_ROUND = 2
 
@@ -71,6 +71,20 @@ _LANGUAGE_MODEL = _WITH_CORES | {
     "training__batch_size": 2,  # so that a site has enough batches for three parts
     "training__epoch_parts": 3,
 }
+_RECIPE_5 = _WITH_CORES | {
+    "model__task": "causal-lm",
+    "model__labels": [],
+    "adapter__modules_to_save": [],
+    "adapter__transfer": "changes",
+    "aggregation__shrinkage": "share",
+    "aggregation__momentum": "auto",
+    "rounds__num_rounds": None,
+    "rounds__passes": 1 / 3,  # one part, which has three blocks
+    "rounds__overhead_share": 0.9,  # so that a busy machine does not change the plan
+    "training__optimizer": "muon",
+    "training__batch_size": 1,
+    "training__epoch_parts": 3,
+}
 _SUMS = {"aggregation__masked": True, "aggregation__secure_reports": True}
 _SECURE = _SUMS | {"aggregation__method": "raflora-factors"}
 _PRIVATE = _SUMS | {"aggregation__method": "core", "aggregation__epsilon": 8, "aggregation__momentum": 0.7}
@@ -80,6 +94,8 @@ MODES = {  # what `raflora init` chooses, alone, with --secure-aggregation and w
     "private": _HEAD | _PRIVATE,
     "language-plain": _LANGUAGE_MODEL,
     "language-secure": _LANGUAGE_MODEL | _SECURE,
+    "recipe-5-plain": _RECIPE_5,
+    "recipe-5-secure": _RECIPE_5 | _SECURE,
 }
 _DP_SGD = {"bob": {"privacy": {"epsilon": 8, "metrics": "rounded"}}}
 _EXACT_COUNT = {"bob": {"privacy": {**_DP_SGD["bob"]["privacy"], "num_examples": "exact"}}}  # noise would differ
@@ -95,7 +111,13 @@ _VALID_UNTIL = datetime(2220, 1, 1, tzinfo=UTC)
 
 def origin_of(mode):
     """Return the commit and the version of the release that began this federation."""
+    if mode.startswith("recipe-5"):
+        return "72f3baf0", "0.7.0"
     return ("4139465c", "0.6.0") if mode.startswith("language") else ("edd238b4", "0.5.0")
+
+
+def stops_of(mode):
+    return ("round",) if mode.startswith("recipe-5") else ("head", "round")
 
 
 def archive_of(mode):
@@ -119,7 +141,7 @@ def record(mode):
     with tempfile.TemporaryDirectory() as temporary:
         release = release_of(revision, Path(temporary, "release"), version)
         folder = Path(temporary, mode)
-        for stop in STOPS:
+        for stop in stops_of(mode):
             (folder / stop).mkdir(parents=True)
         shutil.copy(TRAINER, folder)
         run(release, shutil.copy(PROGRAM, folder), "begin", mode, folder)
@@ -130,7 +152,7 @@ def record(mode):
 async def begin(mode, stop):
     """Found the federation in the current folder, and end all its processes at the stop, as a power cut does."""
     operator = _issue_identities()
-    num_head_sums = 3 if mode == "private" else 1
+    num_head_sums = 3 if mode == "private" else int("head" in stops_of(mode))
     hang = Path(LATE_SITE, "hang")
     await asyncio.to_thread(hang.write_text, str(1 if stop == "head" else num_head_sums + STOPPED_ROUND))
     async with serving(_config(mode)) as address, channel_as(address, operator) as channel:
@@ -173,11 +195,17 @@ def _issue_identities():
 
 
 def _config(mode):
-    return config_of(Path("coordinator"), **_COMMON | MODES[mode])
+    settings = {name: value for name, value in (_COMMON | MODES[mode]).items() if value is not None}
+    config = config_of(Path("coordinator"), **settings)
+    if config.rounds.passes:
+        return config.model_copy(update={"rounds": config.rounds.model_copy(update={"num_rounds": None})})
+    return config
 
 
 def _start_workers(mode, address, trainer=_COMMAND):
     policies = _BUDGETS if mode == "private" else _EXACT_COUNT if mode.startswith("language") else _DP_SGD
+    if mode.startswith("recipe-5"):  # a privacy budget would fix the rounds
+        policies = {}
     sites = (site_of(Path(), address, name, SitePolicy.model_validate(policies.get(name, {}))) for name in RANKS)
     only_rounds = {"home": "off", "compared_prompts": 0}
     return asyncio.gather(*(work(site.model_copy(update=only_rounds), trainer) for site in sites))
@@ -201,6 +229,6 @@ if __name__ == "__main__":
         record(sys.argv[1])
     else:
         verb, mode = sys.argv[1:]
-        for stop in STOPS:
+        for stop in stops_of(mode):
             with chdir(stop):
                 asyncio.run(begin(mode, stop) if verb == "begin" else finish(mode))

@@ -7,6 +7,7 @@ The site's name is that of its model folder. If `hang` there holds N, the Nth ta
 import json
 import signal
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,7 @@ from raflora.common.lora.moments import factor_of, name_of_moments
 from raflora.common.lora.statistics_file import StatisticsLayout, encode_statistics
 from raflora.common.privacy.head_sums import HeadSum, Whitening, target_rows
 from raflora.common.privacy.queries import SLOPE_WEIGHT, Query, gradient_size
+from raflora.common.recipe.cursor import round_blocks
 from raflora.common.reports.data_summary import DataSummary
 from raflora.worker.trainer_protocol import (
     Collect,
@@ -93,7 +95,10 @@ def _train(site, spec, request):
         inputs = random.normal(size=(NUM_EXAMPLES, request.extra_core_rank))
         tensors[name_of_moments(name)] = factor_of(inputs.T @ inputs)
     Path(request.update_path).write_bytes(encode(Adapter(modules, tensors), layout.dtype))
-    return Trained(NUM_EXAMPLES, 1.5, {"train_loss": random.uniform()}, request.privacy is not None)
+    trained = Trained(NUM_EXAMPLES, 1.5, {"train_loss": random.uniform()}, request.privacy is not None)
+    if request.cursor is None:
+        return trained
+    return replace(trained, position=round_blocks(request.cursor, request.plan, NUM_EXAMPLES).end)
 
 
 def _sketch(site, request):

@@ -31,7 +31,7 @@ from hashlib import sha256
 
 import pytest
 from masking_sites import RANKS
-from reference_runs import LATE_SITE, MODES, PROGRAM, STOPS, TRAINER, archive_of, finish, origin_of, run
+from reference_runs import LATE_SITE, MODES, PROGRAM, TRAINER, archive_of, finish, origin_of, run, stops_of
 from releases import release_of
 from statistics_trainer import SPEC
 from trainer_fork_server import without_torch
@@ -64,7 +64,7 @@ def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release_at, tmp_pat
     run(release_at(revision), tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
     finish_today(mode, tmp_path / "today")
 
-    for stop in STOPS:
+    for stop in stops_of(mode):
         if version == "0.5.0" and MODES[mode].get("adapter__core"):
             correct_tensor_counts(tmp_path / "then" / stop, stored=tmp_path / "stored" / stop)
         num_stored = len(events_in(tmp_path / "stored" / stop))
@@ -81,10 +81,10 @@ def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release_at, tmp_pat
 def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_release_computed(tmp_path):
     with tarfile.open(archive_of("language-secure")) as archive:
         archive.extractall(tmp_path, filter="tar")
-    num_stored = {stop: len(events_in(tmp_path / stop)) for stop in STOPS}
+    num_stored = {stop: len(events_in(tmp_path / stop)) for stop in stops_of("language-secure")}
     finish_today("language-secure", tmp_path)
 
-    for stop in STOPS:
+    for stop in num_stored:
         events = events_in(tmp_path / stop)
         kinds = [event["event"] for event in events]
         assert (kinds.count("HeadComputed"), kinds.count("AdapterPublished")) == (1, 3)
@@ -99,7 +99,7 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
 
 
 def finish_today(mode, folder):
-    for stop in STOPS:
+    for stop in stops_of(mode):
         with chdir(folder / stop):
             asyncio.run(finish(mode, without_torch(TRAINER.stem)))
 
