@@ -36,11 +36,11 @@ from benchmarks.real_sources import SOURCES, Record
 from benchmarks.testbed_sites import TASK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5
+from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import parsed, render
+from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
 from raflora.simulation.data.population import SimulatedClient
@@ -139,8 +139,8 @@ def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
             "aggregation": {"method": "fedit"},
             "training": {"learning_rate": float(words[0]), "batch_size": _BATCH_SIZE, "local_epochs": 1},
         }
-    row = {"recipe-4": LANGUAGE_MODEL, "recipe-5": RECIPE_5}[kind]
-    return parsed(render(row, masked="secure" in words, narrowest_layer=global_rank))
+    recipes: dict[str, RecipeChoice] = {"recipe-4": "4", "recipe-5": "5"}
+    return default_settings(global_rank, TASK, masked="secure" in words, recipe=recipes[kind])
 
 
 def _trained_alone(bed: Testbed, site: SimulatedClient, rate: float) -> Adapter:

@@ -1,4 +1,6 @@
-"""Which tokens can be read from what a site sends: `python -m benchmarks.token_recovery DATA`.
+"""Which tokens can be read from what a site sends: `python -m benchmarks.token_recovery --updates` or `DATA`.
+
+`--updates` reads the default's updates (update_reader.py). The folder of the data sets selects recipe 4:
 
 One MedQuAD site computes DistilGPT2's basis sketch and trains round 1, with the worker's code and in bfloat16 on the
 wire. The reader has the base model, some records of other sites, and a list of candidates: all tokens of the data set.
@@ -6,6 +8,7 @@ It gives each candidate t a vector z_t, and solves `sent = sum of c_t z_t z_t^T`
 squares. It then names as many tokens as the records have. A better attack may find more.
 """
 
+import argparse
 import csv
 import json
 import sys
@@ -23,6 +26,7 @@ import torch
 from torch.nn.functional import normalize
 from transformers import AutoTokenizer
 
+from benchmarks import update_reader
 from raflora.common.lora.adapter import Adapter, Array, Factors, initial_adapter, slice_adapter
 from raflora.common.lora.basis_sketch import initial_factors, sketch_rank
 from raflora.common.lora.core_matrix import balanced, directions, directions_of, name_of_core
@@ -34,6 +38,7 @@ from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
+from raflora.worker.trainer.quiet import silence_libraries
 from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder
@@ -93,10 +98,25 @@ class Reading:
     fixed: torch.Tensor | None = None  # None: the identity
 
 
-def main(data: str) -> None:
-    """Print a CSV row for each part of what is sent, with the baseline of guessing the most frequent tokens."""
+def main(*arguments: str) -> None:
+    """Run one of the two readers."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    which = parser.add_mutually_exclusive_group(required=True)
+    which.add_argument("data", type=Path, nargs="?", help="the folder that holds the data sets")
+    which.add_argument("--updates", nargs="*", metavar="ARM", help=f"default: {', '.join(update_reader.ARMS)}")
+    parser.add_argument("--results", type=Path, default=Path("runs/update-recovery.jsonl"), help="with --updates")
+    given = parser.parse_args(arguments)
+    silence_libraries()
     set_up_logs("text", "error")
-    own, others = records_in(Path(data) / "medquad/train.jsonl")
+    if given.data:
+        report_recipe_4(given.data)
+    else:
+        update_reader.report(given.updates or update_reader.ARMS, given.results)
+
+
+def report_recipe_4(data: Path) -> None:
+    """Print a CSV row for each part of what is sent, with the baseline of guessing the most frequent tokens."""
+    own, others = records_in(data / "medquad/train.jsonl")
     candidates = torch.tensor(sorted({token for each in (*own, *others) for token in each["input_ids"]}))
     order = ModelOrder("causal-lm", (), ("all-linear",), (), RANK, 0)
     model = load_model(ModelConfig(path=MODEL, device="cpu", dtype="float32"), order)

@@ -99,6 +99,11 @@ class TaskSpec:
         return self.target is Target.TEXT and not self.is_language_model
 
     @property
+    def reads_tokens(self) -> bool:
+        """Whether the model is known to read tokens: those of its input, or those that it has written."""
+        return self.input not in (Input.IMAGE, Input.FEATURES) and self.target is not Target.UNKNOWN
+
+    @property
     def reads_files(self) -> bool:
         """Whether a record's input may be the name of a file."""
         return self.input in (Input.IMAGE, Input.AUDIO) or self.is_vision_language

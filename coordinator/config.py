@@ -457,6 +457,10 @@ class TrainingConfig(Section):
     drift_correction: bool = False
     """Correct the client drift of non-IID sites, as SCAFFOLD does, without sending more. It needs
     `core_optimizer = "muon"` and `optimizer = "adamw"`. Each site keeps two copies of the adapter on disk."""
+    freeze_token_layers: bool = False
+    """Do not train the layers whose input depends on the token alone, since their update lists the round's words.
+    `raflora init` sets it for models that read or write text. Workers up to 0.7.0 still train these layers, so they
+    get a warning, and are refused under secure aggregation."""
 
 
 class RecoveryConfig(Section):

@@ -92,6 +92,9 @@ optimizer = "muon"                # adapts its step size to the model and to the
 _EPOCH_PARTS = """\
 epoch_parts = {parts:<19} # the fewest rounds that share a pass over a site's records
 """
+_TOKEN_LAYERS = """\
+freeze_token_layers = true        # the update of a layer that sees only the token would list the records' words
+"""
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it
 """
@@ -148,9 +151,13 @@ def default_sections(
     A large model gets a smaller download, except in a warm start, where that would degrade the given adapter.
     """
     if method == "core":
-        return _core_sections(masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank)
-    row = new_defaults(task, recipe)
-    return render(row, masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank, is_warm=is_warm)
+        sections = _core_sections(masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank)
+    else:
+        row = new_defaults(task, recipe)
+        sections = render(row, masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank, is_warm=is_warm)
+    if task and task_spec(task).reads_tokens:
+        sections["training"] += _TOKEN_LAYERS
+    return sections
 
 
 def render(

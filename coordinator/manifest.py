@@ -103,6 +103,7 @@ _OMITTED_DEFAULTS: Mapping[tuple[str, str], Any] = {
     ("training", "core_optimizer"): "adamw",
     ("training", "drift_correction"): False,
     ("training", "epoch_parts"): 1,
+    ("training", "freeze_token_layers"): False,
     ("aggregation", "momentum"): 0.0,
     ("aggregation", "masked"): False,
     ("aggregation", "secure_reports"): False,
@@ -535,6 +536,7 @@ def build_plan(training: TrainingConfig, *, learning_rate: float, seed: int, fre
         seed=seed,
         freezes_lora_A=freezes_lora_A,
         lora_dropout=training.lora_dropout,
+        freezes_token_layers=training.freeze_token_layers,
     )
 
 

@@ -363,6 +363,9 @@ class SitePolicy(_SumSwitches):
     """Minimum number of examples. A worker with fewer training examples (an evaluator: test examples) does not join,
     and an evaluation on fewer test examples is refused. If a part of an epoch would have fewer (counted without
     packing), each round trains on all examples."""
+    may_train_token_layers: bool = True
+    """Whether to train the layers whose input depends on the token alone. Their update lists the round's words. A
+    federation with `training.freeze_token_layers` never trains them."""
     max_new_tokens: int = Field(default=4096, ge=0)
     """Maximum number of tokens generated per answer in an evaluation. 0: evaluation by generation is refused."""
     may_send_metrics: bool = True

@@ -79,6 +79,8 @@ class Load:
     order: ModelOrder
     federation: str = ""  # for the trainer's log
     keeps_holdout: bool = False  # `data.test` comes in addition, so the held-out records must still not be trained on
+    batch_size: int = 0  # of the coming rounds, for Loaded.batched_examples; 0: not known
+    lists_token_layers: bool = False  # request Loaded.token_layers
 
 
 @dataclass(frozen=True)
@@ -242,6 +244,8 @@ class Loaded:
     # The sizes of the training and the test split, whatever examples they became; empty with a custom script.
     num_records: tuple[int, ...] = ()
     num_groups: tuple[int, ...] = ()  # a record without a group counts as one
+    batched_examples: int = 0  # as in RankProfile
+    token_layers: tuple[str, ...] | None = None  # see trainer/model/token_layers.py; None: not asked for, or not known
 
 
 @dataclass(frozen=True)
@@ -451,7 +455,8 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
             tensors = tuple((name, tuple(shape)) for name, shape in content.pop("tensors"))
             class_counts = tuple(content.pop("class_counts", ()))
             summary = None if (fields := content.pop("summary", None)) is None else summary_from(fields)
-            content |= {name: tuple(content[name]) for name in ("num_records", "num_groups") if name in content}
+            lists = ("num_records", "num_groups", "token_layers")
+            content |= {name: tuple(content[name]) for name in lists if content.get(name) is not None}
             if used := content.get("preprocessing"):
                 content["preprocessing"] = preprocessing_from(used)
             return Loaded(modules=modules, tensors=tensors, class_counts=class_counts, summary=summary, **content)

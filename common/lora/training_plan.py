@@ -49,6 +49,8 @@ class TrainingPlan:
     omits_step_weights: bool = _since("0.6.0", False)
     # Muon trains the slice and any core matrices (adapter_steps.py), and `muon_step` is 0.
     uses_adapter_muon: bool = _since("0.7.0", False)
+    # The layers whose input depends on the token alone are returned unchanged (trainer/model/token_layers.py).
+    freezes_token_layers: bool = _since("0.8.0", False)
 
     @property
     def has_parts(self) -> bool:

@@ -71,6 +71,8 @@ class Member:
     knows_moments: bool = False  # it can weight its cores by input moments or by records alone, which 0.5.0 cannot
     has_moments: bool = False  # it has its own, and does not stand in with the identity
     knows_wide_cores: bool = False  # it can send its cores in 32-bit words, and the federation allows that
+    knows_token_layers: bool = False  # it leaves them out if the sum would not hide them, which 0.7.0 cannot
+    freezes_token_layers: bool = False  # it has not trained them
 
 
 def threshold_of(members: int) -> int:
@@ -208,6 +210,16 @@ class Roster:
         if all(member.has_loss for member in self.members):
             return True
         return self._hides_after_dropouts({c: w for c, w in self.weights(0).items() if self.member(c).has_loss})
+
+    @cached_property
+    def sums_token_layers(self) -> bool:
+        """Whether the members add their token layers. If some have frozen theirs, the rest must hide each other."""
+        for segment in range(len(self.segments)):
+            weights = self.weights(segment)
+            trained = {c: weight for c, weight in weights.items() if not self.member(c).freezes_token_layers}
+            if trained and trained != weights and not self._hides_after_dropouts(trained):
+                return False
+        return True
 
     @cached_property
     def clipping_weights(self) -> Mapping[str, float]:

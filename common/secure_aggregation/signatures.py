@@ -11,7 +11,14 @@ from dataclasses import replace
 
 from raflora.common.auth.certificates import Certificate, check_dates, check_issued, check_signed, sign_content
 from raflora.common.errors import InvalidRequest, NotAuthenticated
-from raflora.common.secure_aggregation.messages import HAS_MOMENTS, KNOWS_MOMENTS, KNOWS_WIDE_CORES, Offer
+from raflora.common.secure_aggregation.messages import (
+    FREEZES_TOKEN_LAYERS,
+    HAS_MOMENTS,
+    KNOWS_MOMENTS,
+    KNOWS_TOKEN_LAYERS,
+    KNOWS_WIDE_CORES,
+    Offer,
+)
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
 
 
@@ -66,6 +73,8 @@ def member_of(offer: Offer, client_id: str, rank: int, signer: Certificate | Non
         knows_moments=KNOWS_MOMENTS in offer.plan,
         has_moments=HAS_MOMENTS in offer.plan,
         knows_wide_cores=KNOWS_WIDE_CORES in offer.plan,
+        knows_token_layers=KNOWS_TOKEN_LAYERS in offer.plan,
+        freezes_token_layers=FREEZES_TOKEN_LAYERS in offer.plan,
     )
 
 

@@ -220,6 +220,12 @@ class Profile:
     preprocessing: Preprocessing | None = None  # None: not reported
     min_round_examples: int | None = None  # None: it cannot take short rounds
     scores_answers: bool = False  # may be asked for answer scores
+    batched_examples: int | None = None  # see `examples_in_batches`; None: each record is one example
+
+    @property
+    def examples_in_batches(self) -> int:
+        """The number of examples that would fill as many batches as the client's packed or split records do."""
+        return self.batched_examples or self.num_examples
 
 
 @dataclass(frozen=True)

@@ -24,8 +24,9 @@ def workload_of(state: State, now: float) -> Workload | None:
     seconds = _seconds_per_unit(recent)
     sites = []
     for client in (each for each in state.enrolled_to_train if each.is_active or each.client_id in seconds):
-        fewest = client.profile.min_round_examples or client.profile.num_examples
-        blocks = blocks_per_part(client.profile.num_examples, rules.planning.epoch_parts, training.batch_size, fewest)
+        examples = client.profile.examples_in_batches
+        fewest = client.profile.min_round_examples or examples
+        blocks = blocks_per_part(examples, rules.planning.epoch_parts, training.batch_size, fewest)
         sites.append(SiteWork(client.client_id, blocks, seconds.get(client.client_id, 0.0)))
     return Workload(
         work=_work_left(state, training.passes),

@@ -55,6 +55,10 @@ from raflora.v1 import federation_pb2_grpc
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people watch
+_TRAINS_TOKEN_LAYERS = (
+    "this worker is too old to leave the token layers untrained, so the operator and the other sites can list the "
+    "words of its records; upgrade it before it trains"
+)
 _MAX_DEVICE_CHARS = 200
 _MAX_DISCARDED = 1000  # rounds listed in a task
 _MAX_WORD_CHARS = 50  # for short strings such as an activity or a version
@@ -138,6 +142,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             privacy=_claim(request.profile),
             sends_statistics=request.profile.sends_statistics,
             scores_answers=request.profile.scores_answers,
+            batched_examples=request.profile.batched_examples or None,
             min_round_examples=request.profile.min_round_examples or None,
             data=self._summary_in(request),
             preprocessing=_preprocessing_in(request),
@@ -167,6 +172,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
                 *readings.warnings_to(client.client_id, {member.client_id for member in members}),
                 *(differing_settings(self._service.engine.state, client.client_id) if profile.preprocessing else ()),
                 *filter(None, [size_warning(manifest, self._service.engine.state)]),
+                *[_TRAINS_TOKEN_LAYERS] * _would_train_token_layers(request, self._service.config),
             ],
         )
 
@@ -403,6 +409,8 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
         if protection is Protection.PRIVATE and not request.adds_noised_sums:
             lacks = "send noised sums, which this private federation requires (aggregation.epsilon)"
+        if protection.is_masked and _would_train_token_layers(request, config):  # no other site would hide its part
+            lacks = "leave the token layers untrained, which this federation requires (training.freeze_token_layers)"
         start = self._service.context.warm_start
         has_languages = config.model.task == SEQ2SEQ and config.model.labels
         if (
@@ -559,6 +567,10 @@ def _check_recipe(request: pb.HandshakeRequest, config: CoordinatorConfig) -> No
             f"{_worker_of(request.software_version)} cannot train by this federation's recipe 5 (training.optimizer); "
             "upgrade the worker, or ask the operator for a federation from `raflora init --recipe 4`"
         )
+
+
+def _would_train_token_layers(request: pb.JoinRequest, config: CoordinatorConfig) -> bool:
+    return config.training.freeze_token_layers and not (request.knows_token_layers or request.profile.evaluates_only)
 
 
 def _negotiate_protocol(lowest: int, highest: int, version: str) -> int:

@@ -48,6 +48,7 @@ def handshake_response(
         trains_core_beside=parts is TrainedParts.FACTORS_AND_CORE,
         wants_statistics=has_head and config.adapter.head == "closed-form",
         uses_adapter_muon=uses_adapter_muon(config),
+        freezes_token_layers=config.training.freeze_token_layers,
         wants_reports=True,
         wants_sums=wanted_sums(config),
         sums_reports=sums_reports(config),

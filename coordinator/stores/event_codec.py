@@ -83,6 +83,7 @@ _OMITTED_DEFAULTS = (
     ',"passes":null',
     ',"is_planned":false',
     ',"min_round_examples":null',
+    ',"batched_examples":null',
     ',"finish_at":null',
     ',"has_other_sites":false',
     ',"scores_answers":false',

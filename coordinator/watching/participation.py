@@ -153,7 +153,7 @@ def _passes_per_round(load: Workload, state: State, manifest: Manifest) -> dict[
     found = {}
     for site in (site for site in load.sites if state.clients[site.name].is_active):
         profile = state.clients[site.name].profile
-        whole = _planned_passes(profile.num_examples, training, 1 if profile.privacy else manifest.epoch_parts)
+        whole = _planned_passes(profile.examples_in_batches, training, 1 if profile.privacy else manifest.epoch_parts)
         complete = 0.0 if profile.privacy else site.seconds * plan.local_epochs
         found[site.name] = whole * (training_seconds_of(site, load, plan) / complete if complete else 1.0)
     return found
@@ -179,7 +179,8 @@ def _passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[st
     found = {}
     for each in record.contributions:
         profile = state.clients[each.client_id].profile
-        whole = planned(max(profile.num_examples, each.update.num_examples), 1 if profile.privacy else parts)
+        examples = profile.batched_examples or max(profile.num_examples, each.update.num_examples)
+        whole = planned(examples, 1 if profile.privacy else parts)
         found[each.client_id] = whole * each.update.share_of_steps
     return found
 

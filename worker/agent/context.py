@@ -54,6 +54,8 @@ class JoinTerms:
     noised_counts: tuple[int, int] | None = None  # of the training and the test split; None: the counts get no noise
     sends_moments: bool | None = None  # with each update; None: the federation asks for no input moments
     sends_sketch: bool = False  # this site offered a basis sketch
+    freezes_token_layers: bool = False  # whatever a task's plan says
+    token_layers: frozenset[str] | None = None  # as in Loaded
 
     @property
     def num_public_examples(self) -> int:

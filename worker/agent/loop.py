@@ -233,7 +233,14 @@ class Agent:
         # The name is for the trainer's log. A core matrix's rank may exceed max_rank, which valid settings cannot say.
         rank = min(config.rank, config.policy.max_rank)
         named = config.model_copy(update={"name": self._context.client.client_id, "rank": rank})
-        loaded = await self._load_in_trainer(Load(named.model_dump_json(), order, handshake.federation))
+        load = Load(
+            named.model_dump_json(),
+            order,
+            handshake.federation,
+            batch_size=handshake.batch_size,
+            lists_token_layers=handshake.protection is Protection.SECURE,
+        )
+        loaded = await self._load_in_trainer(load)
         # Data that changed while it was being read gets no stamp, so no cached result can match it.
         self._data_stamp = before if before == await asyncio.to_thread(compute_data_stamp, config, model.task) else ""
         if loaded.opt_outs:
@@ -271,6 +278,7 @@ class Agent:
         sends_statistics = layer is not None or sends_sketch
         profile = _profile_of(settled, told, max_rank, sends_statistics=sends_statistics, of_sums=is_private)
         profile = replace(profile, min_round_examples=policy.min_round_examples(config, handshake))
+        profile = replace(profile, batched_examples=loaded.batched_examples if config.policy.privacy is None else 0)
         profile = replace(profile, scores_answers=scores_answers(offer, loaded.preprocessing))
         data = summary_to_send(offer, config.policy, loaded.summary)
         summed = None
@@ -309,6 +317,8 @@ class Agent:
             noised_counts=(counts.train, counts.test) if counts else None,
             sends_moments=INPUT_MOMENTS.name in offer.sent if INPUT_MOMENTS in offer.statuses else None,
             sends_sketch=sends_sketch,
+            freezes_token_layers=policy.freezes_token_layers(config.policy, handshake),
+            token_layers=None if loaded.token_layers is None else frozenset(loaded.token_layers),
         )
         self._log_join(handshake, joined, terms, loaded)
         return terms
@@ -520,6 +530,7 @@ def _join_entry(details: JoinDetails, offers: str, counts: NoisedCounts | None) 
     more = f"; evaluates on {profile.num_eval_examples} examples" if profile.num_eval_examples else ""
     more += "; evaluates only" if profile.evaluates_only else ""
     more += f"; takes short rounds, min_examples {profile.min_round_examples}" * bool(profile.min_round_examples)
+    more += f"; has the batches of {profile.batched_examples} examples" * bool(profile.batched_examples)
     more += offers
     if details.preprocessing is not None:
         settings = (f"{name} {value!r}" for name, value in vars(details.preprocessing).items() if value)

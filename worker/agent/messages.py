@@ -92,6 +92,7 @@ class HandshakeResult:
     epsilon: float = 0.0  # the budget that a private federation proposes; 0: it asks for no noised sums
     plans_rounds: bool = field(default=False, kw_only=True)  # it derives the rounds from a number of passes
     uses_adapter_muon: bool = field(default=False, kw_only=True)  # as in TrainingPlan
+    freezes_token_layers: bool = field(default=False, kw_only=True)  # as in TrainingPlan
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "initial_adapter_digest", printable(self.initial_adapter_digest))
@@ -180,6 +181,7 @@ class RankProfile:
     sends_statistics: bool = False  # this site may be asked for head statistics
     min_round_examples: int = 0  # 0: this site takes no short rounds
     scores_answers: bool = False
+    batched_examples: int = 0  # that would fill as many batches as the packed or split records; 0: `num_examples`
 
 
 @dataclass(frozen=True)

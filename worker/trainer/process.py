@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from math import ceil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn, TypeVar
@@ -252,6 +253,7 @@ class _Trainer:
         config = with_chat_default(config, request.order, model.folder)
         preparation, data, records = load_site_data(config, model, request, is_first=self._is_first)
         preprocessing = data.preprocessing
+        token_layers = tuple(sorted(model.token_layers)) if request.lists_token_layers else None
         if config.model.keep_frozen:
             from raflora.worker.trainer.activation_cache import keep_frozen  # noqa: PLC0415
 
@@ -279,7 +281,21 @@ class _Trainer:
             opt_outs=data.opt_outs,
             num_records=data.count_units(per_person=False),
             num_groups=data.count_units(per_person=True),
+            batched_examples=self._batched_examples(self._session, request.batch_size) if request.batch_size else 0,
+            token_layers=token_layers,
         )
+
+    def _batched_examples(self, session: _Session, batch_size: int) -> int:
+        """Return Loaded.batched_examples. Packing makes fewer examples than there are records, and documents more."""
+        data = session.data
+        if len(data.train) == data.num_examples:
+            return 0
+        return batch_size * ceil(len(data.train) / self._examples_per_batch(session, batch_size))
+
+    def _examples_per_batch(self, session: _Session, num_records: int) -> int:
+        if not task_spec(session.model.task.name).is_language_model:
+            return num_records
+        return session.data.examples_per_batch(num_records, processes=self._size)
 
     def _preview(self, request: Preview) -> Previewed:
         config = self._reset(request.config_json)
@@ -419,9 +435,9 @@ class _Trainer:
     def _plan_for(self, request: Train, session: _Session) -> TrainingPlan:
         """Return the plan with its batch size in examples. DP-SGD samples whole records itself."""
         plan = request.plan
-        if request.privacy is not None or not task_spec(session.model.task.name).is_language_model:
+        if request.privacy is not None:
             return plan
-        return replace(plan, batch_size=session.data.examples_per_batch(plan.batch_size, processes=self._size))
+        return replace(plan, batch_size=self._examples_per_batch(session, plan.batch_size))
 
     def _evaluate(self, request: Evaluate) -> Evaluated:
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415

@@ -37,7 +37,7 @@ from raflora.worker.trainer.checkpoints import Checkpoints, Resumable
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import for_group, per_process_batch, share_of
 from raflora.worker.trainer.loss_scale import kept_loss_scale
-from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, set_dropout
+from raflora.worker.trainer.model.adapter import AdaptedModel, freeze_token_layers, live_factors, set_dropout
 from raflora.worker.trainer.model.core_with_slice import fused_cores, moment_sums
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
@@ -388,8 +388,19 @@ def frozen_by_plan(model: AdaptedModel, plan: TrainingPlan) -> Iterator[None]:
     with (
         lora_A_frozen(model) if plan.freezes_lora_A else nullcontext(),
         head_frozen(model) if plan.freezes_head else nullcontext(),
+        _token_layers_frozen(model) if plan.freezes_token_layers else nullcontext(),
     ):
         yield
+
+
+@contextmanager
+def _token_layers_frozen(model: AdaptedModel) -> Iterator[None]:
+    frozen = freeze_token_layers(model)
+    try:
+        yield
+    finally:
+        for parameter in frozen:
+            parameter.requires_grad_(True)
 
 
 @contextmanager

@@ -131,7 +131,7 @@ class HandshakeRequest(_message.Message):
     def __init__(self, protocol_min: _Optional[int] = ..., protocol_max: _Optional[int] = ..., software_version: _Optional[str] = ..., client_id: _Optional[str] = ..., has_adapter_muon: bool = ...) -> None: ...
 
 class HandshakeResponse(_message.Message):
-    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon")
+    __slots__ = ("protocol", "software_version", "federation", "model", "wall_time_seconds", "batch_size", "lora_dropout", "rank_levels", "memory_share", "hands_out_remainder", "min_organisations", "trains_core", "trains_core_beside", "wants_statistics", "wants_reports", "initial_adapter_digest", "wants_sums", "sums_reports", "epsilon", "plans_rounds", "uses_adapter_muon", "freezes_token_layers")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     SOFTWARE_VERSION_FIELD_NUMBER: _ClassVar[int]
     FEDERATION_FIELD_NUMBER: _ClassVar[int]
@@ -153,6 +153,7 @@ class HandshakeResponse(_message.Message):
     EPSILON_FIELD_NUMBER: _ClassVar[int]
     PLANS_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     USES_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
+    FREEZES_TOKEN_LAYERS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     software_version: str
     federation: str
@@ -174,10 +175,11 @@ class HandshakeResponse(_message.Message):
     epsilon: float
     plans_rounds: bool
     uses_adapter_muon: bool
-    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ..., uses_adapter_muon: bool = ...) -> None: ...
+    freezes_token_layers: bool
+    def __init__(self, protocol: _Optional[int] = ..., software_version: _Optional[str] = ..., federation: _Optional[str] = ..., model: _Optional[_Union[ModelRequest, _Mapping]] = ..., wall_time_seconds: _Optional[float] = ..., batch_size: _Optional[int] = ..., lora_dropout: _Optional[float] = ..., rank_levels: _Optional[_Iterable[int]] = ..., memory_share: _Optional[float] = ..., hands_out_remainder: bool = ..., min_organisations: _Optional[int] = ..., trains_core: bool = ..., trains_core_beside: bool = ..., wants_statistics: bool = ..., wants_reports: bool = ..., initial_adapter_digest: _Optional[str] = ..., wants_sums: _Optional[_Iterable[str]] = ..., sums_reports: bool = ..., epsilon: _Optional[float] = ..., plans_rounds: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ...) -> None: ...
 
 class RankProfile(_message.Message):
-    __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples", "scores_answers")
+    __slots__ = ("max_rank", "device", "memory_bytes", "num_examples", "examples_per_second", "measured", "evaluates_only", "num_eval_examples", "privacy", "sends_statistics", "min_round_examples", "scores_answers", "batched_examples")
     MAX_RANK_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -190,6 +192,7 @@ class RankProfile(_message.Message):
     SENDS_STATISTICS_FIELD_NUMBER: _ClassVar[int]
     MIN_ROUND_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     SCORES_ANSWERS_FIELD_NUMBER: _ClassVar[int]
+    BATCHED_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     max_rank: int
     device: str
     memory_bytes: int
@@ -202,7 +205,8 @@ class RankProfile(_message.Message):
     sends_statistics: bool
     min_round_examples: int
     scores_answers: bool
-    def __init__(self, max_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., examples_per_second: _Optional[float] = ..., measured: _Optional[_Union[MemoryMeasurement, _Mapping]] = ..., evaluates_only: bool = ..., num_eval_examples: _Optional[int] = ..., privacy: _Optional[_Union[PrivacyClaim, _Mapping]] = ..., sends_statistics: bool = ..., min_round_examples: _Optional[int] = ..., scores_answers: bool = ...) -> None: ...
+    batched_examples: int
+    def __init__(self, max_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., examples_per_second: _Optional[float] = ..., measured: _Optional[_Union[MemoryMeasurement, _Mapping]] = ..., evaluates_only: bool = ..., num_eval_examples: _Optional[int] = ..., privacy: _Optional[_Union[PrivacyClaim, _Mapping]] = ..., sends_statistics: bool = ..., min_round_examples: _Optional[int] = ..., scores_answers: bool = ..., batched_examples: _Optional[int] = ...) -> None: ...
 
 class PrivacyClaim(_message.Message):
     __slots__ = ("epsilon", "delta", "shares_noise", "unit", "group_by")
@@ -257,7 +261,7 @@ class MemoryMeasurement(_message.Message):
     def __init__(self, base_bytes: _Optional[int] = ..., bytes_per_rank: _Optional[int] = ..., micro_batch: _Optional[int] = ..., quantization: _Optional[str] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data", "preprocessing", "follows_conventions", "masks_cores", "sums_reports", "adds_noised_sums")
+    __slots__ = ("protocol", "client_id", "enrol_key", "profile", "base_model_digest", "spec", "software_version", "takes_remainder", "masks_updates", "reading", "trains_cores", "trains_cores_beside", "data", "preprocessing", "follows_conventions", "masks_cores", "sums_reports", "adds_noised_sums", "knows_token_layers")
     class ReadingEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -283,6 +287,7 @@ class JoinRequest(_message.Message):
     MASKS_CORES_FIELD_NUMBER: _ClassVar[int]
     SUMS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     ADDS_NOISED_SUMS_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_TOKEN_LAYERS_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     client_id: str
     enrol_key: str
@@ -301,7 +306,8 @@ class JoinRequest(_message.Message):
     masks_cores: bool
     sums_reports: bool
     adds_noised_sums: bool
-    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ..., follows_conventions: bool = ..., masks_cores: bool = ..., sums_reports: bool = ..., adds_noised_sums: bool = ...) -> None: ...
+    knows_token_layers: bool
+    def __init__(self, protocol: _Optional[int] = ..., client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., profile: _Optional[_Union[RankProfile, _Mapping]] = ..., base_model_digest: _Optional[str] = ..., spec: _Optional[_Union[AdapterSpec, _Mapping]] = ..., software_version: _Optional[str] = ..., takes_remainder: bool = ..., masks_updates: bool = ..., reading: _Optional[_Mapping[str, str]] = ..., trains_cores: bool = ..., trains_cores_beside: bool = ..., data: _Optional[_Union[DataSummary, _Mapping]] = ..., preprocessing: _Optional[_Union[Preprocessing, _Mapping]] = ..., follows_conventions: bool = ..., masks_cores: bool = ..., sums_reports: bool = ..., adds_noised_sums: bool = ..., knows_token_layers: bool = ...) -> None: ...
 
 class Preprocessing(_message.Message):
     __slots__ = ("max_length", "text_pair", "prompt_format", "prompt_template", "has_context", "chat_date", "strips_eos", "image_size", "image_crop", "image_mode", "image_range", "replaces_windows", "processor_options", "enable_thinking", "has_options")
@@ -560,7 +566,7 @@ class BlobReference(_message.Message):
     def __init__(self, digest: _Optional[str] = ..., size_bytes: _Optional[int] = ...) -> None: ...
 
 class TrainingPlan(_message.Message):
-    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon")
+    __slots__ = ("learning_rate", "local_steps", "local_epochs", "batch_size", "weight_decay", "max_grad_norm", "warmup_steps", "seed", "freezes_lora_a", "lora_dropout", "freezes_head", "muon_step", "skew_factor", "corrects_drift", "recipe_name", "uses_moments", "epoch_parts", "part_number", "omits_step_weights", "uses_adapter_muon", "freezes_token_layers")
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_EPOCHS_FIELD_NUMBER: _ClassVar[int]
@@ -581,6 +587,7 @@ class TrainingPlan(_message.Message):
     PART_NUMBER_FIELD_NUMBER: _ClassVar[int]
     OMITS_STEP_WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     USES_ADAPTER_MUON_FIELD_NUMBER: _ClassVar[int]
+    FREEZES_TOKEN_LAYERS_FIELD_NUMBER: _ClassVar[int]
     learning_rate: float
     local_steps: int
     local_epochs: float
@@ -601,7 +608,8 @@ class TrainingPlan(_message.Message):
     part_number: int
     omits_step_weights: bool
     uses_adapter_muon: bool
-    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ...) -> None: ...
+    freezes_token_layers: bool
+    def __init__(self, learning_rate: _Optional[float] = ..., local_steps: _Optional[int] = ..., local_epochs: _Optional[float] = ..., batch_size: _Optional[int] = ..., weight_decay: _Optional[float] = ..., max_grad_norm: _Optional[float] = ..., warmup_steps: _Optional[int] = ..., seed: _Optional[int] = ..., freezes_lora_a: bool = ..., lora_dropout: _Optional[float] = ..., freezes_head: bool = ..., muon_step: _Optional[float] = ..., skew_factor: _Optional[float] = ..., corrects_drift: bool = ..., recipe_name: _Optional[str] = ..., uses_moments: bool = ..., epoch_parts: _Optional[int] = ..., part_number: _Optional[int] = ..., omits_step_weights: bool = ..., uses_adapter_muon: bool = ..., freezes_token_layers: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("client_id", "enrol_key", "lease_token", "progress", "session")

@@ -57,6 +57,7 @@ def stricter(one: SitePolicy, other: SitePolicy) -> SitePolicy:
         max_updates=_least(one.max_updates, other.max_updates),
         max_evaluations=_least(one.max_evaluations, other.max_evaluations),
         min_examples=max(one.min_examples, other.min_examples),
+        may_train_token_layers=one.may_train_token_layers and other.may_train_token_layers,
         max_new_tokens=min(one.max_new_tokens, other.max_new_tokens),
         may_send_metrics=one.may_send_metrics and other.may_send_metrics,
         may_send_gain=_if_both(one.may_send_gain, other.may_send_gain),
@@ -297,6 +298,11 @@ def has_budget(policy: SitePolicy) -> bool:
 def has_builtin_steps(config: WorkerConfig) -> bool:
     """Return whether the site trains with neither DP-SGD nor a custom script, which choose their own records."""
     return config.policy.privacy is None and not config.trainer.script
+
+
+def freezes_token_layers(policy: SitePolicy, handshake: HandshakeResult) -> bool:
+    """Return whether the federation or the site leaves the token layers untrained."""
+    return handshake.freezes_token_layers or not policy.may_train_token_layers
 
 
 def min_round_examples(config: WorkerConfig, handshake: HandshakeResult) -> int:

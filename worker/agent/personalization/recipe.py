@@ -48,7 +48,8 @@ def fine_tuning_rounds(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:
 
 def local_only(stage: Stage) -> Stage:
     """Return the stage as the local-only baseline runs it. Its head is random, so it must be trained."""
-    return replace(stage, plan=replace(stage.plan, freezes_head=False, muon_step=0.0, uses_adapter_muon=False))
+    plan = replace(stage.plan, freezes_head=False, freezes_token_layers=False, muon_step=0.0, uses_adapter_muon=False)
+    return replace(stage, plan=plan)
 
 
 def rest_of(leg: Stage, steps_done: int) -> Stage:

@@ -18,8 +18,10 @@ from raflora.common.lora.training_plan import fields_after
 from raflora.common.secure_aggregation.crypto import public_of
 from raflora.common.secure_aggregation.messages import (
     CONFIRMS,
+    FREEZES_TOKEN_LAYERS,
     HAS_MOMENTS,
     KNOWS_MOMENTS,
+    KNOWS_TOKEN_LAYERS,
     KNOWS_WIDE_CORES,
     NEEDS_CONFIRMATION,
     Offer,
@@ -59,6 +61,8 @@ _COMPARED_IN_ROSTER = fields_after("0.5.0")
 # Plan fields that members compare only in a federation with core matrices, because earlier releases lack them. In any
 # other, none can isolate a site: a frozen head is replaced by noise (vector.py), and the rest concerns only the cores.
 _COMPARED_WITH_CORES = fields_after("0.3.0") - _COMPARED_IN_ROSTER
+# Plan fields that 0.7.0 lacks. A member's offer says what it has done about them.
+_MARKED_IN_OFFER = fields_after("0.7.0")
 
 log = structlog.get_logger()
 
@@ -77,6 +81,8 @@ class Participant:
     sketches_rank: int = 0  # in an exchange of basis sketches, the global rank
     holdings: str = ""  # in an evaluation, the parts that this site offers after its plan
     clock: Callable[[], float] = time.time  # for the dates of the members' certificates
+    freezes_token_layers: bool = False
+    token_layers: frozenset[str] | None = None  # None: not known
 
     @property
     def attempt(self) -> Attempt:
@@ -96,7 +102,7 @@ class Participant:
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
         received |= {} if task.continues_round is None else {"continues": True, "discarded": task.discarded_rounds}
         if task.kind is TaskKind.TRAIN and task.plan.uses_adapter_muon:  # no earlier release takes part
-            received |= {name: value for name, value in asdict(plan).items() if name != "seed"}
+            received |= {name: value for name, value in asdict(plan).items() if name not in ("seed", *_MARKED_IN_OFFER)}
         if (request := task.sum_request) is not None and task.kind is not TaskKind.EVALUATE:
             received |= {"sum": [request.query, sha256(request.whitening).hexdigest(), task.adapter.digest]}
         return sha256(json.dumps(received, sort_keys=True).encode()).hexdigest()
@@ -121,6 +127,9 @@ class Participant:
         omits_step_weights = self.task.kind is TaskKind.TRAIN and self.task.plan.omits_step_weights
         if has_moments is not None or omits_step_weights:
             plan += KNOWS_MOMENTS + HAS_MOMENTS * bool(has_moments) + KNOWS_WIDE_CORES * self.asked.offers_wide_cores
+        if self.task.kind is TaskKind.TRAIN and self.task.sum_request is None:
+            plan += KNOWS_TOKEN_LAYERS * (self.token_layers is not None)
+            plan += FREEZES_TOKEN_LAYERS * self.freezes_token_layers
         scaling = float(self.task.scaling)
         offer = Offer(*keys, num_examples, scaling, plan, has_cores=trained_cores, has_loss=has_loss)
         if noise:
@@ -149,9 +158,28 @@ class Participant:
         """Write the masked vector and return its path. Its digest is stored durably before it can be sent."""
         kept = agree_on_sharers(self._kept, self.roster, self._sealed)
         target = self.state_dir / _VECTOR
+        if self.task.kind is TaskKind.TRAIN:
+            trained = replace(trained, omitted_modules=self._omitted_token_layers())
         if write_vector(target, trained, kept, self.roster, frozenset(self._sealed)):
             log.warning("this site's update changes far more than is usual and was clipped", round=self.task.round)
         return self._fixed(kept, target)
+
+    def _omitted_token_layers(self) -> frozenset[str]:
+        """Return the trained layers that the sum would not hide. Raises PolicyRefused if they cannot be left out."""
+        roster = self.roster
+        if roster.member(self.client_id).freezes_token_layers != self.freezes_token_layers:
+            raise PolicyRefused("secure aggregation: the update was offered under another policy on token layers")
+        if roster.sums_token_layers:
+            return frozenset()
+        exposed = [m.client_id for m in roster.members if not (m.freezes_token_layers or m.knows_token_layers)]
+        if exposed and (self.freezes_token_layers or self.client_id in exposed):
+            raise PolicyRefused(
+                f"secure aggregation: too few sites train the token layers to hide those of {', '.join(exposed)}, "
+                "which cannot leave them out; upgrade these workers, or set policy.may_train_token_layers = false there"
+            )
+        if not self.freezes_token_layers:
+            log.info("the token layers are left out, because too few sites train them", round=self.task.round)
+        return self.token_layers or frozenset()
 
     def wide_vector(self, values: Numbers) -> Path:
         """Write the masked vector of head statistics and return its path, with the same guarantee as `vector`."""

@@ -48,6 +48,7 @@ class KeptTraining:
     update_layout: Layout | None = None  # if the update also holds core matrices; None: `layout`
     muon_reach: float = 0.0  # see `step_size.muon_reach`
     unclipped_change: float = 0.0  # see `adapter_steps.unclipped_change`
+    omitted_modules: frozenset[str] = frozenset()  # their factors and cores count as unchanged
 
     @classmethod
     def of_sketch(cls, sketch: Path | Adapter, layout: Layout) -> "KeptTraining":
@@ -92,7 +93,8 @@ class _Changes:
         """Return the change of a fully trained tensor, or a core matrix, which starts at zero."""
         ended = tensor_in(self._ended, name).astype(np.float64)
         if name in self._trained.cores:
-            return self._core_clip_factor * ended
+            is_omitted = name.removesuffix(CORE) in self._trained.omitted_modules
+            return np.zeros_like(ended) if is_omitted else self._core_clip_factor * ended
         return self._tensor_clip_factor * (ended if self._began is None else ended - tensor_in(self._began, name))
 
     def weighting(self, module: str) -> Numbers:
@@ -106,7 +108,7 @@ class _Changes:
         ended = module_in(self._ended, name)
         if self._began is None:
             return ended.lora_A.astype(np.float64), ended.lora_B.astype(np.float64)
-        began = module_in(self._began, name)
+        began = ended if name in self._trained.omitted_modules else module_in(self._began, name)
         lora_A = ended.lora_A.astype(np.float64) - began.lora_A
         lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
         return self._clip_factors[:, None] * lora_A, self._clip_factors * lora_B

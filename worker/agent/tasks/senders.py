@@ -311,6 +311,8 @@ def _participant(site: TaskContext, kind: type[_Participant]) -> _Participant:
         asked=_masked_task(site),
         has_cores=has_cores,
         sketches_rank=site.terms.global_rank if site.is_sketch else 0,
+        freezes_token_layers=site.terms.freezes_token_layers,
+        token_layers=site.terms.token_layers,
     )
 
 

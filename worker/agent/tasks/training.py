@@ -168,7 +168,7 @@ class Training(UploadKind):
         task = site.task
         cursor = await asyncio.to_thread(self._cursor)
         stamp = site.terms.data_stamp + INPUT_MOMENTS.mark * bool(site.terms.sends_moments)
-        work = work_digest(task, f"{stamp}{cursor or ''}")
+        work = work_digest(replace(task, plan=self._allowed_plan), f"{stamp}{cursor or ''}")
         if site.terms.data_stamp:
             cached = await asyncio.to_thread(self._load_result, work)
             if cached is not None and (cached.trained.is_private or site.policy.privacy is None):
@@ -207,11 +207,15 @@ class Training(UploadKind):
         return None if done and done.num_moments is None and self._site.terms.sends_moments else done
 
     @property
+    def _allowed_plan(self) -> TrainingPlan:
+        return replace(self._site.task.plan, freezes_token_layers=self._site.terms.freezes_token_layers)
+
+    @property
     def _own_plan(self) -> TrainingPlan:
         site = self._site
         if not has_builtin_steps(site.worker.config):  # it draws from all records
-            return replace(site.task.plan, epoch_parts=0)
-        return plan_for_site(site.task.plan, site.terms.num_examples, site.policy.min_examples)
+            return replace(self._allowed_plan, epoch_parts=0)
+        return plan_for_site(self._allowed_plan, site.terms.num_examples, site.policy.min_examples)
 
     def _time_limit(self) -> TimeLimit | None:
         """Return the time left for training. DP-SGD takes all of its steps, which its ledger has paid for."""

@@ -68,6 +68,7 @@ def handshake_result_of(answer: pb.HandshakeResponse) -> HandshakeResult:
         epsilon=answer.epsilon,
         plans_rounds=answer.plans_rounds,
         uses_adapter_muon=answer.uses_adapter_muon,
+        freezes_token_layers=answer.freezes_token_layers,
     )
 
 
@@ -89,6 +90,7 @@ def join_request(enrolment: JoinDetails, me: Mapping[str, str], software_version
         masks_cores=True,
         sums_reports=True,
         adds_noised_sums=True,
+        knows_token_layers=True,
         reading=enrolment.reading,
         data=None if enrolment.data is None else pb.DataSummary(**asdict(enrolment.data)),
         preprocessing=None if enrolment.preprocessing is None else pb.Preprocessing(**asdict(enrolment.preprocessing)),
@@ -130,6 +132,7 @@ def _profile(profile: RankProfile) -> pb.RankProfile:
         sends_statistics=profile.sends_statistics,
         scores_answers=profile.scores_answers,
         min_round_examples=profile.min_round_examples,
+        batched_examples=profile.batched_examples,
     )
     if profile.measured is not None:
         message.measured.base_bytes = profile.measured.base_bytes

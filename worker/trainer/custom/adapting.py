@@ -59,6 +59,7 @@ def adapt(model: Any, order: ModelOrder) -> LiveAdapter:
         spec=spec_of(live, heads, name),
         rank=max(layer.r[name] for layer in lora_layers(live).values()),
         adapter_name=name,
+        task_name=order.task,
     )
     _drop_layer_patterns(adapted)
     if order.trains_core:

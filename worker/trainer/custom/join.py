@@ -18,6 +18,7 @@ from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import CHECKPOINT_SECONDS
+from raflora.common.tasks import CUSTOM
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.custom.adapting import adapt, device_of, digest_of_base, name_of_base
 from raflora.worker.trainer.custom.connection import AgentChannel, PendingRequest, error_of
@@ -29,6 +30,7 @@ from raflora.worker.trainer.hub_code import disable_model_hub_kernels
 from raflora.worker.trainer.measuring.unchanged_update import warn_if_unchanged
 from raflora.worker.trainer.model.adapter import (
     LiveAdapter,
+    freeze_token_layers,
     make_trainable,
     read_adapter,
     read_update,
@@ -429,6 +431,7 @@ class Site:
         self._adapter = adapter = adapt(self._given, request.order)
         if folder is not None:
             warn_if_modified(adapter, folder)
+        lists_token_layers = request.lists_token_layers and request.order.task != CUSTOM
         return Loaded(
             base_model_digest=digest,
             modules=tuple((m.name, m.out_features, m.in_features) for m in adapter.spec.modules),
@@ -438,6 +441,7 @@ class Site:
             memory_bytes=_memory_bytes(adapter.device),
             num_test_examples=self._num_test_examples,
             base_model=source,
+            token_layers=tuple(sorted(adapter.token_layers)) if lists_token_layers else None,
         )
 
     def _load_adapter(self, request: Train | Evaluate) -> None:
@@ -456,6 +460,8 @@ class Site:
         self._load_adapter(request)
         set_dropout(self._live, request.plan.lora_dropout)
         make_trainable(self._live, freezes_lora_A=request.plan.freezes_lora_A, freezes_head=request.plan.freezes_head)
+        if request.plan.freezes_token_layers:
+            freeze_token_layers(self._live)
         self._live.live.train()
         self._round = Round(self, order, request)
         return self._round

@@ -21,7 +21,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleSha
 from raflora.common.lora.core_matrix import as_lora, core_spec, with_remainder, with_zero_cores
 from raflora.common.lora.drift import NO_DRIFT, Drift
 from raflora.common.lora.remainder import NO_REMAINDER, Remainder
-from raflora.common.tasks import task_spec
+from raflora.common.tasks import CUSTOM, task_spec
 from raflora.worker import peft_format
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.accelerator import avoid_quadratic_attention, limit_memory, warn_about_device
@@ -62,6 +62,7 @@ class LiveAdapter:
     spec: AdapterSpec
     rank: int
     adapter_name: str  # the adapter's name in PEFT
+    task_name: str = CUSTOM
     lora_dropout: float = 0.0
     remainder: list[Removable] = field(default_factory=list)  # hooks that add the frozen rest of the full adapter
 
@@ -79,9 +80,14 @@ class LiveAdapter:
         found = {name: getattr(m, "modules_to_save", {}) for name, m in self.live.get_base_model().named_modules()}
         return {name: copies[self.adapter_name] for name, copies in found.items() if self.adapter_name in copies}
 
-    def is_token_layer(self, name: str) -> bool:  # noqa: ARG002
-        """Return whether the layer's input may depend on the token alone. For an unknown task, any may."""
-        return True
+    @cached_property
+    def token_layers(self) -> set[str]:
+        """The layers whose input may depend on the token alone. All processes of a group must first ask together."""
+        return find_token_layers(self.live, self.layers, task_spec(self.task_name), self.device)
+
+    def is_token_layer(self, name: str) -> bool:
+        """Return whether the layer is one of `token_layers`."""
+        return name in self.token_layers
 
 
 @dataclass(init=False)
@@ -109,7 +115,7 @@ class AdaptedModel(LiveAdapter):
         lora_dropout: float = 0.0,
         remainder: list[Removable] | None = None,
     ) -> None:
-        super().__init__(live=live, device=device, spec=spec, rank=rank, adapter_name=adapter_name)
+        super().__init__(live=live, device=device, spec=spec, rank=rank, adapter_name=adapter_name, task_name=task.name)
         self.lora_dropout = lora_dropout
         self.remainder = [] if remainder is None else remainder
         self.task = task
@@ -128,14 +134,6 @@ class AdaptedModel(LiveAdapter):
     def dtype(self) -> torch.dtype:
         """The compute dtype of the frozen weights."""
         return computing_dtype(self.live)
-
-    def is_token_layer(self, name: str) -> bool:
-        """See LiveAdapter. The first call runs the model, so all processes of a group must make it together."""
-        return name in self._token_layers
-
-    @cached_property
-    def _token_layers(self) -> set[str]:
-        return find_token_layers(self.live, self.layers, task_spec(self.task.name), self.device)
 
 
 def load_model(
@@ -357,6 +355,21 @@ def make_trainable(model: LiveAdapter, *, freezes_lora_A: bool = False, freezes_
         lora_B.requires_grad_(True)
     for head in model.heads.values():
         head.requires_grad_(not freezes_head)
+
+
+def freeze_token_layers(model: LiveAdapter) -> list[nn.Parameter]:
+    """Freeze the factors and cores of the token layers, and return them. Raises ModelError if nothing else trains."""
+    if model.token_layers == set(model.layers) and not model.heads:
+        raise ModelError(
+            "the input of every adapted layer may depend on the token alone, so none can be trained without listing "
+            "the records' words; adapt later layers too (adapter.target_modules), or accept that with "
+            "training.freeze_token_layers = false and policy.may_train_token_layers = true"
+        )
+    layers = (model.layers[name] for name in model.token_layers)
+    frozen = [parameter for layer in layers for parameter in layer.parameters() if parameter.requires_grad]
+    for parameter in frozen:
+        parameter.requires_grad_(False)
+    return frozen
 
 
 def _labels_of(base: Any, ordered: tuple[str, ...]) -> tuple[str, ...]:

@@ -211,7 +211,8 @@ def set_drift(layers: Mapping[str, Any], drift: Drift) -> None:
 
 def core_drifts(model: nn.Module) -> list[Array]:
     """Return the drifts of `named_cores`, in the same order. The list is empty if there is no drift."""
-    return [each.drift for each in model.modules() if isinstance(each, _Core) and each.drift is not None]
+    trained = (each for each in model.modules() if isinstance(each, _Core) and each.weight.requires_grad)
+    return [each.drift for each in trained if each.drift is not None]
 
 
 def freeze_cores(layers: Mapping[str, Any]) -> None:
