@@ -109,12 +109,6 @@ def _shuffled(sites: Sequence[SimulatedClient]) -> list[SimulatedClient]:
     return [replace(site, train=share) for site, share in zip(sites, shares, strict=True)]
 
 
-class _WithUnitRows(Manifest):
-    @property
-    def balances_slices(self) -> bool:
-        return False
-
-
 def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:
     settings = _settings(bed, kind, words, global_rank)
     settings["adapter"]["target_modules"] = ["all-linear"]
@@ -127,8 +121,8 @@ def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
         else:
             constants.append(f"{name}={change}")
     config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
-    manifest_type = _WithUnitRows if "unit-rows" in words else Manifest
-    manifest = manifest_type.of(config, bed.work.spec, bed.work.base_model_digest)
+    constants += ["unit_rows=1"] * ("unit-rows" in words)
+    manifest = Manifest.of(config, bed.work.spec, bed.work.base_model_digest)
     return replace(manifest, recipe_name=" ".join([manifest.recipe_name, *constants]))
 
 

@@ -29,7 +29,6 @@ _USUAL_RANK = 128  # a row's higher rank is for a model that is known to be wide
 _TERNARY_RANK = 120  # a rank-4 site then downloads less than four times its slice
 _ROTATED_RANK = 112  # the same over a language model's rounds and its basis sketch
 _MAX_LORA_NUMBERS = MAX_NUMBERS - MAX_NUMBERS // 16  # leaves room for modules_to_save
-_AFFORDABLE_RANK = 64  # with Muon, training it takes 2 GB at 8B
 
 _RANKS = """\
 global_rank = {rank:<19} # rank of the global adapter; each site can train a lower rank
@@ -92,7 +91,7 @@ optimizer = "muon"                # adapts its step size to the model and to the
 _EPOCH_PARTS = """\
 epoch_parts = {parts:<19} # the fewest rounds that share a pass over a site's records
 """
-_TOKEN_LAYERS = """\
+_FROZEN_LAYERS = """\
 freeze_token_layers = true        # the update of a layer that sees only the token would list the records' words
 """
 _MOMENTS = """\
@@ -156,7 +155,7 @@ def default_sections(
         row = new_defaults(task, recipe)
         sections = render(row, masked=masked, narrowest_layer=narrowest_layer, per_rank=per_rank, is_warm=is_warm)
     if task and task_spec(task).reads_tokens:
-        sections["training"] += _TOKEN_LAYERS
+        sections["training"] += _FROZEN_LAYERS
     return sections
 
 
@@ -168,13 +167,13 @@ def render(
     is_small = 0 < per_rank * row.rank < LARGE_MODEL * _USUAL_RANK and narrowest_layer >= row.rank and not is_warm
     most = row.rank if is_small else min(row.rank, _USUAL_RANK)
     rank = _fitting_rank(most, narrowest_layer, per_rank)
-    remainder = _COARSE if per_rank >= LARGE_MODEL and not is_warm else _FINE
-    if row.optimizer == "muon":
-        rank = min(rank, _AFFORDABLE_RANK) if per_rank >= LARGE_MODEL and not is_warm else rank
-        remainder = _FINE  # it is downloaded only once, with the final adapter
-    elif remainder == _COARSE and rank > _TERNARY_RANK:
-        rank = _ROTATED_RANK if _is_language_model(row) else _TERNARY_RANK
-        remainder = _ROTATED if _is_language_model(row) else _TERNARY
+    is_large = per_rank >= LARGE_MODEL and not is_warm
+    rank = min(rank, row.large_model_rank) if is_large else rank
+    # With changes, the remainder is downloaded only once, with the final adapter.
+    remainder = _COARSE if is_large and row.transfer == "values" else _FINE
+    if remainder == _COARSE and rank > _TERNARY_RANK:
+        rank = _ROTATED_RANK if row.is_language_model else _TERNARY_RANK
+        remainder = _ROTATED if row.is_language_model else _TERNARY
     adapter = (
         _FEW_RECORDS if most > _USUAL_RANK else "",
         _RANKS.format(rank=rank, remainder=remainder),
@@ -182,12 +181,12 @@ def render(
         _DATA_BASES if has_moments and not is_warm else "",
         _HEAD if row.head else "",
         _WIRE_DTYPE,
-        _CHANGES if row.optimizer == "muon" else "",
+        _CHANGES if row.transfer == "changes" else "",
     )
     aggregation = (
         f'method = "raflora-factors"\n{_MASKED}' if masked else "",
         _WIDE_CORES if masked and has_moments else "",
-        _SHRINKAGE.format(rule=json.dumps("share" if row.optimizer == "muon" else "sqrt-share")),
+        _SHRINKAGE.format(rule=json.dumps(row.shrinkage)),
         _MOMENTUM if row.momentum else "",
         _CLIPPING,
     )
@@ -197,10 +196,6 @@ def render(
         _EPOCH_PARTS.format(parts=row.parts) if row.parts > 1 else "",
     )
     return {"adapter": "".join(adapter), "aggregation": "".join(aggregation), "training": "".join(training)}
-
-
-def _is_language_model(row: Defaults) -> bool:
-    return row.merge == "moments" or row.optimizer == "muon"
 
 
 def _core_sections(*, masked: bool, narrowest_layer: int, per_rank: int) -> dict[str, str]:
@@ -237,9 +232,7 @@ def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False,
     if method == "core" or (row.head and (is_warm or not task)):
         row = CUSTOM_SCRIPT  # its rounds suit a head that is trained
     line = f"passes = {passes or row.rounds / row.parts:g}"
-    advice = (
-        "a language model overfits soon" if _is_language_model(row) else "add more if the test loss is still falling"
-    )
+    advice = "a language model overfits soon" if row.is_language_model else "add more if the test loss is still falling"
     return f"{line:<33} # over each site's records; {advice}"
 
 

@@ -31,7 +31,6 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.modes import Protection, TrainedParts
 from raflora.common.privacy.queries import HEAD_QUERIES, gradient_size
 from raflora.common.recipe.defaults import defaults_of
-from raflora.common.recipe.round_plan import MUON_OVERHEAD_SHARE
 from raflora.common.recipe.rules import rate_below_head, rate_in_long_run
 from raflora.common.recipe.step_size import RoundFacts, core_divisor, planned_step
 from raflora.common.recipe.versions import LATEST, VERSIONS, WITH_ADAPTER_MUON, Recipe, name_for_sites, recipe_named
@@ -174,10 +173,7 @@ class Manifest:
     def of(cls, config: CoordinatorConfig, spec: AdapterSpec, base_model_digest: str) -> Self:
         """Create the manifest of a new federation."""
         sections = {name: getattr(config, name) for name in (*_FROZEN_SECTIONS, "evaluation", "recovery")}
-        parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
-        recipe_name = LATEST if any(parts) or config.aggregation.protection is Protection.PRIVATE else ""
-        if uses_adapter_muon(config):
-            recipe_name = WITH_ADAPTER_MUON
+        recipe_name = _recipe_name_for(config)
         return cls(config.name, **sections, base_model_digest=base_model_digest, spec=spec, recipe_name=recipe_name)
 
     @cached_property
@@ -268,13 +264,13 @@ class Manifest:
     @property
     def muon_ratio(self) -> float:
         """The step size of `core_optimizer = "muon"` as a multiple of the learning rate, or 0 if it is not used."""
-        is_used = self.adapter.core and self.training.core_optimizer == "muon" and not uses_adapter_muon(self)
+        is_used = self.adapter.core and self.training.core_optimizer == "muon"
         return self.recipe.muon_ratio if is_used else 0.0
 
     @property
     def balances_slices(self) -> bool:
         """Whether the two factors of a slice with a core share each direction's strength. If not, lora_B has it."""
-        return not uses_adapter_muon(self)
+        return not self.recipe.unit_rows
 
     @property
     def corrects_drift(self) -> bool:
@@ -295,7 +291,7 @@ class Manifest:
     @property
     def epoch_parts(self) -> int:
         """The number of rounds that share an epoch."""
-        return self.training.epoch_parts if self.uses_moments or uses_adapter_muon(self) else 1
+        return self.training.epoch_parts if self.uses_moments or self.recipe.splits_epochs else 1
 
     @cached_property
     def update_spec(self) -> AdapterSpec:
@@ -609,7 +605,19 @@ def epoch_parts_of(source: Manifest | CoordinatorConfig) -> int:
     if isinstance(source, Manifest):
         return source.epoch_parts
     has_parts = source.adapter.merges_by_moments and source.training.core_optimizer == "muon"
-    return source.training.epoch_parts if has_parts or uses_adapter_muon(source) else 1
+    return source.training.epoch_parts if has_parts or recipe_of(source).splits_epochs else 1
+
+
+def recipe_of(source: Manifest | CoordinatorConfig) -> Recipe:
+    """Return `Manifest.recipe`, also for the settings of a new federation."""
+    return source.recipe if isinstance(source, Manifest) else recipe_named(_recipe_name_for(source))
+
+
+def _recipe_name_for(config: CoordinatorConfig) -> str:
+    if uses_adapter_muon(config):
+        return WITH_ADAPTER_MUON
+    parts = config.adapter.core, config.adapter.head == "closed-form", config.aggregation.momentum == "auto"
+    return LATEST if any(parts) or config.aggregation.protection is Protection.PRIVATE else ""
 
 
 def uses_adapter_muon(source: Manifest | CoordinatorConfig) -> bool:
@@ -618,10 +626,13 @@ def uses_adapter_muon(source: Manifest | CoordinatorConfig) -> bool:
 
 
 def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
-    planning = Planning(epoch_parts_of(source), "evaluate_every" not in source.rounds.model_fields_set)
-    if uses_adapter_muon(source):
-        planning = replace(planning, min_blocks=1, overhead_share=MUON_OVERHEAD_SHARE)
-    return replace(planning, overhead_share=source.rounds.overhead_share or planning.overhead_share)
+    recipe = recipe_of(source)
+    return Planning(
+        epoch_parts_of(source),
+        "evaluate_every" not in source.rounds.model_fields_set,
+        min_blocks=int(recipe.min_round_blocks),
+        overhead_share=source.rounds.overhead_share or recipe.overhead_share,
+    )
 
 
 def _stopping_of(source: Manifest | CoordinatorConfig) -> StoppingRules:
@@ -667,7 +678,7 @@ def transfers_changes(source: Manifest | CoordinatorConfig) -> bool:
     """Return whether `adapter.transfer = "changes"` applies."""
     adapter = source.adapter
     is_possible = adapter.gives_whole_adapter and not adapter.merges_by_moments
-    return adapter.transfer == "changes" and is_possible and uses_adapter_muon(source)
+    return adapter.transfer == "changes" and is_possible and bool(recipe_of(source).transfers_changes)
 
 
 def caps_rare_ranks(source: Manifest | CoordinatorConfig) -> bool:

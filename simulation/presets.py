@@ -23,7 +23,7 @@ _WITH_HEAD_0_5 = Defaults(True, "mean", True, True, 1, 8, 40, 128)
 _WITH_TEXTS_0_5 = Defaults(False, "mean", True, True, 1, 4, 40, 128)
 _OTHERS_0_5 = {
     CUSTOM: Defaults(False, "mean", True, True, 1, 8, 40, 128),
-    IMAGE_TEXT: Defaults(False, "moments", True, True, 1, 8, 4, 256),
+    IMAGE_TEXT: Defaults(False, "moments", True, True, 1, 8, 4, 256, is_language_model=True),
 }
 _LANGUAGE_MODELS_0_5: dict[str, dict[str, Any]] = {
     "adapter": {"core_merge": "mean", "bases": "random"},

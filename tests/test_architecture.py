@@ -342,5 +342,27 @@ def test_long_functions_are_caught() -> None:
     ]
 
 
+def test_the_optimizers_name_selects_no_other_rule() -> None:
+    """Any other decision of a recipe has a field of its own in Recipe or Defaults."""
+    optimizer = "worker/trainer/optim/", "worker/trainer/self_test/", "worker/agent/personalization/"
+    memory = "cli/planning/", "cli/joining/max_length.py", "worker/agent/profiling/", "worker/trainer/dry_run.py"
+    wire = (
+        "common/lora/training_plan.py",
+        "coordinator/manifest.py",
+        "coordinator/servicers/",
+        "worker/trainer_protocol",
+    )
+    wire += "worker/agent/messages.py", "worker/agent/transport/", "worker/agent/guard/validation.py"
+    wire += ("worker/agent/secure_aggregation/participant.py",)
+    root = Path(__file__).parents[1]
+    files = (
+        file
+        for name in ("cli", "common", "coordinator", "simulation", "worker")
+        for file in (root / name).rglob("*.py")
+    )
+    readers = [str(file.relative_to(root)) for file in files if "uses_adapter_muon" in file.read_text()]
+    assert [name for name in readers if not name.startswith(optimizer + memory + wire)] == []
+
+
 def test_a_file_without_a_docstring_is_caught() -> None:
     assert [b.line for b in rules.docstring_breaches([parse("common/a.py", "x = 1\n")])] == [1]

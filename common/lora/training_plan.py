@@ -55,7 +55,7 @@ class TrainingPlan:
     @property
     def has_parts(self) -> bool:
         """Whether the round trains on a part of the examples."""
-        return self.epoch_parts > 1 and (self.uses_moments or self.uses_adapter_muon) and not self.local_steps
+        return self.epoch_parts > 1 and not self.local_steps and bool(self.uses_moments or self.recipe.splits_epochs)
 
     @property
     def recipe(self) -> Recipe:

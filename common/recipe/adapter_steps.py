@@ -9,11 +9,6 @@ from math import sqrt
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.versions import Recipe
-from raflora.common.secure_aggregation.roster import MIN_BATCHES
-
-# The largest root mean square of a step's entries, over the learning rate. It defines a secure sum's words.
-_LARGEST_STEP = 16.0
-_ONE_BLOCK = 4  # layers
 
 
 class Role(Enum):
@@ -37,7 +32,7 @@ class MatrixKind:
 def matrix_step(recipe: Recipe, kind: MatrixKind, steps: int, weight_scale: float, num_layers: int) -> float:
     """Return the spectral norm of a parameter's step over the learning rate, in a round of so many steps."""
     of_weights = recipe.weight_step * weight_scale / sqrt(num_layers)  # the layers' steps are nearly unrelated
-    of_weights *= min(recipe.max_rank_factor, 1 / sqrt(kind.rank_share))  # a step in fewer directions is longer
+    of_weights *= rank_factor(recipe, kind.rank_share)
     match kind.role:
         case Role.LORA_A:
             step = recipe.direction_step
@@ -45,20 +40,30 @@ def matrix_step(recipe: Recipe, kind: MatrixKind, steps: int, weight_scale: floa
             step = of_weights / kind.scaling
         case Role.CORE:
             step = of_weights * recipe.core_share / recipe.core_step
-    return min(step, _LARGEST_STEP * sqrt(kind.width)) * _length_factor(steps)
+    return min(step, recipe.largest_step * sqrt(kind.width)) * _length_factor(recipe, steps)
+
+
+def rank_factor(recipe: Recipe, rank_share: float) -> float:
+    """Return the factor on the steps of lora_B and the core. A step in fewer directions is longer."""
+    return min(recipe.max_rank_factor, 1 / sqrt(rank_share))
+
+
+def round_distance(recipe: Recipe, steps: int) -> float:
+    """Return how many full steps a round amounts to."""
+    return steps * _length_factor(recipe, steps)
 
 
 def largest_change(plan: TrainingPlan, steps: int) -> float:
     """Return a bound on the root mean square by which so many steps change a parameter. 0 with another optimizer."""
-    distance = steps * _length_factor(steps) if plan.uses_adapter_muon else 0.0
-    return plan.recipe.muon_headroom * _LARGEST_STEP * plan.learning_rate * distance
+    recipe = plan.recipe
+    return recipe.muon_headroom * recipe.largest_step * plan.learning_rate * round_distance(recipe, steps)
 
 
 def unclipped_change(plan: TrainingPlan, steps: int, num_layers: int) -> float:
-    """Return the root mean square up to which no change is clipped. Only few layers come near `largest_change`."""
-    return largest_change(plan, steps) * sqrt(_ONE_BLOCK / max(_ONE_BLOCK, num_layers))
+    """Return the root mean square up to which a member of a secure sum does not clip its change."""
+    few = plan.recipe.unclipped_layers
+    return largest_change(plan, steps) * sqrt(few / max(few, num_layers))
 
 
-def _length_factor(steps: int) -> float:
-    """The noise of S steps grows with sqrt(S), so a round with more than the fewest takes shorter ones."""
-    return sqrt(MIN_BATCHES / max(MIN_BATCHES, steps))
+def _length_factor(recipe: Recipe, steps: int) -> float:
+    return sqrt(recipe.full_round_steps / max(recipe.full_round_steps, steps))

@@ -25,6 +25,10 @@ class Defaults:
     rounds: int
     rank: int  # the largest global rank; a model that is narrow or large gets less
     optimizer: Literal["adamw", "muon"] = "adamw"  # of the slices; Muon always trains the core matrices
+    shrinkage: Literal["sqrt-share", "share"] = "sqrt-share"  # of the ranks that only some sites train
+    transfer: Literal["values", "changes"] = "values"
+    large_model_rank: int = 128  # the largest global rank from about 1.5B parameters on
+    is_language_model: bool = False  # it overfits soon, and its loss suffers from a ternary remainder
 
 
 # A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
@@ -35,13 +39,22 @@ class Defaults:
 CLASSIFIER =     Defaults(True,  "mean",    True,    True,  1,    8,    8,     128)
 MULTI_LABEL =    Defaults(True,  "mean",    True,    False, 1,    8,    8,     128)
 REGRESSION =     Defaults(True,  "mean",    False,   True,  1,    8,    8,     128)
-LANGUAGE_MODEL = Defaults(False, "moments", True,    False, 3,    8,    9,     256)
-IMAGES_TO_TEXT = Defaults(False, "moments", True,    False, 1,    8,    4,     256)
+LANGUAGE_MODEL = Defaults(False, "moments", True,    False, 3,    8,    9,     256, is_language_model=True)
+IMAGES_TO_TEXT = Defaults(False, "moments", True,    False, 1,    8,    4,     256, is_language_model=True)
 TEXT_TO_TEXT =   Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
 PREFERENCES =    Defaults(False, "mean",    False,   True,  1,    4,    40,    128)
 CUSTOM_SCRIPT =  Defaults(False, "mean",    True,    True,  1,    8,    40,    128)
 # fmt: on
-RECIPE_5 = replace(LANGUAGE_MODEL, merge="mean", momentum=True, rank=128, optimizer="muon")
+RECIPE_5 = replace(
+    LANGUAGE_MODEL,
+    merge="mean",
+    momentum=True,
+    rank=128,
+    optimizer="muon",
+    shrinkage="share",
+    transfer="changes",
+    large_model_rank=64,  # training it takes 2 GB at 8B
+)
 
 BY_TASK = {
     "sequence-classification": CLASSIFIER,

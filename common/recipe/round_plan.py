@@ -8,14 +8,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, floor, inf
 
+from raflora.common.recipe.versions import FIRST
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 
 MAX_EPOCH_PARTS = 4  # with more, a coordinator could shorten some sites' updates until they no longer hide the others
 MAX_ROUNDS = 1000  # the state and every status grow with them
 EVALUATIONS = 10  # in a run
-ADAMW_BLOCKS = 4  # per round at the largest site, since AdamW starts anew in each
-ADAMW_OVERHEAD_SHARE = 0.1  # of a round's time, for transfers and aggregation
-MUON_OVERHEAD_SHARE = 0.25  # recipe 5 gains more from short rounds, and moves fewer bytes in each
 _PLANNED_SHARE = 0.8  # of a time limit, for the work that no site can cut short
 _TOLERANCE = 1e-6
 
@@ -39,8 +37,8 @@ class Workload:
     seconds_left: float = inf
     is_masked: bool = False
     max_rounds: int = MAX_ROUNDS
-    min_blocks: int = ADAMW_BLOCKS  # per round, at the largest site
-    overhead_share: float = ADAMW_OVERHEAD_SHARE
+    min_blocks: int = int(FIRST.min_round_blocks)  # per round, at the largest site
+    overhead_share: float = FIRST.overhead_share
 
     @property
     def slowest_seconds(self) -> float:

@@ -43,6 +43,9 @@ class Recipe:
     sites_without_momentum: float = 3.0  # so few sites fit their records without it, and overfit with it
     few_classes_sites: float = 3.0  # the same for a closed-form head with fewer than `few_classes` classes
     max_momentum: float = 0.7  # with more, the adapter overshoots in the few rounds that a federation has
+    nesterov_momentum: float = 0.0  # 1: the sites start from where the momentum will carry the adapter
+    clips_by_factor: float = 0.0  # 1: lora_A, lora_B and the cores are each judged against their own median
+    unclipped_layers: float = 4.0  # with more layers, none comes near `largest_step`, so a secure site clips earlier
     muon_headroom: float = 1.5  # Newton-Schulz overshoots by a fifth, and a site may round its number of records
 
     # The closed-form head. A margin is the mean distance of the true class's logit above the mean logit.
@@ -99,7 +102,24 @@ class Recipe:
     direction_step: float = 0.0  # of lora_A, whose rows have unit length
     max_rank_factor: float = 0.0  # lora_B's step grows by sqrt(global rank / rank), but at most by this
     core_share: float = 0.0  # a core's step over lora_B's
+    largest_step: float = 0.0  # the largest root mean square of a step's entries; it defines a secure sum's words
+    full_round_steps: float = 4.0  # the noise of S steps grows with sqrt(S), so a round with more takes shorter ones
+    orthogonalizations: float = 3.0  # more would also raise a gradient's weakest directions, which are mostly noise
+    unit_rows: float = (
+        0.0  # 1: a slice's lora_A has rows of unit length; 0: its factors share each direction's strength
+    )
+
+    # Momentum that a site keeps between rounds (kept_momentum.py)
+    keeps_momentum: float = 0.0
+    momentum_projection: float = 8.0  # the values per direction from which the next round estimates their rotation
+    momentum_ridge: float = 1e-3  # of that estimate, relative to a direction's squared length
+
+    # Rounds (round_plan.py) and their transfers
+    splits_epochs: float = 0.0  # 1: `training.epoch_parts` applies even without input moments
+    min_round_blocks: float = 4.0  # at the largest site, since AdamW starts anew in each round
+    overhead_share: float = 0.1  # of a round's time, for transfers and aggregation
     full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
+    transfers_changes: float = 0.0  # 1: `adapter.transfer = "changes"` applies
 
 
 FIRST = Recipe()
@@ -123,11 +143,22 @@ _FOURTH = replace(
 # Slices learn as fast as cores, without a sketch, moments, whitening or a slope.
 _FIFTH = replace(
     _FOURTH,
+    muon_ratio=0.0,
     weight_step=80.0,
     direction_step=60.0,
     max_rank_factor=4.0,
     core_share=0.5,
+    largest_step=16.0,
+    unit_rows=1.0,
+    keeps_momentum=1.0,
+    nesterov_momentum=1.0,
+    clips_by_factor=1.0,
+    # It gains more from short rounds, and moves fewer bytes in each.
+    splits_epochs=1.0,
+    min_round_blocks=1.0,
+    overhead_share=0.25,
     full_rate_rounds=20.0,
+    transfers_changes=1.0,
 )
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,
@@ -147,6 +178,12 @@ _COORDINATOR_ONLY = (
     "full_rate_layers",
     "full_rate_rounds",
     "step_weights_for_all",
+    "unit_rows",
+    "nesterov_momentum",
+    "clips_by_factor",
+    "min_round_blocks",
+    "overhead_share",
+    "transfers_changes",
 )
 _KNOWN_TO_0_5 = ("1", "2", "3")
 

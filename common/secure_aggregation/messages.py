@@ -33,8 +33,8 @@ _FLAGS = ("has_cores", "has_loss")  # written only if false, because earlier rel
 KNOWS_MOMENTS = " knows moments"
 HAS_MOMENTS = " has moments"
 KNOWS_WIDE_CORES = " knows wide cores"
-KNOWS_TOKEN_LAYERS = " knows token layers"
-FREEZES_TOKEN_LAYERS = " freezes token layers"
+KNOWS_TOKEN_LAYERS = " knows token layers"  # noqa: S105
+FREEZES_TOKEN_LAYERS = " freezes token layers"  # noqa: S105
 CONFIRMS = " confirms"
 NEEDS_CONFIRMATION = " needs confirmation"
 

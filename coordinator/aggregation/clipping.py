@@ -184,7 +184,7 @@ def clip(rule: ChangeRule, changes: Changes) -> tuple[KeptFractions, Clipping]:
     furthest = 0.0
     for (low, high), distances in _by_partition(changes):
         judged = times = distances / rule.learning_rate / usual
-        if rule.muon is not None and rule.muon.plan.uses_adapter_muon:
+        if rule.muon is not None and rule.muon.plan.recipe.clips_by_factor:
             reach = np.array(
                 [unclipped_change(rule.muon.plan, max(1, each), rule.muon.num_layers) for each in changes.steps]
             )

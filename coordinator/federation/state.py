@@ -15,7 +15,8 @@ from math import ceil
 
 from raflora.common.errors import LeaseSuperseded, UnknownTask
 from raflora.common.modes import Protection
-from raflora.common.recipe.round_plan import ADAMW_BLOCKS, ADAMW_OVERHEAD_SHARE, evaluation_interval
+from raflora.common.recipe.round_plan import evaluation_interval
+from raflora.common.recipe.versions import FIRST
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
@@ -114,8 +115,8 @@ class Planning:
 
     epoch_parts: int
     spaces_evaluations: bool  # `rounds.evaluate_every` is not set
-    min_blocks: int = ADAMW_BLOCKS  # per round, at the largest site
-    overhead_share: float = ADAMW_OVERHEAD_SHARE
+    min_blocks: int = int(FIRST.min_round_blocks)  # per round, at the largest site
+    overhead_share: float = FIRST.overhead_share
 
 
 @dataclass(frozen=True)

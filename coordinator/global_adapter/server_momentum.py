@@ -7,7 +7,7 @@ from raflora.common.lora.codec import Layout, StoredAdapter
 from raflora.coordinator.aggregation.methods import make_method
 from raflora.coordinator.aggregation.momentum import Momentum, coefficient_of
 from raflora.coordinator.federation.step import Aggregate
-from raflora.coordinator.manifest import Manifest, uses_adapter_muon
+from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs
 
 
@@ -23,7 +23,7 @@ def momentum_of(
     beta = coefficient_of(manifest.aggregation.momentum, weights, manifest.recipe, num_classes)
     if not beta or not command.earlier_digest or not make_method(manifest.aggregation.options).averages_changes:
         return None
-    return Momentum(beta, adapter_of(command.earlier_digest), is_nesterov=uses_adapter_muon(manifest))
+    return Momentum(beta, adapter_of(command.earlier_digest), is_nesterov=bool(manifest.recipe.nesterov_momentum))
 
 
 def stored_momentum(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Momentum | None:

@@ -55,7 +55,7 @@ from raflora.v1 import federation_pb2_grpc
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 _LONGEST_HEARTBEAT_SECONDS = 10.0  # heartbeats carry the progress that people watch
-_TRAINS_TOKEN_LAYERS = (
+_LISTS_WORDS = (
     "this worker is too old to leave the token layers untrained, so the operator and the other sites can list the "
     "words of its records; upgrade it before it trains"
 )
@@ -172,7 +172,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
                 *readings.warnings_to(client.client_id, {member.client_id for member in members}),
                 *(differing_settings(self._service.engine.state, client.client_id) if profile.preprocessing else ()),
                 *filter(None, [size_warning(manifest, self._service.engine.state)]),
-                *[_TRAINS_TOKEN_LAYERS] * _would_train_token_layers(request, self._service.config),
+                *[_LISTS_WORDS] * _would_train_token_layers(request, self._service.config),
             ],
         )
 
@@ -387,7 +387,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             if remainder := await slices.remainder_of(digest, task.lora_rank, takes_configured=takes_configured):
                 task.reference_remainder.CopyFrom(_reference(remainder))
 
-    def _check_capabilities(self, request: pb.JoinRequest) -> None:
+    def _check_capabilities(self, request: pb.JoinRequest) -> None:  # noqa: C901 - one check for each feature
         """Raise ProtocolTooOld if the worker lacks a feature that this federation requires."""
         config = self._service.config
         lacks = ""

@@ -14,7 +14,7 @@ from typing import Any
 
 from raflora.common.errors import ConfigError, NotFinite, WrongRank
 from raflora.common.modes import Protection
-from raflora.common.recipe.versions import LATEST, WITH_ADAPTER_MUON
+from raflora.common.recipe.versions import LATEST
 from raflora.common.settings import Section
 from raflora.coordinator.config import (
     AdapterConfig,
@@ -25,7 +25,7 @@ from raflora.coordinator.config import (
     RoundsConfig,
 )
 from raflora.coordinator.federation.rounds import OpenRound
-from raflora.coordinator.manifest import Manifest, num_rounds_of, uses_adapter_muon
+from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import LocalWork, WorkDiverged
 from raflora.simulation.data.contents import InputDigests
@@ -110,8 +110,7 @@ def execute_run(run: RunPlan, material: RunResources, folder: Path, on_progress:
     config = coordinator_config(run, material, population, narrowest_layer=narrowest, per_rank=per_rank)
     manifest = Manifest.of(config, work.spec, work.base_model_digest)
     if overrides := run.arm.recipe_name:
-        version = WITH_ADAPTER_MUON if uses_adapter_muon(manifest) else LATEST
-        manifest = replace(manifest, recipe_name=version + overrides.removeprefix(LATEST))
+        manifest = replace(manifest, recipe_name=(manifest.recipe_name or LATEST) + overrides.removeprefix(LATEST))
     setup = Setup(manifest, population, work, clients.dropout, run.experiment.privacy, not run.experiment.model.script)
     with RunStore(folder, manifest.federation, settings) as store:
         observer = _RunObserver(run, setup, on_progress)

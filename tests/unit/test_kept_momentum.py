@@ -8,6 +8,7 @@ from structlog.testing import capture_logs
 
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.adapter_steps import Role
+from raflora.common.recipe.versions import VERSIONS
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.worker.agent.messages import Blob, MaskedTask, Task, TaskKind
 from raflora.worker.agent.momentum_store import momentum_files
@@ -22,6 +23,7 @@ from raflora.worker.trainer_protocol import MomentumFiles, Train, request_from_l
 
 pytestmark = pytest.mark.torch
 
+RECIPE = VERSIONS["5"]
 PLAN = TrainingPlan(1e-3, 1, 0.0, 8, 0.0, 1.0, warmup_steps=0, seed=1)
 FIRST = Task(TaskKind.TRAIN, 1, 1, 1, 4, 1.0, Blob("a" * 64, 1), PLAN, "b" * 64)
 SECOND = replace(FIRST, round=2)
@@ -38,7 +40,7 @@ def layer_of(inputs, outputs, rank, fill=torch.zeros):
         Role.LORA_B: fill(outputs.shape[1], rank),
         Role.CORE: fill(len(inputs), len(inputs)),
     }
-    return LayerMomentum(velocities, projected(inputs), projected(outputs))
+    return LayerMomentum(velocities, projected(inputs, RECIPE), projected(outputs, RECIPE))
 
 
 def trained(folder, task, stamp=""):
@@ -61,7 +63,7 @@ def test_rotated_directions_get_the_same_change_of_the_weights(rank, global_rank
     after = [torch.block_diag(of_slice, orthonormal(rest, rest)) @ each for each in before]
     earlier = layer_of(*before, rank, torch.randn)
     later = layer_of(*after, rank)
-    restore_momentum([later], encode_momentum([earlier]))
+    restore_momentum([later], encode_momentum([earlier]), RECIPE)
     for found, expected in zip(effects(later, *after), effects(earlier, *before), strict=True):
         assert (found - expected).norm() < 0.01 * expected.norm()
 
@@ -72,7 +74,7 @@ def test_a_momentum_that_does_not_fit_is_dropped_with_a_warning(rank, layers, va
     earlier = [layer_of(directions, directions, rank, lambda *shape: torch.full(shape, value)) for _ in range(layers)]
     later = layer_of(directions, directions, 2)
     with capture_logs() as logs:
-        restore_momentum([later], encode_momentum(earlier))
+        restore_momentum([later], encode_momentum(earlier), RECIPE)
     assert "does not fit" in logs[0]["event"]
     assert not any(each.any() for each in later.velocities.values())
 

@@ -247,7 +247,7 @@ class Training(UploadKind):
         corrects_drift = task.plan.corrects_drift and self._has_extra_core and budget is None
         if corrects_drift:
             request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
-        if task.plan.uses_adapter_muon and budget is None:
+        if task.plan.recipe.keeps_momentum and budget is None:
             files = await asyncio.to_thread(momentum_files, site.state_dir, task, self._stamp)
             request = replace(request, momentum=files)
         mark = ""

@@ -30,7 +30,6 @@ from raflora.worker.trainer.optim.kept_momentum import (
 from raflora.worker.trainer.optim.muon import orthogonalized
 from raflora.worker.trainer.optim.weight_scale import WeightScale
 
-_ITERATIONS = 3  # more would also raise a gradient's weakest directions, which are mostly noise
 _BATCH_VALUES = 1 << 22  # are orthogonalized together, which bounds the temporary memory
 
 
@@ -81,12 +80,13 @@ class AdapterMuon(TrainerCallback):
 
     def by_layer(self, layers: Sequence[Any]) -> Iterator[LayerMomentum]:
         """Yield views of the velocities, with the layers' current directions."""
+        recipe = self._plan.recipe
         velocities = {p: v for batch in self._batches for p, v in zip(batch.parameters, batch.velocity, strict=True)}
         for layer in layers:
             matrices = {kind.role: parameter for kind, parameter in _matrices_of(layer)}
             if trained := {role: velocities[each] for role, each in matrices.items() if each in velocities}:
                 inputs, outputs = bases_of(layer) or (matrices[Role.LORA_A], matrices[Role.LORA_B])
-                yield LayerMomentum(trained, projected(inputs), projected(outputs.T))
+                yield LayerMomentum(trained, projected(inputs, recipe), projected(outputs.T, recipe))
 
     def _directions(self, batch: _Batch) -> torch.Tensor:
         """Return the orthogonalized Nesterov momentum, or zero where a gradient is missing or has overflowed."""
@@ -98,7 +98,7 @@ class AdapterMuon(TrainerCallback):
         batch.velocity.mul_(momentum).add_(gradients)
         gradients.add_(batch.velocity, alpha=momentum).mul_(is_usable)
         is_tall = batch.kind.role is Role.LORA_B
-        wide = orthogonalized(gradients.mT if is_tall else gradients, _ITERATIONS)
+        wide = orthogonalized(gradients.mT if is_tall else gradients, int(self._plan.recipe.orthogonalizations))
         return wide.mT.contiguous() if is_tall else wide
 
 
@@ -113,7 +113,7 @@ def muon_for_adapter(
         muon = AdapterMuon(layers, plan, scale)
         momentum = list(muon.by_layer(layers)) if kept else []
         if kept and kept.earlier:
-            restore_momentum(momentum, kept.earlier)
+            restore_momentum(momentum, kept.earlier, plan.recipe)
         with with_callback(trainer, muon):
             yield [muon]
         if kept:

@@ -17,11 +17,10 @@ from torch.nn import functional
 
 from raflora.common.errors import RafloraError
 from raflora.common.recipe.adapter_steps import Role
+from raflora.common.recipe.versions import Recipe
 from raflora.common.system.durable import durable_file
 from raflora.worker.trainer_protocol import MomentumFiles
 
-_VALUES_PER_DIRECTION = 8  # a projection's width over its number of rows
-_RIDGE = 1e-3  # relative to a direction's squared length
 _DIGEST_BYTES = 32
 
 log = structlog.get_logger()
@@ -44,10 +43,10 @@ class LayerMomentum:
     outputs: torch.Tensor
 
 
-def projected(directions: torch.Tensor) -> torch.Tensor:
+def projected(directions: torch.Tensor, recipe: Recipe) -> torch.Tensor:
     """Shorten these rows by adding up equally spaced columns."""
     rows, width = directions.shape
-    kept = min(width, _VALUES_PER_DIRECTION * rows)
+    kept = min(width, int(recipe.momentum_projection) * rows)
     padded = functional.pad(directions.detach().float(), (0, -width % kept))
     return padded.reshape(rows, -1, kept).sum(dim=1).to("cpu", torch.bfloat16)
 
@@ -57,7 +56,7 @@ def encode_momentum(layers: Sequence[LayerMomentum]) -> bytes:
     return save({name: each.to("cpu", torch.bfloat16).contiguous() for name, each in _by_name(layers).items()})
 
 
-def restore_momentum(layers: Sequence[LayerMomentum], content: bytes) -> None:
+def restore_momentum(layers: Sequence[LayerMomentum], content: bytes, recipe: Recipe) -> None:
     """Fill the velocities from an earlier round's file, unless it has other shapes or is not finite."""
     saved = load(content)
     usable = {name: each.shape for name, each in saved.items() if each.sum().isfinite()}
@@ -65,11 +64,11 @@ def restore_momentum(layers: Sequence[LayerMomentum], content: bytes) -> None:
         log.warning("the last round's momentum does not fit, so this round starts without it")
         return
     for number, layer in enumerate(layers):
-        of_inputs = _rotation(layer.inputs, saved[f"{number}/inputs"])
+        of_inputs = _rotation(layer.inputs, saved[f"{number}/inputs"], recipe)
         for role, velocity in layer.velocities.items():
             earlier = saved[f"{number}/{role.name}"].to(velocity)
             if role is Role.CORE:
-                earlier = _rotation(layer.outputs, saved[f"{number}/outputs"]).to(velocity) @ earlier
+                earlier = _rotation(layer.outputs, saved[f"{number}/outputs"], recipe).to(velocity) @ earlier
             rank = len(velocity) if role is Role.LORA_A else velocity.shape[1]
             rotation = of_inputs[:rank, :rank].to(velocity)  # what has left the slice is dropped
             velocity.copy_(rotation @ earlier if role is Role.LORA_A else earlier @ rotation.T)
@@ -108,10 +107,10 @@ def _by_name(layers: Sequence[LayerMomentum]) -> dict[str, torch.Tensor]:
     return found
 
 
-def _rotation(now: torch.Tensor, earlier: torch.Tensor) -> torch.Tensor:
+def _rotation(now: torch.Tensor, earlier: torch.Tensor, recipe: Recipe) -> torch.Tensor:
     """Return the matrix that best maps the earlier directions to the current ones."""
     earlier = earlier.float()
     gram = earlier @ earlier.T
-    gram.diagonal().add_(_RIDGE)
+    gram.diagonal().add_(recipe.momentum_ridge)
     solution: torch.Tensor = torch.linalg.solve(gram, earlier @ now.float().T)
     return solution.T
