@@ -11,6 +11,8 @@ The real sites of a source (real_sources.py) train the testbed (testbed.py) for 
 The last two take `secure`, changes such as `aggregation.momentum=0` or `weight_step=40`, and these controls:
 
   iid             the training records are shuffled among the sites
+  dp-site         the largest site trains with DP-SGD at epsilon 8, which fixes the rounds at nine
+  full-rate       with dp-site: its AdamW has the whole learning rate, as in release 0.7.0
   unit-rows       a slice's lora_A has rows of unit length, as in recipe 5
   slow-link       transfers take about as long, relative to training, as those and the aggregation of an 8B model
 
@@ -41,14 +43,17 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.manifest import Manifest
-from raflora.simulation.clients.local_work import EvaluationSet, LocalTask
+from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate
 from raflora.simulation.data.population import SimulatedClient
-from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
+from raflora.simulation.engine.federation import Setup, initialize_federation, privacy_of, publish_next
 from raflora.simulation.engine.timing import Speed
+from raflora.simulation.experiment import PrivacySection
 from raflora.worker.trainer.quiet import silence_libraries
 
 _PASSES = 3
+_FIXED_ROUNDS = 9
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
 LAST_BLOCK = tuple(f"h.5.{name}" for name in ("attn.c_attn", "attn.c_proj", "mlp.c_fc", "mlp.c_proj"))
@@ -94,13 +99,38 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
     manifest = _manifest(bed, kind, words, global_rank)
     sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
     speeds = {site.client_id: _SLOW_LINK for site in sites} if "slow-link" in words else {}
-    setup = Setup(manifest, _shuffled(sites) if "iid" in words else sites, bed.work, speeds=speeds)
+    work: Any = _WithPrivateSite(bed, is_full_rate="full-rate" in words) if "dp-site" in words else bed.work
+    setup = Setup(manifest, _shuffled(sites) if "iid" in words else sites, work, speeds=speeds)
     checkpoint = initialize_federation(setup).checkpoint
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
     if checkpoint.state.is_paused:
         raise SystemExit(f"{arm}: {checkpoint.state.pause_reason}")
-    return {"rounds": checkpoint.state.round, **mean_losses(bed, [checkpoint.adapter])}
+    reports = [report_from_json(record.report_json)[0].clipping for record in checkpoint.state.history]
+    clipping = {
+        "clipped": sum(len(each.worst) for each in reports),
+        "furthest": round(max(r.furthest for r in reports), 2),
+    }
+    return {"rounds": checkpoint.state.round, **mean_losses(bed, [checkpoint.adapter]), **clipping}
+
+
+class _WithPrivateSite:
+    """The testbed's training, with DP-SGD at its largest site."""
+
+    def __init__(self, bed: Testbed, *, is_full_rate: bool) -> None:
+        self._work = bed.work
+        self._site = max(bed.sites, key=lambda site: site.num_examples)
+        self._is_full_rate = is_full_rate
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._work, name)
+
+    def train(self, task: LocalTask) -> LocalUpdate:
+        if task.client.client_id != self._site.client_id:
+            return self._work.train(task)
+        privacy = privacy_of(PrivacySection(epsilon=8), task.plan, self._site.num_examples, _FIXED_ROUNDS)
+        plan = replace(task.plan, uses_adapter_muon=False) if self._is_full_rate else task.plan
+        return self._work.train(replace(task, plan=plan, privacy=privacy))
 
 
 def _shuffled(sites: Sequence[SimulatedClient]) -> list[SimulatedClient]:
@@ -114,6 +144,7 @@ def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "testbed", "task": TASK}
     settings["rounds"] = {"evaluate_every": 0, "min_clients": len(bed.sites), "passes": _PASSES}
+    settings["rounds"] |= {"num_rounds": _FIXED_ROUNDS} if "dp-site" in words else {}
     constants = []
     for name, change in tomllib.loads("\n".join(word for word in words if "=" in word)).items():
         if name in settings:

@@ -353,7 +353,7 @@ def test_the_optimizers_name_selects_no_other_rule() -> None:
         "worker/trainer_protocol",
     )
     wire += "worker/agent/messages.py", "worker/agent/transport/", "worker/agent/guard/validation.py"
-    wire += ("worker/agent/secure_aggregation/participant.py",)
+    wire += "worker/agent/secure_aggregation/participant.py", "worker/trainer_protocol.py"
     root = Path(__file__).parents[1]
     files = (
         file

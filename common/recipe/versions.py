@@ -105,9 +105,7 @@ class Recipe:
     largest_step: float = 0.0  # the largest root mean square of a step's entries; it defines a secure sum's words
     full_round_steps: float = 4.0  # the noise of S steps grows with sqrt(S), so a round with more takes shorter ones
     orthogonalizations: float = 3.0  # more would also raise a gradient's weakest directions, which are mostly noise
-    unit_rows: float = (
-        0.0  # 1: a slice's lora_A has rows of unit length; 0: its factors share each direction's strength
-    )
+    unit_rows: float = 0.0  # 1: a slice's lora_A has rows of unit length; 0: both factors have equal lengths
 
     # Momentum that a site keeps between rounds (kept_momentum.py)
     keeps_momentum: float = 0.0

@@ -55,8 +55,9 @@ class RoundReport:
     def to_json(self) -> dict[str, Any]:
         """Convert the report to plain numbers, lists and dicts."""
         content = asdict(self)
-        if not self.clipping.clipped_share:  # earlier releases reject the field
-            del content["clipping"]["clipped_share"]
+        for name in ("clipped_share", "factor_paces"):  # earlier releases reject these fields
+            if not content["clipping"][name]:
+                del content["clipping"][name]
         for name in ("lacks_cores", "lacks_moments", "updates_without_moments", "has_coarse_sum"):
             if not content[name]:
                 del content[name]

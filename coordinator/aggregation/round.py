@@ -41,7 +41,7 @@ from raflora.coordinator.aggregation.clipping import (
     clipped_factors,
     scale_change,
     square_of,
-    squares_of,
+    squares_by_factor,
 )
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
@@ -246,16 +246,20 @@ def _clipped_stored(job: AggregationJob, run: MapFunction) -> tuple[KeptFraction
     spec = job.spec
     names = [tensor.name for tensor in job.spec.tensors]
     beside = dict(zip(names, run(partial(_square_stored, job, job.rule), names), strict=True))
+    squares = run(partial(_squares_stored, job), [m.name for m in spec.modules])
+    of_both, of_lora_A = _summed(squares, 2, len(job.inputs), job.global_rank)
+    of_index = sum(m.out_features + m.in_features for m in spec.modules)
     changes = Changes(
         client_ids=tuple(entry.client_id for entry in job.inputs),
         ranks=tuple(entry.rank for entry in job.inputs),
         steps=tuple(entry.steps for entry in job.inputs),
-        squares=_summed(
-            run(partial(_squares_stored, job), [m.name for m in spec.modules]), len(job.inputs), job.global_rank
-        ),
+        squares=of_both,
+        of_lora_A=of_lora_A,
+        scalings=np.array([entry.scaling for entry in job.inputs]),
+        input_share=sum(m.in_features for m in spec.modules) / max(1, of_index),
         beside=_summed(beside.values(), len(job.inputs)),
         cores=_summed((square for name, square in beside.items() if name in job.cores), len(job.inputs)),
-        numbers=(sum(m.out_features + m.in_features for m in spec.modules), sum(prod(t.shape) for t in spec.tensors)),
+        numbers=(of_index, sum(prod(t.shape) for t in spec.tensors)),
     )
     return clip(job.rule, changes)
 
@@ -271,19 +275,26 @@ def _clipped(
     tensors = sorted(previous.tensors.items())
     scalings = [update.scaling for update in updates]
     cores = slice_core_names(previous.modules, previous.tensors)
-    squares = (squares_of(f, parts_of([u.adapter.modules[name] for u in updates]), scalings) for name, f in modules)
+    squares = (
+        squares_by_factor(f, parts_of([u.adapter.modules[name] for u in updates]), scalings) for name, f in modules
+    )
     beside = {
         name: square_of(before, [u.adapter.tensors[name] for u in updates]) / rule.scale_of(name, cores) ** 2
         for name, before in tensors
     }
+    of_both, of_lora_A = _summed(squares, 2, len(updates), previous.rank)
+    of_index = sum(f.lora_B.shape[0] + f.lora_A.shape[1] for _, f in modules)
     changes = Changes(
         client_ids=tuple(update.client_id for update in updates),
         ranks=tuple(update.adapter.rank for update in updates),
         steps=tuple(update.steps for update in updates),
-        squares=_summed(squares, len(updates), previous.rank),
+        squares=of_both,
+        of_lora_A=of_lora_A,
+        scalings=np.array(scalings),
+        input_share=sum(f.lora_A.shape[1] for _, f in modules) / max(1, of_index),
         beside=_summed(beside.values(), len(updates)),
         cores=_summed((square for name, square in beside.items() if name in cores), len(updates)),
-        numbers=(sum(f.lora_B.shape[0] + f.lora_A.shape[1] for _, f in modules), sum(t.size for _, t in tensors)),
+        numbers=(of_index, sum(t.size for _, t in tensors)),
     )
     kept, clipping = clip(rule, changes)
     return [replace(update, adapter=_apply_clipping(previous, update, kept)) for update in updates], clipping
@@ -390,7 +401,7 @@ def _values(job: AggregationJob, name: str) -> Iterable[Array]:
 def _squares_stored(job: AggregationJob, name: str) -> Matrix:
     previous = _previous_module(job, name)
     started = balanced(name, previous) if job.cores and job.balances else previous
-    return squares_of(started, _parts(job, name), [entry.scaling for entry in job.inputs])
+    return squares_by_factor(started, _parts(job, name), [entry.scaling for entry in job.inputs])
 
 
 def _square_stored(job: AggregationJob, rule: ChangeRule, name: str) -> Matrix:

@@ -307,4 +307,4 @@ def change_rule(manifest: Manifest, state: State) -> ChangeRule | None:
     if not state.adapter_round:
         return rule
     report, _ = report_from_json(state.history[state.adapter_round - 1].report_json)
-    return replace(rule, pace=report.clipping.pace)
+    return replace(rule, pace=report.clipping.pace, factor_paces=report.clipping.factor_paces)

@@ -90,6 +90,7 @@ from raflora.worker.agent.profiling.measurement import ResolvedConfig, apply_pro
 from raflora.worker.agent.result_cache import compute_data_stamp, keep_checkpoints
 from raflora.worker.agent.secure_aggregation.report_participant import check_is_in_no_group
 from raflora.worker.agent.site_copy import SiteCopy
+from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
 from raflora.worker.agent.supervision.custom_script import ScriptLeft, check_script
 from raflora.worker.agent.supervision.process import TaskFailed, UploadTimedOut
 from raflora.worker.agent.tasks.checks import NOTHING_TO_EVALUATE
@@ -402,6 +403,7 @@ class Agent:
         await self._personalization.conclude(polled.result)
         if config.trainer.script:
             await deliver_final_adapter(self._context, terms, polled.result)
+        await asyncio.to_thread(delete_texts_before_opt_outs, config.state_dir, config.data)
         copy.log_usage(self._personalization.final_gain)
 
     async def _run_task(self, task: Task, terms: JoinTerms) -> bool:

@@ -20,6 +20,7 @@ from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.loop import Agent
 from raflora.worker.agent.profiling.measurement import check_fit
+from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
 from raflora.worker.agent.supervision.process import DEFAULT_COMMAND
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.agent.telemetry.metrics import WorkerMetrics
@@ -61,6 +62,7 @@ async def work(
     """Run a worker in a state folder that is already locked, optionally with another trainer or clock."""
     config, _ = apply_launch_options(with_policy_file(config))
     check_fit(config)
+    await asyncio.to_thread(delete_texts_before_opt_outs, config.state_dir, config.data)  # needs no coordinator
     retrier = Retrier(config.state_dir, clock)
     where = config.coordinator
     make = trainer_of or partial(_trainer_of, trainer_command)

@@ -14,13 +14,13 @@ from typing import Any
 
 import structlog
 import torch
-from safetensors import SafetensorError, safe_open
-from safetensors.torch import save
+from safetensors import SafetensorError
 
 from raflora.common.errors import RafloraError
-from raflora.common.system.durable import write_durably
+from raflora.common.system.durable import durable_file
 from raflora.common.system.failpoints import reach
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
+from raflora.worker.trainer.tensor_stream import StoredTensors, write_tensors
 
 Tensors = Mapping[str, torch.Tensor]
 
@@ -32,7 +32,7 @@ class Checkpoint:
     """The state of a task."""
 
     step: int = 0  # the steps, examples or privacy units that are done; 0: the task starts from its beginning
-    tensors: Tensors = field(default_factory=dict)
+    tensors: Tensors = field(default_factory=dict)  # those of a loaded one must be read before the next is saved
     values: Mapping[str, Any] = field(default_factory=dict)  # stored as JSON
 
 
@@ -78,7 +78,8 @@ class CheckpointFiles:
         """Write a checkpoint, and delete the earlier one once every process has. A full disk does not end the task."""
         has_failed = False
         try:
-            write_durably(self._file(checkpoint.step, self._group.rank), self._content(checkpoint), mode=0o600)
+            with durable_file(self._file(checkpoint.step, self._group.rank), mode=0o600) as file:
+                write_tensors(file, checkpoint.tensors, {"values": json.dumps(self._values(checkpoint))})
         except (OSError, RafloraError, TypeError) as error:  # a user's optimizer may have a state that is no JSON
             log.warning("the task's checkpoint was not saved", why=str(error))
             has_failed = True
@@ -95,9 +96,8 @@ class CheckpointFiles:
 
     def _read(self, step: int) -> Checkpoint:
         try:
-            with safe_open(self._file(step, self._group.rank), "pt") as file:
-                tensors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 # no mapping
-                values = json.loads(file.metadata()["values"])
+            tensors = StoredTensors(self._file(step, self._group.rank))
+            values = json.loads(tensors.metadata["values"])
             digest = self._data_digest()
         except (OSError, RafloraError, SafetensorError, ValueError) as error:
             log.warning("the task's checkpoint is damaged, so the task starts again", why=str(error))
@@ -111,9 +111,6 @@ class CheckpointFiles:
         for other in set(self._own_steps()) - {step}:
             self._file(other, self._group.rank).unlink(missing_ok=True)
 
-    def _content(self, checkpoint: Checkpoint) -> bytes:
+    def _values(self, checkpoint: Checkpoint) -> dict[str, Any]:
         seconds = self.earlier_seconds + time.monotonic() - self._began_at
-        values = {**checkpoint.values, "seconds": seconds, "data": self._data_digest()}
-        # safetensors refuses tensors that share their memory.
-        copies = {name: each.detach().to("cpu", copy=True).contiguous() for name, each in checkpoint.tensors.items()}
-        return save(copies, {"values": json.dumps(values)})
+        return {**checkpoint.values, "seconds": seconds, "data": self._data_digest()}

@@ -52,10 +52,13 @@ class TrainingState:
             if parameter.requires_grad:
                 parameter.detach().copy_(saved.tensors[f"parameter/{name}"])
         states: dict[int, dict[str, Any]] = {}
-        for name, value in {**saved.tensors, **saved.values}.items():
+        devices = [parameter.device for group in self.optimizer.param_groups for parameter in group["params"]]
+        for name in (*saved.tensors, *saved.values):
             if name.startswith("optimizer/"):
                 _, number, key = name.split("/", 2)
-                states.setdefault(int(number), {})[key] = value
+                value = saved.values[name] if name in saved.values else saved.tensors[name]
+                is_moment = torch.is_tensor(value) and value.ndim > 0  # together they would fill the host's memory
+                states.setdefault(int(number), {})[key] = value.to(devices[int(number)]) if is_moment else value
         self.optimizer.load_state_dict({"state": states, "param_groups": saved.values["groups"]})
         self.schedule.load_state_dict(dict(saved.values["schedule"]))
 

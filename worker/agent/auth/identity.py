@@ -66,6 +66,11 @@ def lock_state_dir(state_dir: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
+def has_had_worker(state_dir: Path) -> bool:
+    """Return whether a worker has ever locked this folder."""
+    return (state_dir / _LOCK).exists()
+
+
 def is_held(state_dir: Path) -> bool:
     """Return whether a worker is running in this state folder."""
     try:

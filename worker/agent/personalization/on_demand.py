@@ -23,6 +23,7 @@ from raflora.worker.agent.personalization.pipeline import (
     stored_gain_key,
 )
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, read_progress
+from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig
 from raflora.worker.trainer_protocol import End
@@ -92,6 +93,7 @@ async def request_personalization(
         on_wait()
         return await _watched(_by_worker(state_dir), state_dir, on_progress)
     with lock_state_dir(state_dir):
+        await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
         gain = await _watched(_in_this_process(state_dir, known, data, digests), state_dir, on_progress)
     return gain if data is None else gain_for_data(gain, data, known.spared, digests) or gain
 

@@ -15,6 +15,8 @@ from raflora.worker.agent.tasks.kinds import Report, ReportKind
 from raflora.worker.leakage_scores import take_measurements
 from raflora.worker.trainer_protocol import Collect
 
+MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
+
 log = structlog.get_logger()
 
 
@@ -27,7 +29,7 @@ class LeakageTest(ReportKind):
     async def compute(self, *, is_summed: bool) -> Report:  # noqa: ARG002
         """See ReportKind. Raises PolicyRefused if the site has too few test records."""
         site = self._site
-        path = site.state_dir / "leakage.json"
+        path = site.state_dir / MEASUREMENTS_FILE
         given = replace(await site.fetch_adapter(), round=site.task.round)
         async with site.trainer("collect", "testing for leakage") as trainer:
             await trainer.collect(Collect(given, str(path), 1, LEAKAGE), site.on_progress)

@@ -83,6 +83,7 @@ class _Pass:
         # In another order of the units, one could be added twice.
         self._files = files.of_pass(f"{name}-{digest_of_records(summed.units)}") if files else None
         self._saved = self._files.load() if self._files else Checkpoint()
+        self._earlier = self._saved.tensors.get("sum")  # the next checkpoint deletes its file
 
     def by_unit(
         self, compute: Callable[[list[Example]], Iterable[Result]], added: Callable[[], Numbers]
@@ -96,7 +97,7 @@ class _Pass:
 
     def with_earlier(self, added: Numbers) -> Numbers:
         """Add the sum of the units before the checkpoint."""
-        return added + self._saved.tensors["sum"].numpy() if self._saved.step else added
+        return added if self._earlier is None else added + self._earlier.numpy()
 
     def _results(self, compute: Callable[[list[Example]], Iterable[Result]]) -> Iterator[Result]:
         units = self._summed.units

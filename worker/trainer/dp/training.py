@@ -5,7 +5,7 @@ The mechanism is in dp_sgd.py. This module runs the steps, and clipped_gradients
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -23,6 +23,7 @@ from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
 from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
+from raflora.worker.trainer.optim.adapter_muon import adamw_shares
 from raflora.worker.trainer.tasks.data import Example, LazyExamples, LocalData
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, frozen_by_plan, train
@@ -76,12 +77,15 @@ def train_with_dp_sgd(
     set_dropout(model, plan.lora_dropout)
     with frozen_by_plan(model, plan):
         at_once = 1 if needs_single_examples(model) else memory_batch or plan.batch_size
+    like = torch.empty(0, device=model.device, dtype=model.dtype)
+    shares = adamw_shares(list(model.layers.values()), plan, privacy.steps, like)
     started = time.monotonic()
     with frozen_by_plan(model, plan), example_gradients(model.live) as collected:
         work = ClippedGradients(model, collator, collected, at_once)
         units = units or [[number] for number in range(len(examples))]
         mechanism = Mechanism(privacy, len(units), random_bytes)
-        train_loss = _run_steps(model.live, work, examples, _StepSettings(plan, mechanism, report, units, checkpoints))
+        order = _StepSettings(plan, mechanism, report, units, checkpoints, shares)
+        train_loss = _run_steps(model.live, work, examples, order)
     check_finite(model.live)
     earlier_seconds = checkpoints.earlier_seconds if checkpoints else 0.0
     return WorkOutcome({"train_loss": train_loss}, earlier_seconds + time.monotonic() - started)
@@ -94,6 +98,7 @@ class _StepSettings:
     report: Report
     units: Sequence[Sequence[int]]
     checkpoints: CheckpointFiles | None
+    rate_shares: Mapping[torch.Tensor, float]  # by parameter; any other has the whole learning rate
 
 
 def _run_steps(
@@ -134,7 +139,7 @@ def _run_steps(
             loss += work.add_as_one(sums, examples, unit, privacy.clip)
             report(step - 1, privacy.steps, loss / len(chosen))
         mechanism.put_gradients(sums)
-        optimizer.step()
+        _step(optimizer, order.rate_shares)
         schedule.step()
         for parameter in parameters:
             parameter.grad = None
@@ -144,3 +149,18 @@ def _run_steps(
         if step < privacy.steps and order.checkpoints and order.checkpoints.is_due():
             order.checkpoints.save(state.checkpoint(step, {}, {"loss_sum": losses, "num_sampled": count}))
     return losses / max(1, count)
+
+
+def _step(optimizer: torch.optim.Optimizer, rate_shares: Mapping[torch.Tensor, float]) -> None:
+    """Step the parameters of each share in turn. A group for each share would not fit older checkpoints."""
+    groups = optimizer.param_groups
+    rate = groups[0]["lr"]
+    gradients = {parameter: parameter.grad for group in groups for parameter in group["params"]}
+    for share in {rate_shares.get(parameter, 1.0) for parameter in gradients}:
+        for parameter, gradient in gradients.items():
+            parameter.grad = gradient if rate_shares.get(parameter, 1.0) == share else None
+        for group in groups:
+            group["lr"] = rate * share
+        optimizer.step()
+    for group in groups:
+        group["lr"] = rate

@@ -7,7 +7,8 @@ The Trainer's own optimizer keeps the learning rate's schedule, and trains any o
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from math import sqrt
 from typing import Any
 
 import torch
@@ -28,7 +29,7 @@ from raflora.worker.trainer.optim.kept_momentum import (
     restore_momentum,
 )
 from raflora.worker.trainer.optim.muon import orthogonalized
-from raflora.worker.trainer.optim.weight_scale import WeightScale
+from raflora.worker.trainer.optim.weight_scale import WeightScale, scale_without_records
 
 _BATCH_VALUES = 1 << 22  # are orthogonalized together, which bounds the temporary memory
 
@@ -120,6 +121,23 @@ def muon_for_adapter(
             kept.latest = encode_momentum(momentum)
     finally:
         scale.remove_hooks()
+
+
+def adamw_shares(
+    layers: Sequence[Any], plan: TrainingPlan, steps: int, like: torch.Tensor
+) -> dict[torch.Tensor, float]:
+    """Return the share of the learning rate at which AdamW moves each factor no further than Muon would.
+
+    AdamW's step grows with a layer's width, so the noise of a DP-SGD site would drown the other sites' training.
+    """
+    if not plan.uses_adapter_muon:
+        return {}
+    scale = scale_without_records(layers, like)
+    shares = {}
+    for kind, parameter in (each for layer in layers for each in _matrices_of(layer)):
+        step = matrix_step(plan.recipe, replace(kind, rank_share=1.0), steps, scale, len(layers))
+        shares[parameter] = min(1.0, step / sqrt(kind.width))
+    return shares
 
 
 def _batches_of(layers: Sequence[Any]) -> Iterator[_Batch]:

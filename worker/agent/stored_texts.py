@@ -1,0 +1,52 @@
+"""The copies of a site's texts in its state folder, which must not outlast a person's opt-out."""
+
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+import structlog
+
+from raflora.common.errors import ConfigError
+from raflora.worker.agent.answer_page import PAGE_FILE
+from raflora.worker.agent.tasks.leakage import MEASUREMENTS_FILE
+from raflora.worker.config import DataConfig
+from raflora.worker.readers.reading import file_of
+from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
+
+_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE)
+
+log = structlog.get_logger()
+
+
+def delete_texts(state_dir: Path) -> list[Path]:
+    """Delete all copies, and return those that existed. Raises ConfigError if one stays."""
+    return _deleted(_copies_in(state_dir))
+
+
+def delete_texts_before_opt_outs(state_dir: Path, data: DataConfig) -> None:
+    """Delete the copies that are older than the list of opt-outs. Raises ConfigError if one stays."""
+    listed = file_of(data.opt_out.expanduser()) if data.opt_out else None
+    if listed is None or not listed.exists():  # loading the data reports a missing list
+        return
+    changed_at = listed.stat().st_ctime_ns  # a list that was copied into place can have an earlier mtime
+    if deleted := _deleted(path for path in _copies_in(state_dir) if _written_at(path) < changed_at):
+        log.info("the opt-outs have changed, so copies of the texts were deleted", names=[p.name for p in deleted])
+
+
+def _copies_in(state_dir: Path) -> list[Path]:
+    return [path for name in _COPIES if (path := state_dir / name).exists()]
+
+
+def _written_at(path: Path) -> int:
+    """Return the time of a folder's oldest file, since its stamp is rewritten later."""
+    return min(each.stat().st_mtime_ns for each in (path, *path.glob("*")))
+
+
+def _deleted(paths: Iterable[Path]) -> list[Path]:
+    deleted = list(paths)
+    for path in deleted:
+        try:
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+        except OSError as error:
+            raise ConfigError(f"{path} holds texts, but cannot be deleted: {error.strerror or error}") from None
+    return deleted
