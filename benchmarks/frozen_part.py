@@ -24,10 +24,10 @@ from benchmarks.common.report import print_table
 from benchmarks.common.turns import MIN_REPETITIONS, Median, take_turns
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.worker.config import ModelConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.model.frozen_part import RECORD, CachedActivationCollator, batches_by_length, run_frozen
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder

@@ -14,8 +14,8 @@ from benchmarks.common.finished_run import load_run
 from raflora.cli.studies.resolution import RESULTS, pooled_benchmark
 from raflora.common.reports.leakage import Findings, findings_from, leakage_vector
 from raflora.simulation.data.population import make_population
+from raflora.worker.data.loading import LocalData
 from raflora.worker.trainer.measuring.leakage import measure_leakage
-from raflora.worker.trainer.tasks.data import LocalData
 
 
 def findings_on(name: str, data: Path) -> Findings | None:

@@ -18,9 +18,9 @@ from raflora.simulation.clients.local_work import EvaluationSet
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer_protocol import ModelOrder
 
 TASK = "causal-lm"

@@ -30,11 +30,11 @@ from raflora.common.lora.moments import FLOOR, name_of_moments, weighting_of
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder
 

@@ -11,9 +11,9 @@ if TYPE_CHECKING:
     from raflora.merged import MergedAdapter, MergeReport
     from raflora.merging import AdapterState, merge
     from raflora.watching import Status, status
+    from raflora.worker.prediction.predictor import Predictor
     from raflora.worker.trainer.custom.federate import federate
     from raflora.worker.trainer.custom.join import Round, Site, join
-    from raflora.worker.trainer.prediction.predictor import Predictor
     from raflora.worker.trainer.tasks.predictions import Entity, Prediction
 
     __version__: str
@@ -48,7 +48,7 @@ _HOMES = {
     "Round": "raflora.worker.trainer.custom.join",
     "Site": "raflora.worker.trainer.custom.join",
     "load": "raflora.cli.prediction.loading",
-    "Predictor": "raflora.worker.trainer.prediction.predictor",
+    "Predictor": "raflora.worker.prediction.predictor",
     "Prediction": "raflora.worker.trainer.tasks.predictions",
     "Entity": "raflora.worker.trainer.tasks.predictions",
 }

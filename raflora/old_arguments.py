@@ -132,9 +132,9 @@ ARGUMENTS: Mapping[str, Mapping[str, Mapping[str, Replacement]]] = {
     "worker.agent.transport.uploads": {"send": _RETRIER, "submit": _RETRIER},
     "worker.trainer.dry_run": {"put_adapter": _HAS_CORE},
     "worker.trainer.model.adapter": {"write_adapter": _HAS_CORE, "read_update": _CORE_RANK},
-    "worker.trainer.tasks.columns.detection": {"DetectedColumns": {"learnt": "target"}},
-    "worker.trainer.tasks.language.conversations": {"RenderedConversation": {"learnt": "target_spans"}},
-    "worker.trainer.tasks.language.turns": {"Message": {"is_learnt": "is_target"}},
+    "worker.data.columns.detection": {"DetectedColumns": {"learnt": "target"}},
+    "worker.data.records.conversations": {"RenderedConversation": {"learnt": "target_spans"}},
+    "worker.data.records.turns": {"Message": {"is_learnt": "is_target"}},
     "worker.trainer_protocol": {"ModelOrder": _CORE_RANK, "Train": _CORE_RANK},
 }
 # The same for methods and attributes that are no keywords: {module: {class: {old name: current name}}}.

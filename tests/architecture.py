@@ -67,10 +67,12 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
 }
 
 # The trainer process loads torch but not gRPC. The agent, and the files that both share, load no torch.
-TRAINER_SIDE = "worker/trainer/"
+TRAINER_SIDE = ("worker/trainer/", "worker/data/", "worker/prediction/")
 AGENT_SIDE = "worker/agent/"
 # Folders whose files and subfolders import each other in one direction only.
-LAYERED = ("worker/", AGENT_SIDE, TRAINER_SIDE)
+LAYERED = ("worker/", AGENT_SIDE, "worker/trainer/", "worker/data/")
+# The trainer's main loop runs inference too, so it stands above `worker/prediction/`, which uses the trainer's parts.
+MAIN_LOOPS = ("worker/trainer/process.py",)
 
 _RUNNER = "worker/agent/tasks/runner.py"
 _NOTICES = "worker/agent/notices.py"
@@ -314,6 +316,8 @@ def upward_breaches(sources: Iterable[Source], folder: str) -> Iterator[Breach]:
             if target and source.path.startswith(folder) and by_module[target].path.startswith(folder):
                 own = source.path.removeprefix(folder).partition("/")[0]
                 other = by_module[target].path.removeprefix(folder).partition("/")[0]
+                if source.path in MAIN_LOOPS and other == "prediction":
+                    continue
                 if own != other:
                     graph.setdefault(own, {}).setdefault(other, found)
     try:

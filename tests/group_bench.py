@@ -27,9 +27,9 @@ from raflora.common.recipe.cursor import Cursor
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import (
     GENERATION,

@@ -37,9 +37,9 @@ from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
 from raflora.simulation.presets import preset_settings
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.quiet import silence_libraries
-from raflora.worker.trainer.tasks.data import load_data
 
 STORED = Path(__file__).with_name("stored") / "recipes"
 PROTECTIONS = {

@@ -11,7 +11,7 @@ _PRELOADED = (
     "rouge_score.rouge_scorer",  # it imports NLTK, SciPy and scikit-learn, which takes seconds
     "raflora.worker.trainer.custom.federate",
     "raflora.worker.trainer.dp.training",
-    "raflora.worker.trainer.prediction.site_comparison",
+    "raflora.worker.prediction.site_comparison",
     *(f"transformers.models.{name}.modeling_{name}" for name in ("bert", "llama", "vit")),
 )
 

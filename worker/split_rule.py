@@ -16,8 +16,8 @@ from raflora.worker import egress
 from raflora.worker.readers.rows import DataError
 
 FILE = "split.json"
-USED_FILE = "used-records.bin"  # trainer/tasks/site_data/used_records.py
-PREPARED_FOLDER = "prepared-examples"  # trainer/tasks/prepared_copy.py
+USED_FILE = "used-records.bin"  # worker/data/site/used_records.py
+PREPARED_FOLDER = "prepared-examples"  # worker/data/prepared_copy.py
 PENDING_FOLDER = f"{PREPARED_FOLDER}.pending"  # the copy that joining prepares before the site consents
 PREPARED_LOCK = f"{PREPARED_FOLDER}.lock"
 

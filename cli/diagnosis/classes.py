@@ -7,13 +7,13 @@ from itertools import islice
 from raflora.cli.diagnosis.checks import Check, failed, ok, warning
 from raflora.cli.support.formatting import plain
 from raflora.worker.config import WorkerConfig
+from raflora.worker.data.columns.checks import Table, check_class_order, filled_records
+from raflora.worker.data.loading import columns_of, sources_of
+from raflora.worker.data.records.labels import LabelColumn
+from raflora.worker.data.source import Source
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
-from raflora.worker.trainer.tasks.columns.checks import Table, check_class_order, filled_records
-from raflora.worker.trainer.tasks.data import columns_of, sources_of
-from raflora.worker.trainer.tasks.labels import LabelColumn
-from raflora.worker.trainer.tasks.source import Source
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")
 _MOST_ROWS = 10_000  # per file; the remaining rows are checked only by the worker

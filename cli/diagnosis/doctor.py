@@ -54,7 +54,7 @@ from raflora.worker.agent.guard.policy_file import with_policy_file
 from raflora.worker.agent.messages import ModelRequest
 from raflora.worker.agent.transport.address import tls_of
 from raflora.worker.config import CUSTOM, KNOWN_TASKS, WorkerConfig
-from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, TEXTS
+from raflora.worker.data.columns.checks import CAUSAL_LM, TEXTS
 
 _COLORS = {Verdict.OK: "green", Verdict.WARNING: "yellow", Verdict.FAILED: "bold red"}
 

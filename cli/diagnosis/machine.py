@@ -23,6 +23,8 @@ from raflora.common.system.environment import current_environment
 from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
 from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, not_found_hint
+from raflora.worker.data.loading import columns_of, sources_of
+from raflora.worker.data.source import Layout, Source
 from raflora.worker.distributed.accelerate_file import apply_launch_options
 from raflora.worker.distributed.launch import check_launch
 from raflora.worker.hardware import UNTESTED_KINDS, GpuSystem, install_advice, l4t_release
@@ -31,8 +33,6 @@ from raflora.worker.readers.reading import FILE_KINDS, file_of, kind_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import read_rule
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.data import columns_of, sources_of
-from raflora.worker.trainer.tasks.source import Layout, Source
 
 WORKER_PACKAGES = ("torch", "transformers", "peft")
 LOW_DISK_BYTES = 1 << 30

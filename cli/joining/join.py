@@ -57,6 +57,12 @@ from raflora.worker.agent.messages import HandshakeResult, ModelRequest
 from raflora.worker.agent.privacy.shared_ledger import worker_with_same_data
 from raflora.worker.agent.supervision.custom_script import check_script
 from raflora.worker.config import DataConfig, SitePolicy, WorkerConfig
+from raflora.worker.data.columns.checks import CAUSAL_LM, Table, mapped_table, setting
+from raflora.worker.data.columns.contents import column_names
+from raflora.worker.data.columns.detection import DetectedColumns, detect_columns
+from raflora.worker.data.loading import columns_of, sources_of
+from raflora.worker.data.records.conversations import TEXT
+from raflora.worker.data.records.targets import TargetReader, target_reader
 from raflora.worker.egress import has_sent_results
 from raflora.worker.hardware import has_gpu_device
 from raflora.worker.readers.decoding import as_json
@@ -69,12 +75,6 @@ from raflora.worker.split_rule import (
     adopt_pending,
     read_rule,
 )
-from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, mapped_table, setting
-from raflora.worker.trainer.tasks.columns.contents import column_names
-from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
-from raflora.worker.trainer.tasks.data import columns_of, sources_of
-from raflora.worker.trainer.tasks.language.conversations import TEXT
-from raflora.worker.trainer.tasks.targets import TargetReader, target_reader
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
 _SAMPLE_ROWS = 1000  # records that are read to detect the columns

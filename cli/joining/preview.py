@@ -35,17 +35,17 @@ from raflora.worker.agent.privacy.units import too_few_to_audit, unit_in
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import PrivacyPolicy, WorkerConfig
+from raflora.worker.data.columns.checks import Table, known_records, mapped_table, setting
+from raflora.worker.data.columns.unread import review
+from raflora.worker.data.groups import Grouping, likely_grouping
+from raflora.worker.data.loading import columns_of, sources_of
+from raflora.worker.data.progress import progress_log, with_progress
+from raflora.worker.data.source import Layout, Source
 from raflora.worker.egress import has_sent_results
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.spool import spooled
 from raflora.worker.split_rule import read_rule
-from raflora.worker.trainer.tasks.columns.checks import Table, known_records, mapped_table, setting
-from raflora.worker.trainer.tasks.columns.unread import review
-from raflora.worker.trainer.tasks.data import columns_of, sources_of
-from raflora.worker.trainer.tasks.site_data.groups import Grouping, likely_grouping
-from raflora.worker.trainer.tasks.site_data.progress import progress_log, with_progress
-from raflora.worker.trainer.tasks.source import Layout, Source
 from raflora.worker.trainer_protocol import Preview, Previewed
 
 NOT_COUNTED = "not counted"

@@ -22,7 +22,7 @@ from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.trainer.quiet import silence_libraries
 
 if TYPE_CHECKING:
-    from raflora.worker.trainer.prediction.chat import Chat, Content, Exchange
+    from raflora.worker.prediction.chat import Chat, Content, Exchange
 
 _HELP = """\
 /base, /adapter  answer without or with the adapter

@@ -13,12 +13,12 @@ from raflora.cli.prediction.writing import PAGE_SUFFIX, column_names, writer_to
 from raflora.cli.support.formatting import plain, plain_lines
 from raflora.cli.support.output import open_table, print_screen
 from raflora.common.system.durable import write_durably
+from raflora.worker.prediction.compared import TITLES, ComparedRecord, summary_of
+from raflora.worker.prediction.comparison_page import comparison_page
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.prediction.compared import TITLES, ComparedRecord, summary_of
-from raflora.worker.trainer.prediction.comparison_page import comparison_page
 
 if TYPE_CHECKING:
-    from raflora.worker.trainer.prediction.records import Survey
+    from raflora.worker.prediction.records import Survey
 
 Results = Sequence[tuple[Row, ComparedRecord | None]]  # None for a skipped record
 _MAX_PRINTED = 10

@@ -21,20 +21,20 @@ from raflora.common.errors import ConfigError
 from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
+from raflora.worker.data.columns.checks import CAUSAL_LM, Table, setting
+from raflora.worker.data.columns.contents import column_names, holds_text
+from raflora.worker.data.columns.conventions import named_options
+from raflora.worker.data.columns.detection import usual_conventions, usual_settings, with_answer_column
+from raflora.worker.data.columns.unread import review
+from raflora.worker.data.loading import columns_of
+from raflora.worker.data.source import source_to_predict
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.split_rule import read_rule
-from raflora.worker.trainer.tasks.columns.checks import CAUSAL_LM, Table, setting
-from raflora.worker.trainer.tasks.columns.contents import column_names, holds_text
-from raflora.worker.trainer.tasks.columns.conventions import named_options
-from raflora.worker.trainer.tasks.columns.detection import usual_conventions, usual_settings, with_answer_column
-from raflora.worker.trainer.tasks.columns.unread import review
-from raflora.worker.trainer.tasks.data import columns_of
-from raflora.worker.trainer.tasks.source import source_to_predict
 
 if TYPE_CHECKING:
-    from raflora.worker.trainer.prediction.predictor import Inference, Predictor
+    from raflora.worker.prediction.predictor import Inference, Predictor
 
 DEFAULT_BATCH_SIZE = 32
 _SAMPLE_ROWS = 1000
@@ -105,7 +105,7 @@ def load(
     inference = inference_of(export, base, batch_size=batch_size, max_new_tokens=max_new_tokens)
     for note in export.notes:
         warnings.warn(note, stacklevel=2)
-    from raflora.worker.trainer.prediction.predictor import Predictor  # noqa: PLC0415 - needs torch
+    from raflora.worker.prediction.predictor import Predictor  # noqa: PLC0415 - needs torch
 
     return Predictor(inference)
 
@@ -231,8 +231,8 @@ def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max
         found = error.errors()[0]
         raise ConfigError(f"{'.'.join(map(str, found['loc'])) or 'model'}: {found['msg']}") from None
     try:
-        from raflora.worker.trainer.prediction.model import ExportedModel  # noqa: PLC0415 - needs torch
-        from raflora.worker.trainer.prediction.predictor import Inference  # noqa: PLC0415
+        from raflora.worker.prediction.model import ExportedModel  # noqa: PLC0415 - needs torch
+        from raflora.worker.prediction.predictor import Inference  # noqa: PLC0415
     except ModuleNotFoundError as error:
         raise ConfigError(f"predictions need {error.name}: pip install 'raflora[worker]'") from None
     adapter = None if merged else folder

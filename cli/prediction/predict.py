@@ -33,15 +33,15 @@ from raflora.common.reports.report import report_of, wilson
 from raflora.common.tasks import Input, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.servicers.reports_view import report_message
+from raflora.worker.prediction.tally import AnswerTally, TermTally
 from raflora.worker.readers.folders import is_pattern
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.prediction.tally import AnswerTally, TermTally
 from raflora.worker.trainer.quiet import silence_libraries
 
 if TYPE_CHECKING:
-    from raflora.worker.trainer.prediction.predictor import Inference, Tally
-    from raflora.worker.trainer.prediction.records import Survey
+    from raflora.worker.prediction.predictor import Inference, Tally
+    from raflora.worker.prediction.records import Survey
 
 Item = TypeVar("Item")
 
@@ -128,7 +128,7 @@ def _check_comparable(export: Export) -> None:
 
 def _checked(inference: "Inference", file: Path, given: dict[str, Any], *, reads_labels: bool) -> "Survey":
     """Check all records. Raises DataError, also for a column that was named with --set but does not exist."""
-    from raflora.worker.trainer.prediction.records import survey_of, warn_unread_files  # noqa: PLC0415 - needs torch
+    from raflora.worker.prediction.records import survey_of, warn_unread_files  # noqa: PLC0415 - needs torch
 
     rows = _with_progress(inference.rows_in(file), "checking", None)
     survey = survey_of(rows, inference.records, reads_labels=reads_labels)

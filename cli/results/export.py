@@ -66,6 +66,8 @@ from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
 from raflora.worker.config import ModelConfig, WorkerConfig
+from raflora.worker.data.loading import read_first
+from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
 from raflora.worker.layer_names import published_name, renamed
 from raflora.worker.peft_format import (
     CHAT_TEMPLATE_FILE,
@@ -76,8 +78,6 @@ from raflora.worker.peft_format import (
     write_peft_folder,
 )
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.data import read_first
-from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
 
 if TYPE_CHECKING:
     from raflora.cli.results.llama_cpp.export import GgufExport
@@ -388,7 +388,7 @@ def _with_system_placement(origin: Origin, checkpoint: str) -> Origin:
     from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
 
     silence_libraries()  # must run before the next import loads them
-    from raflora.worker.trainer.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
+    from raflora.worker.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
 
     render = prompt_renderer(Path(checkpoint), origin.chat_template, origin.template_variables)
     joined = replace(asked, joins_system_message=True)

@@ -33,6 +33,7 @@ from raflora.simulation.clients.local_work import (
 )
 from raflora.simulation.data.partition import Indices
 from raflora.simulation.data.prepare import PreparedExperiment
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.dp.sums import SUM_BATCH, Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
@@ -41,7 +42,6 @@ from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import Diverged, Pruning, TrainerCache, WorkOutcome, evaluate, train

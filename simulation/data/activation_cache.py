@@ -13,6 +13,7 @@ from transformers.modeling_outputs import BaseModelOutput
 
 from raflora.simulation.data.feature_files import Computation, EncodingCallback, FeatureFiles, Features
 from raflora.worker.config import ModelConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.model.frozen_part import (
     CachedActivationCollator,
@@ -20,7 +21,6 @@ from raflora.worker.trainer.model.frozen_part import (
     check_cached_forward,
     run_frozen,
 )
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, ModelError
 from raflora.worker.trainer_protocol import ModelOrder
 

@@ -32,13 +32,13 @@ from raflora.simulation.data.feature_files import EncodingCallback, Features
 from raflora.simulation.data.text_data import DIGITS, Corpus, DataLocator, read_test, read_train
 from raflora.simulation.experiment import DataSection, ExperimentConfig, ModelSection
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.activation_cache import with_cache_indices
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.base_model import device_of, digest_of_weights, resolve_folder
 from raflora.worker.trainer.model.frozen_part import top_layers
 from raflora.worker.trainer.model.targets import model_class, resolve_targets
 from raflora.worker.trainer.tasks.classification import FeatureClassification
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.features import PROJECTION, collate_features
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import Collator, ModelError, Preparation, TaskType

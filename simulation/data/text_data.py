@@ -1,6 +1,6 @@
 """Reading of an experiment's examples, with the labels or groups by which they are partitioned.
 
-Data is read as a worker reads it (worker/trainer/tasks/data.py). Images may also come from a zip file with one folder
+Data is read as a worker reads it (worker/data/loading.py). Images may also come from a zip file with one folder
 per split and one subfolder per class, such as `train/cat/0001.jpg`. Subsamples of large files are the same for every
 seed. This module does not tokenize or partition.
 """
@@ -22,13 +22,13 @@ from raflora.common.tasks import Target, task_spec
 from raflora.common.text.text_files import read_text
 from raflora.simulation.data import digits
 from raflora.simulation.experiment import WITHOUT_CLASSES, ClientsSection, DataSection
+from raflora.worker.data.loading import read_source
+from raflora.worker.data.records.conversations import response_in
+from raflora.worker.data.records.labels import LabelColumn, Labels
 from raflora.worker.readers.reading import FILE_KINDS, kind_of, read_rows
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName, Row
-from raflora.worker.trainer.tasks.data import read_source
 from raflora.worker.trainer.tasks.entities.spans import spans_in
-from raflora.worker.trainer.tasks.labels import LabelColumn, Labels
-from raflora.worker.trainer.tasks.language.conversations import response_in
 
 DIGITS = "digits"
 ENTITIES = "token-classification"

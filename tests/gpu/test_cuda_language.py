@@ -13,9 +13,9 @@ from tiny_models import LLAMA_ORDER, PLAN, tiny_llama  # noqa: E402
 
 from raflora.common.lora.adapter import initial_adapter  # noqa: E402
 from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
+from raflora.worker.data.loading import load_data  # noqa: E402
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, write_adapter  # noqa: E402
-from raflora.worker.trainer.tasks.data import load_data  # noqa: E402
 from raflora.worker.trainer.tasks.language import language_trainer  # noqa: E402
 from raflora.worker.trainer.training import train  # noqa: E402
 from raflora.worker.trainer_protocol import CHOICE, EXACT, GENERATION, EvaluationPlan  # noqa: E402

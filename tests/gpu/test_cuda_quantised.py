@@ -12,9 +12,9 @@ pytest.importorskip("bitsandbytes")
 from tiny_models import PLAN, VIT_ORDER, random_adapter, same, save_vit, side_images  # noqa: E402
 
 from raflora.worker.config import DataConfig, ModelConfig  # noqa: E402
+from raflora.worker.data.loading import load_data  # noqa: E402
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter  # noqa: E402
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory  # noqa: E402
-from raflora.worker.trainer.tasks.data import load_data  # noqa: E402
 from raflora.worker.trainer.training import train  # noqa: E402
 
 # Show the warnings that libraries emit on a GPU: bitsandbytes warns about layers as narrow as these.

@@ -3,8 +3,8 @@
 import pytest
 from browser import browsing, needs_browser
 
-from raflora.worker.trainer.prediction.compared import ComparedRecord, ScoredAnswer
-from raflora.worker.trainer.prediction.comparison_page import comparison_page
+from raflora.worker.prediction.compared import ComparedRecord, ScoredAnswer
+from raflora.worker.prediction.comparison_page import comparison_page
 
 pytestmark = [needs_browser, pytest.mark.search]
 MARK = """

@@ -23,8 +23,8 @@ from raflora.common.reports.preprocessing import CHAT, Preprocessing
 from raflora.v1 import status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
-from raflora.worker.trainer.prediction.chat import TextStream
-from raflora.worker.trainer.prediction.rendering import prompt_renderer
+from raflora.worker.prediction.chat import TextStream
+from raflora.worker.prediction.rendering import prompt_renderer
 from raflora.worker.trainer.tasks.language.replies import AnswerReader
 
 pytestmark = pytest.mark.torch

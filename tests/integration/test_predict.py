@@ -25,8 +25,8 @@ from raflora.cli.main import main
 from raflora.cli.prediction.loading import read_export, with_columns_of
 from raflora.common.errors import ConfigError
 from raflora.common.reports.preprocessing import Preprocessing
+from raflora.worker.prediction import tally
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.prediction import tally
 from raflora.worker.trainer.tasks.features import FeatureClassifier, FeatureConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch]

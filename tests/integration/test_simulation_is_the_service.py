@@ -29,8 +29,8 @@ from raflora.simulation.schedule import RunPlan
 from raflora.v1 import admin_pb2, status_pb2
 from raflora.worker.agent.run import work
 from raflora.worker.config import CoordinatorAddress, DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.data import load_data
 
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -332,7 +332,7 @@ def test_a_killed_trainer_ends_its_pipe_and_ctrl_c_does_not_kill_it(tmp_path: Pa
 
 _EVERYTHING_A_TRAINER_LOADS = """
 import sys
-from raflora.worker.trainer.tasks import data
+from raflora.worker.data import loading as data
 from raflora.worker.trainer.tasks import classification as tasks
 from raflora.worker.trainer.model import adapter as model
 from raflora.worker.trainer import process, training

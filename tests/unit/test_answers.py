@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.language.answers import (
+from raflora.worker.data.records.answers import (
     Choices,
     answered_number,
     choices_of,
     normalize_answer,
     options_in,
 )
-from raflora.worker.trainer.tasks.language.conversations import response_in
-from raflora.worker.trainer.tasks.language.turns import parse_turns
+from raflora.worker.data.records.conversations import response_in
+from raflora.worker.data.records.turns import parse_turns
+from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer_protocol import EXACT, LAST_NUMBER
 
 CONFIG = DataConfig(test="test.jsonl")

@@ -13,10 +13,10 @@ from raflora.common.lora.basis_sketch import initial_factors
 from raflora.common.lora.core_matrix import directions, directions_of, prepare_for_core_training
 from raflora.coordinator.global_adapter.data_bases import mean_sketch
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.training import train
 
 pytestmark = pytest.mark.torch

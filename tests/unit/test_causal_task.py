@@ -14,9 +14,9 @@ from tiny_models import EOS, LLAMA_ORDER, save_bpe, tiny_llama
 from transformers import AutoModelForCausalLM, AutoTokenizer, EvalPrediction, GPT2Config, GPT2LMHeadModel
 
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import ModelError

@@ -17,8 +17,8 @@ from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.codec import encode
 from raflora.common.recipe.epoch_parts import part_indices
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.language import language_trainer
 from raflora.worker.trainer.tasks.language.language_trainer import choose_kernels
 from raflora.worker.trainer.tasks.task import Preparation

@@ -13,9 +13,9 @@ import pytest
 from chat_families import FAMILIES, KINDS
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.records.conversations import read_record
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.tasks.language.chat_templates import with_fixed_date
-from raflora.worker.trainer.tasks.language.conversations import read_record
 from raflora.worker.trainer.tasks.language.rewrites import REWRITES
 from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
 

@@ -19,6 +19,11 @@ from transformers import PreTrainedTokenizerFast
 from raflora.common.errors import ConfigError
 from raflora.common.privacy.queries import Query, SumRequest
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.columns.checks import Table
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.loading import load_data
+from raflora.worker.data.records.conversations import Instruction, format_of, read_record
+from raflora.worker.data.site.record_keys import keyed_rows
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import training_for
@@ -26,13 +31,8 @@ from raflora.worker.trainer.measuring.data_preview import preview_site
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, evaluate_by, outcomes_by
 from raflora.worker.trainer.measuring.leakage import measure_leakage
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.columns.checks import Table
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.data import load_data
-from raflora.worker.trainer.tasks.language.conversations import Instruction, format_of, read_record
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.registry import task_named
-from raflora.worker.trainer.tasks.site_data.record_keys import keyed_rows
 from raflora.worker.trainer_protocol import LOSS, EvaluationPlan, Privacy
 
 pytestmark = pytest.mark.torch

@@ -18,6 +18,7 @@ from raflora.common.recipe.partial_training import TimeLimit
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.trainer.checkpoint_files import CheckpointFiles
 from raflora.worker.trainer.checkpoints import Checkpoints
 from raflora.worker.trainer.data_loading import prepare_data
@@ -28,7 +29,6 @@ from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.progress import Stopped
 from raflora.worker.trainer.record_digest import digest_of_data, digest_of_records
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
-from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import Privacy

@@ -13,10 +13,10 @@ from structlog.testing import capture_logs
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.data.columns.detection import DetectedColumns, detect_columns
+from raflora.worker.data.loading import PreparedExamples, load_data
+from raflora.worker.data.records.labels import LabelColumn
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
-from raflora.worker.trainer.tasks.data import PreparedExamples, load_data
-from raflora.worker.trainer.tasks.labels import LabelColumn
 
 TEXTS = "sequence-classification"
 LANGUAGE = "causal-lm"

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from raflora.common.errors import ConfigError
+from raflora.worker.data.columns.detection import DetectedColumns, detect_columns
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.columns.detection import DetectedColumns, detect_columns
 
 URGENT = ("no", "yes")
 

@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.language.conversations import (
+from raflora.worker.data.records.conversations import (
     AmbiguousTemplate,
     Conversation,
     Instruction,
@@ -22,7 +21,8 @@ from raflora.worker.trainer.tasks.language.conversations import (
     read_record,
     render,
 )
-from raflora.worker.trainer.tasks.language.turns import Message
+from raflora.worker.data.records.turns import Message
+from raflora.worker.readers.rows import DataError, Row
 
 ASKED = Message("user", "2 + 3?")
 TOLD = Message("assistant", "5")

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.loading import PreparedExamples, load_data, read_source
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.data import PreparedExamples, load_data, read_source
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t"])

@@ -17,13 +17,13 @@ from raflora.cli.prediction.loading import read_export
 from raflora.cli.results.origin import Origin, write_origin
 from raflora.worker.agent.personalization import history
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.loading import load_data, sources_of
+from raflora.worker.data.source import Source
+from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers.rows import DataError
 from raflora.worker.readers.source_digest import content_digest
 from raflora.worker.split_rule import read_rule
-from raflora.worker.trainer.prediction.records import rows_in
-from raflora.worker.trainer.tasks.data import load_data, sources_of
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
-from raflora.worker.trainer.tasks.source import Source
 from raflora.worker.trainer_protocol import Load
 
 pytestmark = pytest.mark.torch

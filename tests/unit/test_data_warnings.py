@@ -15,8 +15,8 @@ from transformers import (
 )
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.loading import load_data, read_source
 from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
-from raflora.worker.trainer.tasks.data import load_data, read_source
 from raflora.worker.trainer.tasks.entities.recognition import TokenClassification
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 

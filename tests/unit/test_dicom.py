@@ -14,13 +14,13 @@ from raflora.cli.prediction.loading import read_export
 from raflora.cli.results.origin import Origin, write_origin
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
+from raflora.worker.data.images.class_folders import is_image
+from raflora.worker.data.images.levels import Range
+from raflora.worker.data.images.reading import check_image, levels_in, read_image
+from raflora.worker.data.images.sets import SharedIntensityRange
+from raflora.worker.data.loading import read_source
+from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.prediction.records import rows_in
-from raflora.worker.trainer.tasks.data import read_source
-from raflora.worker.trainer.tasks.images.class_folders import is_image
-from raflora.worker.trainer.tasks.images.levels import Range
-from raflora.worker.trainer.tasks.images.reading import check_image, levels_in, read_image
-from raflora.worker.trainer.tasks.images.sets import SharedIntensityRange
 
 PATIENT = "Doe^Jane"
 CT = np.array([[0, 864, 1064, 1263, 4000]], np.uint16)  # -1024, -160, 40, 239 and 2976 Hounsfield units
@@ -133,7 +133,7 @@ def test_an_unusable_file_is_refused_by_name_from_its_header(tmp_path, given, me
 def test_a_deflated_file_is_read_unless_it_inflates_beyond_the_limit(tmp_path, monkeypatch):
     deflated = saved(tmp_path / "a.dcm", syntax=uid.DeflatedExplicitVRLittleEndian, ImageComments="x" * 5000)
     assert read_image(deflated, "", Path, mode="L") == read_image(saved(tmp_path / "b.dcm"), "", Path, mode="L")
-    monkeypatch.setattr("raflora.worker.trainer.tasks.images.dicom.MAX_BYTES", 4000)
+    monkeypatch.setattr("raflora.worker.data.images.dicom.MAX_BYTES", 4000)
     with pytest.raises(DataError, match="inflates to more than"):
         check_image(deflated, "row 1", Path)
 

@@ -32,11 +32,11 @@ from benchmarks.common.tensor_meter import TensorMeter
 from raflora.common.lora.adapter import Adapter, slice_adapter
 from raflora.worker.agent.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import Example, LocalData, load_data
 from raflora.worker.trainer.dp.dp_sgd import normal
 from raflora.worker.trainer.dp.per_sample_gradients import DenseGradient, ExampleGradient, NotPrivate, example_gradients
 from raflora.worker.trainer.dp.training import ClippedGradients, train_with_dp_sgd, training_for
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.data import Example, LocalData, load_data
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy

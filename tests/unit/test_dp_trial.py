@@ -16,6 +16,8 @@ from raflora.common.privacy.queries import HEAD_QUERIES, Query, SumRequest
 from raflora.worker.agent.supervision.process import TaskFailed
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.loading import load_data
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
@@ -23,8 +25,6 @@ from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer_protocol import Load, ModelOrder, Privacy
 
 pytestmark = pytest.mark.torch

@@ -18,6 +18,7 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer import process as trainer
 from raflora.worker.trainer.measuring.evaluation import (
@@ -30,7 +31,6 @@ from raflora.worker.trainer.measuring.evaluation import (
 )
 from raflora.worker.trainer.measuring.generation import DecodingOptions, PromptedAnswer, generate, log_likelihoods
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, set_dropout, write_adapter
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.language import replies
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import (

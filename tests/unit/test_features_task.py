@@ -17,9 +17,9 @@ from tiny_models import PLAN, same
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import initial_adapter
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.features import collate_features
 from raflora.worker.trainer.tasks.registry import task_named
 from raflora.worker.trainer.tasks.task import Preparation

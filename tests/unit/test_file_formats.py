@@ -15,16 +15,16 @@ from task_cases import CASES
 
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.columns.checks import Table
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.hold_out import text_fingerprint
+from raflora.worker.data.loading import load_data
+from raflora.worker.data.site.record_keys import keyed_rows
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.columns.checks import Table
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.language.causal import LanguagePreparation, Limits
 from raflora.worker.trainer.tasks.language.tokens import Tokens
-from raflora.worker.trainer.tasks.site_data.hold_out import text_fingerprint
-from raflora.worker.trainer.tasks.site_data.record_keys import keyed_rows
 
 pytestmark = pytest.mark.torch
 WORDS = ("cough", "Übelkeit", 'a "rash"', "it's 1,5", "two\nlines", "咳")

@@ -3,8 +3,8 @@
 import pytest
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.loading import load_data, sources_of
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.data import load_data, sources_of
 
 
 def training_source(folder, names, **settings):

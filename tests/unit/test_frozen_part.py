@@ -28,6 +28,7 @@ from tiny_models import (
 from transformers import Dinov2ForImageClassification, ViTForImageClassification, ViTImageProcessorPil
 
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
@@ -43,8 +44,7 @@ from raflora.worker.trainer.model.frozen_part import (
     top_layers,
 )
 from raflora.worker.trainer.tasks.classification import image_processor_in
-from raflora.worker.trainer.tasks.data import Example, LocalData
-from raflora.worker.trainer.tasks.images.scaling import scale_to
+from raflora.worker.trainer.tasks.image_scaling import scale_to
 from raflora.worker.trainer.tasks.task import Collator, ModelError
 from raflora.worker.trainer.training import evaluate, train
 from raflora.worker.trainer_protocol import ModelOrder, Privacy

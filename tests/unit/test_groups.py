@@ -10,9 +10,9 @@ from pydicom import Dataset, uid
 from structlog.testing import capture_logs
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.groups import likely_grouping
+from raflora.worker.data.loading import PreparedExamples, load_data, read_source
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.data import PreparedExamples, load_data, read_source
-from raflora.worker.trainer.tasks.site_data.groups import likely_grouping
 
 UNPREPARED = SimpleNamespace(examples=lambda rows, **_: PreparedExamples(rows, len(rows)))
 

@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 from tiny_models import LLAMA_ORDER, tiny_llama
 
 from raflora.worker.config import ModelConfig
+from raflora.worker.data.loading import LazyExamples
 from raflora.worker.hardware import (
     GpuSystem,
     automatic_dtype,
@@ -29,7 +30,6 @@ from raflora.worker.trainer.model.base_model import device_of, digest_of_weights
 from raflora.worker.trainer.model.digest_cache import remembered_digest
 from raflora.worker.trainer.model.precision import overflows
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.data import LazyExamples
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.tasks.trainers import ExactTrainer, with_prefetching
 

@@ -12,12 +12,12 @@ from tiny_models import MOODS, SIDES, save_bert, save_vit, tiny_llama
 from transformers import AutoModelForCausalLM, AutoModelForImageClassification, AutoModelForSequenceClassification
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.loading import LocalData, load_data
+from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
-from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel
-from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.tasks.task import Preparation
 
 Rows = Sequence[Mapping[str, Any]]

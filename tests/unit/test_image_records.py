@@ -11,16 +11,16 @@ from raflora.common.errors import ConfigError, InvalidRequest
 from raflora.common.reports.preprocessing import Preprocessing, check_preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
+from raflora.worker.data.columns.checks import Table
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.groups import check_one_group_each, groups_of
+from raflora.worker.data.records.image_records import image_file, read_conversation
+from raflora.worker.data.records.turns import IMAGE_MARK
+from raflora.worker.data.site.opt_outs import without_opt_outs
+from raflora.worker.data.site.record_keys import keyed_rows
+from raflora.worker.data.site.stable_split import hold_out
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.split_rule import SplitRule
-from raflora.worker.trainer.tasks.columns.checks import Table
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.language.turns import IMAGE_MARK
-from raflora.worker.trainer.tasks.site_data.groups import check_one_group_each, groups_of
-from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
-from raflora.worker.trainer.tasks.site_data.record_keys import keyed_rows
-from raflora.worker.trainer.tasks.site_data.stable_split import hold_out
-from raflora.worker.trainer.tasks.vision.records import image_file, read_conversation
 
 pytestmark = pytest.mark.torch
 WHAT = {"type": "text", "text": "What?"}

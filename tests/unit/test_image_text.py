@@ -29,6 +29,7 @@ from raflora.common.settings import load_settings
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.peft_format import write_peft_folder
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
@@ -37,7 +38,6 @@ from raflora.worker.trainer.measuring import evaluation
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.shapes import shapes_of
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.tasks.vision.processor import _without_video
 from raflora.worker.trainer.training import train

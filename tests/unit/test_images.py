@@ -13,9 +13,9 @@ from PIL import Image
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.machine import check_data
 from raflora.worker.config import DataConfig
+from raflora.worker.data.images.reading import check_image, read_image
+from raflora.worker.data.loading import read_source
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.data import read_source
-from raflora.worker.trainer.tasks.images.reading import check_image, read_image
 
 RED = (255, 0, 0)
 WHITE = (255, 255, 255)

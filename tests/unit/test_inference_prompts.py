@@ -16,10 +16,10 @@ from raflora.cli.prediction.loading import read_export, with_columns_of
 from raflora.cli.results.origin import write_origin
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.prediction.answers import AnswerRecords
+from raflora.worker.prediction.rendering import PromptRenderer
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.prediction.answers import AnswerRecords
-from raflora.worker.trainer.prediction.rendering import PromptRenderer
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.language.causal import LanguagePreparation, Limits
 from raflora.worker.trainer.tasks.language.replies import AnswerReader
 from raflora.worker.trainer.tasks.language.tokens import Tokens

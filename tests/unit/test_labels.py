@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from raflora.worker.data.records.labels import LabelColumn
 from raflora.worker.readers.rows import ClassName, DataError, Row
-from raflora.worker.trainer.tasks.labels import LabelColumn
 
 STARS = ("1", "2", "3", "4", "5")
 MOODS = ("sad", "fine", "happy")

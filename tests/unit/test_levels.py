@@ -18,11 +18,11 @@ from tiny_models import SIDES, save_vit
 from transformers import AutoModelForImageClassification
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.images.levels import Range, range_of
+from raflora.worker.data.images.reading import levels_in, read_image
+from raflora.worker.data.loading import load_data
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.classification import ImageClassification
-from raflora.worker.trainer.tasks.data import load_data
-from raflora.worker.trainer.tasks.images.levels import Range, range_of
-from raflora.worker.trainer.tasks.images.reading import levels_in, read_image
 
 Levels = NDArray[Any]
 SCAN = np.arange(64).reshape(8, 8)  # multiplied by a factor to get the gray levels

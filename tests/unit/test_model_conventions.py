@@ -26,15 +26,15 @@ from raflora.common.tasks import whisper_suppression
 from raflora.coordinator.defaults import evaluation_section
 from raflora.coordinator.manifest import WarmStart
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.prediction.tally import TermTally
+from raflora.worker.prediction.texts import TextRecords, TextWriter
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, text_terms
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, generate, write_texts
 from raflora.worker.trainer.model.adapter import add_reference, load_model, write_adapter
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.model.precision import _needs_float32_range, overflows
-from raflora.worker.trainer.prediction.tally import TermTally
-from raflora.worker.trainer.prediction.texts import TextRecords, TextWriter
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
 from raflora.worker.trainer.tasks.registry import task_named
 
 pytestmark = [pytest.mark.torch, pytest.mark.search]

@@ -34,6 +34,7 @@ from raflora.common.lora.adapter import Adapter, effective, slice_adapter
 from raflora.common.lora.core_matrix import initial_cores, name_of_core
 from raflora.common.lora.remainder import NO_REMAINDER
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.model.adapter import (
     AdaptedModel,
     live_factors,
@@ -44,7 +45,6 @@ from raflora.worker.trainer.model.adapter import (
 )
 from raflora.worker.trainer.model.base_model import digest_of_weights, half_precision_of
 from raflora.worker.trainer.out_of_memory import load_within_memory
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import evaluate, train
 from raflora.worker.trainer_protocol import ModelOrder

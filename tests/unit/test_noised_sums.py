@@ -32,8 +32,8 @@ from raflora.worker.agent.privacy.ledger import FILE, spend, trainings_in
 from raflora.worker.agent.privacy.report import report_on
 from raflora.worker.agent.privacy.spending import NoisedSumBudget
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.data.site.privacy_units import Units, split_independently
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.site_data.privacy_units import Units, split_independently
 
 BUDGET = PrivacyPolicy(epsilon=8)
 TASK = Task(TaskKind.TRAIN, 1, 1, 1, 4, 1.0, Blob("", 0), TrainingPlan(0.01, 2, 0, 8, 0, 1, 0, 0), "m", num_rounds=4)

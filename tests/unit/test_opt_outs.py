@@ -9,9 +9,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.site.opt_outs import without_opt_outs
 from raflora.worker.readers.person_ids import canonical_id, written_id
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.site_data.opt_outs import without_opt_outs
 
 ROWS = [Row("", Path(), {"patient_id": name}) for name in ("007", "007", "Doe, J", "45", "P-9")]
 LISTED = {17, 23, 41}

@@ -19,12 +19,12 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from raflora.common.lora import codec
 from raflora.common.lora.adapter import Adapter
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.loading import load_data
+from raflora.worker.data.site.used_records import UsedRecords
+from raflora.worker.data.site_records import SiteRecords
 from raflora.worker.trainer.model.adapter import load_model
 from raflora.worker.trainer.out_of_memory import MicroBatch, OutOfMemory, largest_divisor, load_within_memory
 from raflora.worker.trainer.process import _Session, _Trainer
-from raflora.worker.trainer.tasks.data import load_data
-from raflora.worker.trainer.tasks.site_data.used_records import UsedRecords
-from raflora.worker.trainer.tasks.site_records import SiteRecords
 from raflora.worker.trainer_protocol import Evaluate, Evaluated, Load, Train, Trained, to_line
 
 pytestmark = pytest.mark.torch

@@ -15,14 +15,14 @@ from tiny_models import LLAMA_ORDER, tiny_llama
 
 from raflora.common.system.failpoints import arm
 from raflora.worker.config import DataConfig, ModelConfig, WorkerConfig
+from raflora.worker.data.arrow_files import ArrowSequence, write_arrow
+from raflora.worker.data.progress import with_progress
 from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.readers.spool import spooled
 from raflora.worker.split_rule import PREPARED_FOLDER, USED_FILE, Use
 from raflora.worker.trainer.data_loading import load_site_data, prepare_data
 from raflora.worker.trainer.measuring.data_preview import preview_site
 from raflora.worker.trainer.model.adapter import load_model
-from raflora.worker.trainer.tasks.site_data.arrow_files import ArrowSequence, write_arrow
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer_protocol import Load
 
 pytestmark = pytest.mark.torch

@@ -21,11 +21,11 @@ from raflora.common.secure_aggregation.roster import Member
 from raflora.worker.agent.privacy.accounting import Steps, compute_epsilon
 from raflora.worker.agent.privacy.budget import sum_noise
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import load_data
 from raflora.worker.trainer.dp.dp_sgd import Mechanism
 from raflora.worker.trainer.dp.sums import Summed, clipped_sum
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import load_model, write_adapter
-from raflora.worker.trainer.tasks.data import load_data
 from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch

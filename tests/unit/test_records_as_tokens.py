@@ -10,8 +10,8 @@ from transformers import AutoTokenizer
 from trl.chat_template_utils import qwen3_chat_template
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.records.conversations import format_of, read_record
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.language.conversations import format_of, read_record
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 
 pytestmark = pytest.mark.torch

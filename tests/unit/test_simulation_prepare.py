@@ -22,8 +22,8 @@ from raflora.simulation.executors.process_backend import ProcessBackend
 from raflora.simulation.executors.resources import ExperimentPaths
 from raflora.simulation.runner import run_experiment
 from raflora.worker.config import DataConfig
+from raflora.worker.data.loading import LocalData, load_data
 from raflora.worker.trainer.model.adapter import load_model, read_adapter
-from raflora.worker.trainer.tasks.data import LocalData, load_data
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import evaluate, train
 

@@ -12,10 +12,10 @@ from structlog.testing import capture_logs
 
 from raflora.worker import egress
 from raflora.worker.config import DataConfig, ModelConfig, PrivacyPolicy, SitePolicy, WorkerConfig
+from raflora.worker.data.loading import PreparedExamples, load_data
+from raflora.worker.data.site_records import history_of, open_records
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import FILE, USED_FILE, Use, read_rule
-from raflora.worker.trainer.tasks.data import PreparedExamples, load_data
-from raflora.worker.trainer.tasks.site_records import history_of, open_records
 from raflora.worker.trainer_protocol import ModelOrder
 
 UNPREPARED = SimpleNamespace(examples=lambda rows, **_: PreparedExamples(rows, len(rows)))

@@ -20,18 +20,18 @@ from raflora.common.tasks import CUSTOM, TASKS, Target
 from raflora.common.telemetry.metric_names import GAIN_METRICS
 from raflora.coordinator.tasks import default_loss_metric, labels_error
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.loading import load_data
+from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.peft_format import write_peft_folder
+from raflora.worker.prediction.model import ExportedModel
+from raflora.worker.prediction.predictor import Inference
+from raflora.worker.prediction.tally import ClassTally, TermTally
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.dry_run import longest_example
 from raflora.worker.trainer.measuring import evaluation
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.prediction.model import ExportedModel
-from raflora.worker.trainer.prediction.predictor import Inference
-from raflora.worker.trainer.prediction.tally import ClassTally, TermTally
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.data import load_data
-from raflora.worker.trainer.tasks.site_data.privacy_units import Units
 from raflora.worker.trainer.training import train
 from raflora.worker.trainer_protocol import GENERATION, LOSS, EvaluationPlan, Privacy
 

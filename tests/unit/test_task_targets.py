@@ -29,15 +29,15 @@ from raflora.worker.agent.personalization.scheduler import gain_fractions
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.privacy.disclosure import reported_evaluation
 from raflora.worker.config import DataConfig, PrivacyPolicy, SitePolicy
+from raflora.worker.data.columns.checks import Table, known_records
+from raflora.worker.data.columns.detection import detect_columns, usual_settings
+from raflora.worker.data.records.audio import read_audio
+from raflora.worker.data.records.targets import LabelSetReader, NumberReader
+from raflora.worker.prediction.records import recordings_in, warn_unread_files
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText, Row
-from raflora.worker.trainer.prediction.records import recordings_in, warn_unread_files
-from raflora.worker.trainer.tasks.audio import read_audio
-from raflora.worker.trainer.tasks.columns.checks import Table, known_records
-from raflora.worker.trainer.tasks.columns.detection import detect_columns, usual_settings
 from raflora.worker.trainer.tasks.regression import regression_metrics
 from raflora.worker.trainer.tasks.speech import SpeechToText
-from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader
 
 CODES = ("I10", "E11", "pain, chest")
 FEATURES = np.random.default_rng(0).standard_normal((200, 6)) + 1

@@ -15,11 +15,11 @@ from raflora.common.lora.adapter import Adapter, initial_adapter
 from raflora.common.lora.core_matrix import name_of_core, prepare_for_core_training
 from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import LocalData
 from raflora.worker.trainer.activation_cache import keep_frozen
 from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
-from raflora.worker.trainer.tasks.data import LocalData
 from raflora.worker.trainer.training import train
 
 pytestmark = pytest.mark.torch

@@ -17,12 +17,12 @@ from raflora.common.lora.statistics_file import check_statistics
 from raflora.common.reports.counts import CountLimits
 from raflora.common.reports.report import report_of
 from raflora.worker.config import DataConfig
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.loading import PreparedExamples, load_data
+from raflora.worker.data.records.targets import target_reader
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.data import PreparedExamples, load_data
 from raflora.worker.trainer.tasks.multi_label import TextMultiLabel
-from raflora.worker.trainer.tasks.targets import target_reader
 
 TASK = "multi-label-classification"
 LABELS = ("lung", "skin")

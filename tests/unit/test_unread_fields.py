@@ -12,11 +12,11 @@ from raflora.cli.joining.preview import record_lines
 from raflora.common.errors import ConfigError
 from raflora.worker import egress
 from raflora.worker.config import DataConfig, ModelConfig, SitePolicy, WorkerConfig
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.loading import PreparedExamples, load_data
+from raflora.worker.data.records.conversations import read_record
+from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.readers.reading import read_rows
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.data import PreparedExamples, load_data
-from raflora.worker.trainer.tasks.language.conversations import read_record
-from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 
 TASK = "causal-lm"
 SIGNS = ("cough", "rash", "fever", "pain", "nausea")

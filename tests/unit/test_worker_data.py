@@ -17,11 +17,11 @@ from tiny_models import MOODS, SIDES, save_bert, save_vit, side_images
 from transformers import AutoModelForImageClassification, AutoModelForSequenceClassification
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.loading import Example, LocalData, PreparedExamples, load_data, read_first
+from raflora.worker.data.records.labels import LabelColumn
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import ClassName, DataError, Row
 from raflora.worker.trainer.tasks.classification import ImageClassification, SequenceClassification
-from raflora.worker.trainer.tasks.data import Example, LocalData, PreparedExamples, load_data, read_first
-from raflora.worker.trainer.tasks.labels import LabelColumn
 from raflora.worker.trainer.tasks.task import Preparation
 
 TEXTS = [{"text": "good film", "label": "happy"}, {"text": "bad book", "label": "sad"}] * 10

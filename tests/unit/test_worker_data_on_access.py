@@ -4,8 +4,8 @@ from pathlib import Path
 
 import numpy as np
 
+from raflora.worker.data.loading import Example, LazyExamples
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.data import Example, LazyExamples
 
 
 def test_images_are_prepared_on_access_and_kept_while_there_is_room() -> None:

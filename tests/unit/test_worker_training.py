@@ -26,10 +26,10 @@ from raflora.common.errors import InvalidRequest
 from raflora.common.lora.adapter import Adapter, initial_adapter, slice_adapter
 from raflora.common.lora.codec import encode
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import LocalData, load_data
+from raflora.worker.data.site.splitting import SiteHistory
 from raflora.worker.split_rule import SplitMethod, SplitRule
 from raflora.worker.trainer.model.adapter import AdaptedModel, live_factors, load_model, read_adapter, write_adapter
-from raflora.worker.trainer.tasks.data import LocalData, load_data
-from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 from raflora.worker.trainer.training import Diverged, Pruning, WorkOutcome, evaluate, train

@@ -13,14 +13,14 @@ from raflora.cli.diagnosis.machine import check_data
 from raflora.common.errors import ConfigError
 from raflora.worker.agent.personalization.data_digest import digests_of
 from raflora.worker.config import DataConfig
+from raflora.worker.data.columns.detection import detect_columns
+from raflora.worker.data.loading import read_first
+from raflora.worker.data.records.labels import Labels
+from raflora.worker.data.records.targets import LabelSetReader, NumberReader
+from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers import xlsx_rows
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, NumberText
-from raflora.worker.trainer.prediction.records import rows_in
-from raflora.worker.trainer.tasks.columns.detection import detect_columns
-from raflora.worker.trainer.tasks.data import read_first
-from raflora.worker.trainer.tasks.labels import Labels
-from raflora.worker.trainer.tasks.targets import LabelSetReader, NumberReader
 
 TABLE = [["text", "label"], ["good", "yes"], ["bad", "no"]]
 RECORDS = [{"text": "good", "label": "yes"}, {"text": "bad", "label": "no"}]

@@ -15,6 +15,7 @@ from datasets import Dataset
 from numpy.typing import NDArray
 
 from raflora.common.tasks import task_spec
+from raflora.worker.data.loading import Example, LocalData
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_part import (
     RECORD,
@@ -24,7 +25,6 @@ from raflora.worker.trainer.model.frozen_part import (
     layers_of,
     run_frozen,
 )
-from raflora.worker.trainer.tasks.data import Example, LocalData
 from raflora.worker.trainer.tasks.task import Collator, ModelError, Preparation
 
 MAX_BYTES = 4 << 30  # size limit of the cached activations

@@ -12,17 +12,17 @@ import structlog
 from raflora.common.errors import TooBusy
 from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
+from raflora.worker.data.data_warnings import warn_unread_parts
+from raflora.worker.data.loading import LocalData, load_data, sources_of
+from raflora.worker.data.prepared_copy import PreparedCopy, key_of
+from raflora.worker.data.site.splitting import SiteHistory
+from raflora.worker.data.site_records import SiteRecords, history_of, open_records
+from raflora.worker.data.source import Source
 from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import PREPARED_FOLDER, discard_pending, discard_prepared
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer.tasks.data import LocalData, load_data, sources_of
-from raflora.worker.trainer.tasks.prepared_copy import PreparedCopy, key_of
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_unread_parts
-from raflora.worker.trainer.tasks.site_data.splitting import SiteHistory
-from raflora.worker.trainer.tasks.site_records import SiteRecords, history_of, open_records
-from raflora.worker.trainer.tasks.source import Source
 from raflora.worker.trainer.tasks.task import Preparation
 from raflora.worker.trainer_protocol import Load
 

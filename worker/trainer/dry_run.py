@@ -22,10 +22,10 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.versions import WITH_ADAPTER_MUON
 from raflora.common.tasks import Target, task_spec
 from raflora.worker.config import WorkerConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, write_adapter
 from raflora.worker.trainer.out_of_memory import free_memory
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.training import Report, train
 from raflora.worker.trainer_protocol import DryRun, ModelOrder, Privacy

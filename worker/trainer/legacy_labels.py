@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from raflora.worker import egress
+from raflora.worker.data.records.labels import Labels
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.labels import Labels
 
 Read = TypeVar("Read")
 

@@ -79,13 +79,13 @@ from raflora.worker.trainer_protocol import (
 )
 
 if TYPE_CHECKING:
+    from raflora.worker.data.loading import LocalData
+    from raflora.worker.data.site_records import SiteRecords
     from raflora.worker.trainer.checkpoint_files import CheckpointFiles
     from raflora.worker.trainer.distributed.group import Group
     from raflora.worker.trainer.dry_run import DryRunSetup
     from raflora.worker.trainer.model.adapter import AdaptedModel
     from raflora.worker.trainer.slice_training import SliceTask
-    from raflora.worker.trainer.tasks.data import LocalData
-    from raflora.worker.trainer.tasks.site_records import SiteRecords
     from raflora.worker.trainer.tasks.task import Preparation
     from raflora.worker.trainer.training import WorkOutcome
 
@@ -575,8 +575,8 @@ class _Trainer:
         return Collected()
 
     def _compare(self, request: Compare) -> Collected:
+        from raflora.worker.prediction.site_comparison import site_page  # noqa: PLC0415
         from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
-        from raflora.worker.trainer.prediction.site_comparison import site_page  # noqa: PLC0415
 
         session = self._load_slice(request.given)
         model = session.model

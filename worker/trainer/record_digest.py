@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from raflora.worker.trainer.tasks.data import LocalData
-from raflora.worker.trainer.tasks.prepared_copy import PreparedCopy
+from raflora.worker.data.loading import LocalData
+from raflora.worker.data.prepared_copy import PreparedCopy
 
 
 def digest_of_data(data: LocalData) -> str:

@@ -7,10 +7,10 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.drift import Drift
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel, read_update, write_adapter
 from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, WorkOutcome
 

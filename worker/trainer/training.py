@@ -31,6 +31,7 @@ from raflora.common.recipe.epoch_parts import part_indices, plan_for_site
 from raflora.common.reports.calibration import tempered_losses
 from raflora.common.reports.quantities import CALIBRATION
 from raflora.common.tasks import task_spec
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.accelerator import tensor_cores
 from raflora.worker.trainer.attributes import with_callback
 from raflora.worker.trainer.checkpoints import Checkpoints, Resumable
@@ -45,8 +46,7 @@ from raflora.worker.trainer.optim.logit_adjustment import adjusted_logits
 from raflora.worker.trainer.optim.step import muon_for_cores
 from raflora.worker.trainer.optim.whitening import InputWhitening
 from raflora.worker.trainer.out_of_memory import largest_divisor
-from raflora.worker.trainer.tasks.data import Example
-from raflora.worker.trainer.tasks.site_data.subsets import subset_of
+from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 

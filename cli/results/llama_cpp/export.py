@@ -72,7 +72,7 @@ class GgufExport:
         if not (find_spec("torch") and find_spec("transformers")):
             return ServedFormat(plain)
         silence_libraries()  # must run before the next import loads them
-        from raflora.worker.trainer.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
+        from raflora.worker.prediction.rendering import prompt_renderer  # noqa: PLC0415 - needs torch
 
         renderer = prompt_renderer(Path(self.checkpoint), origin.chat_template, origin.template_variables)
         if renderer is None:

@@ -7,11 +7,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.dp.dp_sgd import clip_factors
 from raflora.worker.trainer.dp.per_sample_gradients import ExampleGradients, Gradients, NotPrivate
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_head import dropout_off
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 
 _TOLERANCE = {torch.float32: 1e-2}  # tolerance relative to a gradient's norm; other dtypes round more

@@ -20,6 +20,7 @@ from raflora.common.privacy.queries import MAX_LOG_SLOPE, SLOPE_WEIGHT, Query, S
 from raflora.common.privacy.scores import num_rows
 from raflora.common.reports.quantities import NOISED_COUNTS, QUANTITIES, Quantity
 from raflora.common.tasks import Target, task_spec
+from raflora.worker.data.loading import Example, LazyExamples
 from raflora.worker.trainer.checkpoint_files import Checkpoint, CheckpointFiles
 from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
 from raflora.worker.trainer.dp.dp_sgd import check_model
@@ -32,7 +33,6 @@ from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.model.frozen_head import head_frozen
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.record_digest import digest_of_records
-from raflora.worker.trainer.tasks.data import Example, LazyExamples
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report
 

@@ -15,6 +15,7 @@ from transformers import get_constant_schedule_with_warmup
 
 from raflora.common.errors import InvalidRequest
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.data.loading import Example, LazyExamples, LocalData
 from raflora.worker.trainer.checkpoint_files import Checkpoint, CheckpointFiles
 from raflora.worker.trainer.checkpoints import TrainingState
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
@@ -23,7 +24,6 @@ from raflora.worker.trainer.dp.dp_sgd import Mechanism, RandomBytes, check_model
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
 from raflora.worker.trainer.dp.trial import needs_single_examples
 from raflora.worker.trainer.model.adapter import AdaptedModel, set_dropout
-from raflora.worker.trainer.tasks.data import Example, LazyExamples, LocalData
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report, WorkOutcome, check_finite, frozen_by_plan, train
 from raflora.worker.trainer_protocol import Privacy

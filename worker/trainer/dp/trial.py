@@ -17,13 +17,13 @@ from torch import nn
 
 from raflora.common.tasks import Input, Target, task_spec
 from raflora.worker.config import DataConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.readers.rows import Row
 from raflora.worker.trainer.dp.clipped_gradients import ClippedGradients
 from raflora.worker.trainer.dp.dp_sgd import check_model, check_quantization
 from raflora.worker.trainer.dp.per_sample_gradients import NotPrivate, example_gradients
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, num_embeddings, tokenizer_in
 
 _LENGTHS = (4, 11, 30)  # of the synthetic examples, in words; the first one gets the most padding

@@ -16,10 +16,10 @@ from raflora.common.lora.core_matrix import directions
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.moment_sums import counted_directions
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import Report, train

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.tasks import task_spec
 from raflora.worker.config import WorkerConfig
+from raflora.worker.data.progress import progress_log
+from raflora.worker.data.site_records import history_of
 from raflora.worker.split_rule import (
     PENDING_FOLDER,
     PREPARED_FOLDER,
@@ -15,8 +17,6 @@ from raflora.worker.trainer.model.base_model import resolve_folder
 from raflora.worker.trainer.model.preprocessing import with_chat_default
 from raflora.worker.trainer.model.shapes import _on_meta, parameters_per_rank
 from raflora.worker.trainer.tasks.registry import task_named
-from raflora.worker.trainer.tasks.site_data.progress import progress_log
-from raflora.worker.trainer.tasks.site_records import history_of
 from raflora.worker.trainer.tasks.task import length_limit, tokenizer_in
 from raflora.worker.trainer_protocol import ModelOrder, Preview, Previewed
 

@@ -21,6 +21,9 @@ from raflora.common.reports.sums import Sums
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
 from raflora.worker.config import DataConfig
+from raflora.worker.data.data_warnings import warn_truncated
+from raflora.worker.data.loading import Example, LocalData
+from raflora.worker.data.records.answers import choices_of, normalize_answer
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
@@ -36,8 +39,6 @@ from raflora.worker.trainer.measuring.generation import (
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.tasks.classification import ScoredTask
-from raflora.worker.trainer.tasks.data import Example, LocalData
-from raflora.worker.trainer.tasks.language.answers import choices_of, normalize_answer
 from raflora.worker.trainer.tasks.record_scores import (
     Numbers,
     RecordScores,
@@ -47,8 +48,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     linearized,
     token_scores,
 )
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated
-from raflora.worker.trainer.tasks.site_data.subsets import subset_of
+from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate
 from raflora.worker.trainer_protocol import CHOICE, GENERATION, LOSS, Evaluated, EvaluationPlan

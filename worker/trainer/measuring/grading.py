@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any, NoReturn, TypeAlias
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade
-from raflora.worker.trainer.tasks.language.answers import comparable_text
+from raflora.worker.data.records.answers import comparable_text
 from raflora.worker.trainer.tasks.seq2seq import rouge_l, words_of
 
 _SHORT_WORDS = 5

@@ -13,13 +13,13 @@ from raflora.common.lora.head_statistics import HeadStatistics, OutputLayer
 from raflora.common.lora.ridge_head import without_small_groups
 from raflora.common.reports.counting import UNKNOWN
 from raflora.common.tasks import Target, task_spec
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.checkpoint_files import Checkpoint, CheckpointFiles, Tensors
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import part_of
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_head import output_module
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.training import Report
 

@@ -18,13 +18,13 @@ from torch.nn import functional
 
 from raflora.common.reports.leakage import PASSAGE_TOKENS
 from raflora.common.tasks import Target, task_spec
+from raflora.worker.data.loading import Example, LocalData
+from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.leakage_scores import Measured, Measurements
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
-from raflora.worker.trainer.tasks.data import Example, LocalData
-from raflora.worker.trainer.tasks.site_data.privacy_units import Units
-from raflora.worker.trainer.tasks.site_data.subsets import subset_of
+from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator, tokenizer_in
 from raflora.worker.trainer.training import Report
 

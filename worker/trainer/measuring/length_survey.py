@@ -8,6 +8,8 @@ from typing import Any
 
 from raflora.common.tasks import task_spec
 from raflora.worker.config import MAX_LENGTH, WorkerConfig
+from raflora.worker.data.loading import columns_of, sources_of
+from raflora.worker.data.progress import with_progress
 from raflora.worker.readers.rows import DataError
 from raflora.worker.split_rule import read_rule
 from raflora.worker.trainer.model.base_model import device_of, resolve_folder
@@ -15,9 +17,7 @@ from raflora.worker.trainer.model.precision import with_gpu_dtype
 from raflora.worker.trainer.model.preprocessing import with_chat_default
 from raflora.worker.trainer.model.shapes import _on_meta, shapes_of
 from raflora.worker.trainer.progress import memory_bytes
-from raflora.worker.trainer.tasks.data import columns_of, sources_of
 from raflora.worker.trainer.tasks.registry import task_named
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
 from raflora.worker.trainer.tasks.task import length_limit, tokenizer_in
 from raflora.worker.trainer_protocol import LengthSurvey, ModelOrder
 

@@ -14,10 +14,10 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.needed_tokens import NeededTokens
 from raflora.worker.trainer.modes import computing_dtype, evaluation_mode
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator, ModelError
 
 RECORD = "kept_record"  # the key of an example's index in the cache

@@ -20,7 +20,7 @@ from raflora.common.tasks import Input, task_spec
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.tasks.classification import image_processor_in
-from raflora.worker.trainer.tasks.images.scaling import scale_to
+from raflora.worker.trainer.tasks.image_scaling import scale_to
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, with_fixed_date
 from raflora.worker.trainer.tasks.task import tokenizer_in
 from raflora.worker.trainer.tasks.vision.processor import VisionProcessor

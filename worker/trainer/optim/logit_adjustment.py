@@ -14,9 +14,9 @@ import torch
 from raflora.common.lora.head_statistics import Numbers, implied_shares, output_layer_of
 from raflora.common.recipe.versions import FIRST, Recipe
 from raflora.common.tasks import task_spec
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.frozen_head import output_module
-from raflora.worker.trainer.tasks.data import Example
 
 
 @contextmanager

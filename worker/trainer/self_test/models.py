@@ -18,8 +18,8 @@ from transformers import (
 from raflora.common.lora.adapter import Adapter, Factors, initial_adapter
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.drift import NO_DRIFT, Drift
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, write_adapter
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer_protocol import ModelOrder
 
 BATCH_SIZE = 8

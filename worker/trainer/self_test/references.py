@@ -11,10 +11,10 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import SLOPE_WEIGHT
 from raflora.common.recipe.adapter_steps import MatrixKind, Role, matrix_step
 from raflora.common.recipe.step_size import length_factor, longest_step, max_slope
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel
 from raflora.worker.trainer.model.core import live_cores
 from raflora.worker.trainer.model.core_with_slice import named_cores
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer.tasks.task import Collator
 
 

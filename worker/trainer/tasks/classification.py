@@ -24,26 +24,26 @@ from raflora.common.reports.counting import Probabilities, count_predictions, so
 from raflora.common.reports.counts import ClassCounts, CountLimits
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.data import Example, ExampleStore, LazyExamples, PreparedExamples
-from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
-from raflora.worker.trainer.tasks.images.reading import (
+from raflora.worker.data.data_warnings import warn_truncated, warn_unknown_tokens
+from raflora.worker.data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.data.images.reading import (
     image_fingerprint,
     image_size_bytes,
     read_image,
 )
-from raflora.worker.trainer.tasks.images.scaling import scale_to
-from raflora.worker.trainer.tasks.images.sets import (
+from raflora.worker.data.images.sets import (
     ImageCell,
     SiteImages,
 )
+from raflora.worker.data.loading import Example, ExampleStore, LazyExamples, PreparedExamples
+from raflora.worker.data.progress import with_progress
+from raflora.worker.data.records.targets import ClassReader, TargetReader, target_reader
+from raflora.worker.data.site.summary import TextLengths
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.tasks.features import FeatureClassifier, collate_features
+from raflora.worker.trainer.tasks.image_scaling import scale_to
 from raflora.worker.trainer.tasks.predictions import Prediction
 from raflora.worker.trainer.tasks.record_scores import RecordScores
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_truncated, warn_unknown_tokens
-from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
-from raflora.worker.trainer.tasks.site_data.summary import TextLengths
-from raflora.worker.trainer.tasks.targets import ClassReader, TargetReader, target_reader
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,

@@ -23,21 +23,21 @@ from trl.trainer.utils import disable_dropout_in_model
 
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
+from raflora.worker.data.data_warnings import warn_changed_records
+from raflora.worker.data.hold_out import Fingerprint
+from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
+from raflora.worker.data.progress import with_progress
+from raflora.worker.data.records.conversations import prompt_turns, response_in
+from raflora.worker.data.records.side_columns import TOOLS, side_columns
+from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, parse_turns, turns_in
+from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal
 from raflora.worker.readers.spool import spooled
 from raflora.worker.trainer.modes import adapters_off
 from raflora.worker.trainer.tasks.classification import ScoredTask
-from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
 from raflora.worker.trainer.tasks.language.causal import CausalLanguageModel, LanguagePreparation, Tally
-from raflora.worker.trainer.tasks.language.conversations import prompt_turns, response_in
 from raflora.worker.trainer.tasks.language.language_trainer import LanguageCollator, text_log_probs
-from raflora.worker.trainer.tasks.language.side_columns import TOOLS, side_columns
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, parse_turns, turns_in
 from raflora.worker.trainer.tasks.record_scores import RecordScores
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records
-from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
-from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import ExampleLossTrainer
 

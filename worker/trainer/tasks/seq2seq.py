@@ -17,23 +17,23 @@ from transformers import AutoModelForSeq2SeqLM, DataCollatorWithPadding
 from raflora.common.lora.head_statistics import Numbers
 from raflora.common.reports.preprocessing import TEMPLATE, Preprocessing, fill_template
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
-from raflora.worker.trainer.tasks.language.answers import normalize_answer
-from raflora.worker.trainer.tasks.language.conversations import check_language_settings, prompt_in, response_in
-from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
-from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
-from raflora.worker.trainer.tasks.record_scores import RecordScores
-from raflora.worker.trainer.tasks.site_data.arrow_files import batched
-from raflora.worker.trainer.tasks.site_data.data_warnings import (
+from raflora.worker.data.arrow_files import batched
+from raflora.worker.data.data_warnings import (
     OWN_LIMIT,
     warn_truncated,
     warn_unknown_tokens,
     warn_unwritable,
 )
-from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
-from raflora.worker.trainer.tasks.site_data.summary import TextLengths
+from raflora.worker.data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
+from raflora.worker.data.progress import with_progress
+from raflora.worker.data.records.answers import normalize_answer
+from raflora.worker.data.records.conversations import check_language_settings, prompt_in, response_in
+from raflora.worker.data.site.summary import TextLengths
+from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
+from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
+from raflora.worker.trainer.tasks.record_scores import RecordScores
 from raflora.worker.trainer.tasks.task import check_known, longest_input, num_embeddings, tokenizer_in
 from raflora.worker.trainer.tasks.trainers import ExactTrainer
 from raflora.worker.trainer_protocol import EXACT

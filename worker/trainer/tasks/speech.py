@@ -14,11 +14,11 @@ from raflora.common.reports.combined_metrics import REFERENCE_WORDS
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import whisper_suppression
 from raflora.worker.config import DataConfig
+from raflora.worker.data.hold_out import Fingerprint, row_fingerprints
+from raflora.worker.data.loading import Example, LazyExamples, PreparedExamples
 from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.record_scores import RecordScores, linearized
 from raflora.worker.trainer.tasks.seq2seq import REFERENCE, Seq2Seq, Seq2SeqCollator
-from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints
 from raflora.worker.trainer.tasks.task import ModelError, tokenizer_in
 
 # Characters that change a number's value: those between digits, a minus sign, and a leading decimal point.
@@ -76,7 +76,7 @@ class SpeechToText(Seq2Seq):
 
 class _Recordings:
     def __init__(self, extractor: Any, collator: Seq2SeqCollator, max_tokens: int, config: DataConfig) -> None:
-        from raflora.worker.trainer.tasks import audio  # noqa: PLC0415 # an extra, which a coordinator does not need
+        from raflora.worker.data.records import audio  # noqa: PLC0415 # an extra, which a coordinator does not need
 
         self._audio = audio
         self._extractor = extractor

@@ -13,9 +13,9 @@ from transformers import AutoTokenizer, EvalPrediction
 
 from raflora.common.errors import RafloraError
 from raflora.worker.config import DataConfig
+from raflora.worker.data.data_warnings import OWN_LIMIT
+from raflora.worker.data.loading import Example, PreparedExamples
 from raflora.worker.readers.rows import Row
-from raflora.worker.trainer.tasks.data import Example, PreparedExamples
-from raflora.worker.trainer.tasks.site_data.data_warnings import OWN_LIMIT
 
 _UNBOUNDED = 1 << 30
 _POSITIONS = ("position_embeddings", "embed_positions", "wpe")  # transformers' names for learned position embeddings

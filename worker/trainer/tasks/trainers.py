@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import Subset
 from transformers import Trainer, TrainingArguments, set_seed
 
-from raflora.worker.trainer.tasks.data import LazyExamples
+from raflora.worker.data.loading import LazyExamples
 
 
 class OneDevice:

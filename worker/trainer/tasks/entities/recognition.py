@@ -23,15 +23,15 @@ from raflora.common.reports.counting import count_entities
 from raflora.common.reports.counts import ClassCounts, CountLimits, entity_types
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.worker.config import DataConfig
+from raflora.worker.data.data_warnings import warn_missing_classes
+from raflora.worker.data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
+from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
+from raflora.worker.data.progress import with_progress
+from raflora.worker.data.records.labels import Labels
+from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row, parse_literal
-from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
 from raflora.worker.trainer.tasks.entities.characters import is_foreign, is_spelled_out, is_unspaced, words_in
 from raflora.worker.trainer.tasks.entities.spans import Span, spans_in, splits_word
-from raflora.worker.trainer.tasks.labels import Labels
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_missing_classes
-from raflora.worker.trainer.tasks.site_data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
-from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     Collator,
     ModelError,

@@ -20,13 +20,16 @@ from trl.data_utils import pack_dataset
 
 from raflora.common.reports.preprocessing import CHAT, PLAIN_TEXT, TEMPLATE, Preprocessing
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.documents import is_document
-from raflora.worker.readers.rows import DataError, Row
-from raflora.worker.trainer.modes import evaluation_mode
-from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.data import Example, ExampleStore, PreparedExamples
-from raflora.worker.trainer.tasks.language.chat_templates import printed_date
-from raflora.worker.trainer.tasks.language.conversations import (
+from raflora.worker.data.arrow_files import batched
+from raflora.worker.data.data_warnings import OWN_LIMIT, warn_changed_records, warn_truncated
+from raflora.worker.data.hold_out import (
+    Fingerprint,
+    answer_fingerprints,
+    row_fingerprints,
+)
+from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
+from raflora.worker.data.progress import with_progress
+from raflora.worker.data.records.conversations import (
     PROMPT_RESPONSE,
     TEXT,
     Conversation,
@@ -41,6 +44,14 @@ from raflora.worker.trainer.tasks.language.conversations import (
     read_record,
     side_columns_dropped,
 )
+from raflora.worker.data.records.turns import THINKING
+from raflora.worker.data.site.record_keys import text_digests
+from raflora.worker.data.site.summary import TextLengths
+from raflora.worker.readers.documents import is_document
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.trainer.modes import evaluation_mode
+from raflora.worker.trainer.out_of_memory import is_out_of_memory
+from raflora.worker.trainer.tasks.language.chat_templates import printed_date
 from raflora.worker.trainer.tasks.language.language_trainer import (
     IGNORE_INDEX,
     LanguageCollator,
@@ -53,17 +64,6 @@ from raflora.worker.trainer.tasks.language.language_trainer import (
 )
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.tokens import TokenizedRecord, Tokens
-from raflora.worker.trainer.tasks.language.turns import THINKING
-from raflora.worker.trainer.tasks.site_data.arrow_files import batched
-from raflora.worker.trainer.tasks.site_data.data_warnings import OWN_LIMIT, warn_changed_records, warn_truncated
-from raflora.worker.trainer.tasks.site_data.hold_out import (
-    Fingerprint,
-    answer_fingerprints,
-    row_fingerprints,
-)
-from raflora.worker.trainer.tasks.site_data.progress import with_progress
-from raflora.worker.trainer.tasks.site_data.record_keys import text_digests
-from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import (
     ModelError,
     Preparation,

@@ -14,7 +14,7 @@ from typing import Any
 from jinja2 import TemplateError
 from transformers.utils.chat_template_utils import render_jinja_template
 
-from raflora.worker.trainer.tasks.language.turns import (
+from raflora.worker.data.records.turns import (
     ASSISTANT,
     IMAGE_MARK,
     PART_MARK,

@@ -10,11 +10,11 @@ from functools import lru_cache
 from itertools import combinations
 from typing import Any
 
+from raflora.worker.data.records.conversations import Conversation
+from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, TOOL, TOOL_CALLS, USER, Message
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, Template
-from raflora.worker.trainer.tasks.language.conversations import Conversation
 from raflora.worker.trainer.tasks.language.rendering import RenderedAnswer, render_answers
 from raflora.worker.trainer.tasks.language.rewrites import REWRITES
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, TOOL, TOOL_CALLS, USER, Message
 
 _MAX_REMEMBERED = 1024  # sequences of roles
 _TEXTS = {SYSTEM: "a system message", USER: "a user message", ASSISTANT: "an answer", TOOL: "a tool result"}

@@ -7,9 +7,9 @@ prompt with text that a finished turn lacks.
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from raflora.worker.data.records.conversations import Conversation
+from raflora.worker.data.records.turns import ASSISTANT, REASONING_TAGS, Message
 from raflora.worker.trainer.tasks.language.chat_templates import Template, shared_start
-from raflora.worker.trainer.tasks.language.conversations import Conversation
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, REASONING_TAGS, Message
 
 _CLOSING_TAGS = tuple(closing.strip() for _, closing in REASONING_TAGS)
 _CONTEXT_END = "RafloraContextEnd"

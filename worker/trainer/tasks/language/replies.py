@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from raflora.worker.data.records.turns import REASONING_TAGS
 from raflora.worker.trainer.tasks.language.chat_templates import text_before_space
-from raflora.worker.trainer.tasks.language.turns import REASONING_TAGS
 
 _BODY = "<|message|>"  # ends the header of each message in a template with channels, such as gpt-oss's
 _NEXT_MESSAGE = "<|start|>"

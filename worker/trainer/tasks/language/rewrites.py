@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import takewhile
 from typing import Any, TypeAlias
 
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, TOOL, USER, Message
+from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, TOOL, USER, Message
 
 Rewrite: TypeAlias = Callable[[Sequence[Message]], list[Message]]
 _CALL_ID = "tool_call_id"

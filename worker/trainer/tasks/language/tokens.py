@@ -12,6 +12,8 @@ from typing import Any, TypeAlias
 import structlog
 from transformers import TokenizersBackend
 
+from raflora.worker.data.records.conversations import Conversation, Instruction, PlainText, Record
+from raflora.worker.data.records.turns import ASSISTANT, SYSTEM, THINKING, USER, Message
 from raflora.worker.readers.rows import DataError
 from raflora.worker.trainer.tasks.language.chat_templates import (
     REFUSALS,
@@ -21,12 +23,10 @@ from raflora.worker.trainer.tasks.language.chat_templates import (
     template_of,
     turn_marks,
 )
-from raflora.worker.trainer.tasks.language.conversations import Conversation, Instruction, PlainText, Record
 from raflora.worker.trainer.tasks.language.coverage import Part, PlainConversations, best_coverage
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.rendering import RenderedAnswer, render_answers
 from raflora.worker.trainer.tasks.language.replies import AnswerReader
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, SYSTEM, THINKING, USER, Message
 from raflora.worker.trainer.tasks.language.untrained_tokens import untrained_tokens
 from raflora.worker.trainer.tasks.task import ModelError
 

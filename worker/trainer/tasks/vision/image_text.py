@@ -17,30 +17,30 @@ from transformers import AutoModelForImageTextToText
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
+from raflora.worker.data.data_warnings import warn_changed_records
+from raflora.worker.data.loading import Example, LazyExamples, PreparedExamples
+from raflora.worker.data.records.conversations import PROMPT_RESPONSE, Conversation, check_columns
+from raflora.worker.data.records.image_records import mark_images, read_conversation, record_format
+from raflora.worker.data.records.turns import IMAGE_MARK, PART_MARK, USER
+from raflora.worker.data.site.record_keys import image_text_digests
+from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
-from raflora.worker.trainer.tasks.data import Example, LazyExamples, PreparedExamples
 from raflora.worker.trainer.tasks.language.causal import (
     CausalLanguageModel,
     LanguagePreparation,
     Limits,
     checked_limits,
 )
-from raflora.worker.trainer.tasks.language.conversations import PROMPT_RESPONSE, Conversation, check_columns
 from raflora.worker.trainer.tasks.language.language_trainer import (
     IGNORE_INDEX,
     LanguageCollator,
     LanguageTrainer,
     text_log_probs,
 )
-from raflora.worker.trainer.tasks.language.turns import IMAGE_MARK, PART_MARK, USER
-from raflora.worker.trainer.tasks.site_data.data_warnings import warn_changed_records
-from raflora.worker.trainer.tasks.site_data.record_keys import image_text_digests
-from raflora.worker.trainer.tasks.site_data.summary import TextLengths
 from raflora.worker.trainer.tasks.task import ModelError, Preparation
 from raflora.worker.trainer.tasks.trainers import Prefetches
-from raflora.worker.trainer.tasks.vision.records import mark_images, read_conversation, record_format
 from raflora.worker.trainer.tasks.vision.tokens import ImageTokens
 
 _PROBE_SIDES = (2048, 1448, 1024, 724, 512, 362, 256, 128, 64, 32, 16)  # the probe takes the first that fits

@@ -9,14 +9,14 @@ from pathlib import Path
 from PIL import Image
 
 from raflora.worker.config import DataConfig
+from raflora.worker.data.images.reading import read_image
+from raflora.worker.data.images.sets import ImageCell, SiteImages
+from raflora.worker.data.records.conversations import Conversation, Instruction, Record
+from raflora.worker.data.records.turns import ASSISTANT, IMAGE_MARK, USER, Message, content_parts
 from raflora.worker.readers.rows import DataError
-from raflora.worker.trainer.tasks.images.reading import read_image
-from raflora.worker.trainer.tasks.images.sets import ImageCell, SiteImages
 from raflora.worker.trainer.tasks.language.chat_templates import REFUSALS, Template, with_fixed_date
-from raflora.worker.trainer.tasks.language.conversations import Conversation, Instruction, Record
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.tokens import RenderedAnswers, TokenizedRecord, Tokens
-from raflora.worker.trainer.tasks.language.turns import ASSISTANT, IMAGE_MARK, USER, Message, content_parts
 from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.tasks.vision.processor import PROCESSOR_ERRORS, ImagePrompt, VisionProcessor
 

@@ -1,0 +1,485 @@
+"""Loading of this site's data: finding the records, splitting them and preparing them as examples.
+
+This module sends nothing. File parsing is in worker/readers. Every error names the file, row and column.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from functools import cached_property, partial
+from itertools import chain, islice
+from math import ceil, lcm
+from pathlib import Path
+from typing import Any, Protocol, TypeAlias, overload, runtime_checkable
+
+import numpy as np
+
+from raflora.common.reports.data_summary import DataSummary
+from raflora.common.reports.preprocessing import Preprocessing
+from raflora.common.tasks import IMAGE_TEXT
+from raflora.worker.config import DataConfig
+from raflora.worker.data.columns.checks import (
+    CAUSAL_LM,
+    Table,
+    check_class_order,
+    filled_records,
+    known_records,
+    mapped_table,
+    setting,
+)
+from raflora.worker.data.columns.contents import column_names
+from raflora.worker.data.columns.conventions import ambiguous_answer, named_options
+from raflora.worker.data.columns.detection import suggested_settings
+from raflora.worker.data.columns.unread import unread_input
+from raflora.worker.data.data_warnings import (
+    warn_empty_records,
+    warn_unknown_values,
+    warn_unread_input,
+    warn_unread_parts,
+)
+from raflora.worker.data.groups import check_groups, check_one_group_each
+from raflora.worker.data.hold_out import (
+    Fingerprint,
+    Fingerprinter,
+    answer_fingerprints,
+    split_rows,
+    warn_overlap,
+)
+from raflora.worker.data.progress import with_progress
+from raflora.worker.data.site.independence import check_independent
+from raflora.worker.data.site.opt_outs import without_opt_outs
+from raflora.worker.data.site.privacy_units import Units, split_independently, units_of
+from raflora.worker.data.site.shared_answers import warn_shared_answers
+from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_records
+from raflora.worker.data.site.summary import Split, TextLengths, summary_of
+from raflora.worker.data.source import Source
+from raflora.worker.egress import has_sent_results
+from raflora.worker.readers.reading import file_of
+from raflora.worker.readers.review_status import drop_rejected
+from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
+from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
+from raflora.worker.readers.spool import spooled
+from raflora.worker.split_rule import SplitRule, Use
+
+Example: TypeAlias = Mapping[str, Any]  # the input of the task's collator
+KEEP_BYTES = 1 << 30  # cache size for lazily prepared examples
+MAX_PREFETCHED = 64  # examples that are prepared ahead of their use
+_PREFETCH_THREADS = 4
+_READ_BESIDE = {
+    "answer_column": ("choices_column",),
+    "label_column": ("text_column", "image_column", "feature_column"),
+    "rejected_column": ("chosen_column",),
+}
+
+
+@dataclass(frozen=True)
+class PreparedExamples:
+    """The examples that a task prepared from records."""
+
+    examples: Sequence[Example]
+    num_records: int  # records in the examples; a task may drop records or pack several into one example
+    class_counts: tuple[int, ...] = ()  # records by class index; empty unless each record has one class
+    entity_counts: tuple[int, ...] = ()  # entities by type, or records by label if a record may have several
+    lengths: TextLengths = field(default_factory=TextLengths)
+    fingerprints: Sequence[Fingerprint] = ()  # if they are more complete than those of `given`
+    sources: Sequence[int] = ()  # the index of each example's record; empty if they correspond one to one, or if packed
+    notes: tuple[str, ...] = ()  # counts of the records that were changed or lost a part, in words
+    shown: tuple[tuple[str, bool], ...] = ()  # the pieces of one example's text, each with whether it is trained
+    mixes_records: bool = False  # records were divided and then packed, so equal counts do not mean one to one
+
+
+class ExamplePreparer(Protocol):
+    """The part of a task's preparation that turns records into examples."""
+
+    def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
+        """Return at least one example for the records. Raises DataError for the first unusable record."""
+        ...
+
+
+class ExampleStore(Protocol):
+    """A place on disk for a site's examples."""
+
+    folder: Path
+
+    def keep(self, examples: Iterable[Example], *, is_training: bool) -> Sequence[Example]:
+        """Write a split's examples as they arrive, and return a view of them."""
+        ...
+
+    def note_once(self, use: Use, note: Callable[[], None]) -> None:
+        """Call `note`, which notes this use of the stored records, unless that has been done."""
+        ...
+
+
+@runtime_checkable
+class StreamsExamples(Protocol):
+    """The optional interface of a preparation that need not hold its examples in memory."""
+
+    store: ExampleStore | None  # where `examples` puts them
+
+
+@runtime_checkable
+class SupportsFingerprints(Protocol):
+    """The optional interface of a preparation that detects duplicate records, regardless of their labels."""
+
+    def given(self, rows: Sequence[Row]) -> Sequence[Fingerprint]:
+        """Return a fingerprint of each record's model input, or None for a record that has none."""
+        ...
+
+
+@runtime_checkable
+class DescribesPreprocessing(Protocol):
+    """The optional interface of a preparation whose settings a user of the trained model must repeat."""
+
+    def preprocessing(self) -> Preprocessing:
+        """Return how the records that were prepared so far became model input."""
+        ...
+
+
+@dataclass(frozen=True)
+class LocalData:
+    """The examples of this site, ready for the model."""
+
+    train: Sequence[Example]  # empty on an evaluator
+    test: Sequence[Example]
+    test_rows: Sequence[Row] = ()  # the source rows of `test`, for evaluation by generation or multiple choice
+    num_packed: int = 0  # the number of records in `train`, if an example holds several
+    class_counts: tuple[int, ...] = ()  # of `train`, as in PreparedExamples
+    summary: DataSummary = field(default_factory=DataSummary)
+    preprocessing: Preprocessing | None = None
+    train_units: Units = field(default_factory=Units)
+    test_units: Units = field(default_factory=Units)
+    opt_outs: str = ""  # their count in words; empty without `data.opt_out`
+    split: SiteSplit = field(default_factory=SiteSplit, compare=False)  # the records behind `train` and `test`
+    notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
+    shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
+    store: ExampleStore | None = field(default=None, compare=False)  # None: the examples are in memory
+
+    @property
+    def num_examples(self) -> int:
+        """The number of training records, which is this site's aggregation weight."""
+        return self.num_packed or len(self.train)
+
+    def examples_per_batch(self, num_records: int, *, processes: int) -> int:
+        """Return the size of a batch that holds at least the examples of so many average records.
+
+        The site's policy and the clipping limits derive an epoch's steps from the records, so it must not take more.
+        """
+        if len(self.train) <= self.num_examples:
+            return num_records
+        unit = lcm(processes, max(1, num_records // 4))  # a prime size would allow only micro-batches of one
+        return unit * ceil(num_records * len(self.train) / (self.num_examples * unit))
+
+    def scored_items(self, task: str) -> list[list[int]]:
+        """Return the indices of the test examples that an evaluation counts as one, such as a conversation's."""
+        return (self.test_units if task in (CAUSAL_LM, IMAGE_TEXT) else Units()).of(len(self.test), per_person=False)
+
+    def count_units(self, *, per_person: bool) -> tuple[int, int]:
+        """Return the numbers of records or of persons in the training and the test split."""
+        return (
+            self.train_units.count(len(self.train), per_person=per_person),
+            self.test_units.count(len(self.test), per_person=per_person),
+        )
+
+
+class LazyExamples(Sequence[Example]):
+    """A sequence of examples that are prepared on access and cached up to a size limit.
+
+    `check` runs a cheap validation of every record up front. Errors that only `prepare` detects are raised on access.
+    """
+
+    def __init__(
+        self,
+        rows: Sequence[Any],
+        *,
+        check: Callable[[Any], None],
+        prepare: Callable[[Any], Example],
+        keep_bytes: int = KEEP_BYTES,
+    ) -> None:
+        for row in rows:
+            check(row)
+        self._rows = rows
+        self._prepare = prepare
+        self._free_bytes = keep_bytes
+        self._cache: dict[int, Example] = {}
+        self._expected: deque[int] = deque()
+        self._prefetched: dict[int, Future[Example]] = {}
+
+    def expect(self, order: Iterable[int]) -> None:
+        """Announce the order of the next accesses, so that threads prepare those examples ahead of their use."""
+        for pending in self._prefetched.values():
+            pending.cancel()
+        self._expected = deque(order)
+        self._prefetched = {}
+        self._prefetch()
+
+    def __len__(self) -> int:
+        """Return the number of records."""
+        return len(self._rows)
+
+    @overload
+    def __getitem__(self, index: int) -> Example: ...
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[Example]: ...
+    def __getitem__(self, index: int | slice) -> Example | Sequence[Example]:
+        """Return one example or a slice. Raises DataError if a record turns out to be unusable."""
+        if isinstance(index, slice):
+            return [self[number] for number in range(*index.indices(len(self)))]
+        number = range(len(self))[index]  # resolves negative indices and raises IndexError
+        if number in self._cache:
+            return self._cache[number]
+        pending = self._prefetched.pop(number, None)
+        self._prefetch()
+        example = self._prepare(self._rows[number]) if pending is None else pending.result()
+        size = sum(getattr(value, "nbytes", 0) for value in example.values())
+        if size <= self._free_bytes:
+            self._free_bytes -= size
+            self._cache[number] = example
+        return example
+
+    def _prefetch(self) -> None:
+        while self._expected and len(self._prefetched) < MAX_PREFETCHED:
+            number = self._expected.popleft()
+            if number not in self._cache and number not in self._prefetched:
+                self._prefetched[number] = self._threads.submit(self._prepare, self._rows[number])
+
+    @cached_property
+    def _threads(self) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(_PREFETCH_THREADS, "prefetch")
+
+
+def load_data(
+    config: DataConfig,
+    preparation: ExamplePreparer,
+    *,
+    seed: int,
+    offline: bool,
+    task: str = "",
+    labels: Sequence[str] = (),
+    is_independent: bool = False,
+    history: SiteHistory | None = None,
+    store: ExampleStore | None = None,
+) -> LocalData:
+    """Read and prepare all data. Without `config.test`, a test split is held out by the rule in the site's `history`.
+
+    Without `config.train`, the training split is empty. With the federation's `task` and `labels`, the columns are
+    checked as when a site joins. With `is_independent`, as a privacy budget needs it, no person's records affect how
+    another's are read or split. With a `store`, records and examples wait on disk. Raises DataError for the first
+    unusable row.
+    """
+    if not config.train and config.test is None:
+        raise DataError("data.train and data.test: neither is set, so there is nothing to train or evaluate on")
+    history = history or SiteHistory()
+    nothing = Table(task, labels, (), config)
+    if isinstance(preparation, StreamsExamples):
+        preparation.store = store
+
+    def read(found: Source | None) -> Table:
+        if found is None:
+            return nothing
+        source = found.name
+        reading = with_progress(found.rows(columns_of(config), offline=offline), "reading")
+        rows = _some(found, spooled(reading, store.folder if store else None))
+        warn_unread_parts(source, found.notes)
+        content_columns = _columns_with_content(config, column_names(rows))
+        table = replace(nothing, rows=drop_rejected(rows, content_columns))
+        if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
+            check_groups(table.rows, config, source)
+        if is_independent and not history.rule.is_legacy:
+            check_independent(table, content_columns)
+        _check_answers(table, source, history)
+        return replace(table, rows=_checked_sample(table, source, seed))
+
+    split_as_before = partial(
+        _legacy_split, given=_fingerprinter(preparation), seed=seed, is_independent=is_independent
+    )
+    sources = sources_of(config, task, history.rule)
+    _check_splits(*sources)
+    train, test = map(read, sources)
+    split = split_records(train, test, history, split_as_before, has_budget=is_independent)
+    data = _prepared(split, nothing, preparation, has_budget=is_independent)
+    if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
+        raise DataError(
+            "data.image_range: with a range that is measured, one image changes all others, which no noise covers; set "
+            "it to the range of your modality, such as [-1000, 1000] for CT"
+        )
+    return data
+
+
+def _legacy_split(
+    rows: list[Row], test: list[Row], config: DataConfig, *, given: Fingerprinter, seed: int, is_independent: bool
+) -> tuple[list[Row], list[Row]]:
+    if is_independent:
+        return split_independently(rows, test, config, columns_of(config))
+    if config.test is None:
+        return split_rows(rows, config, given, _permutation(len(rows), seed).tolist())
+    return rows, test
+
+
+def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, has_budget: bool) -> LocalData:
+    """Leave out the persons who opted out, and turn the other records into examples. Raises DataError."""
+    config = table.config
+    given = _known_fingerprints(split) if _has_keys_as_fingerprints(table) else _fingerprinter(preparation)
+    rows, test = ([one.row for one in side] for side in (split.train, split.test))
+    if rows:
+        warn_overlap(rows, test, config, given, has_classes=table.has_classes or not table.task)
+    rows, test, opt_outs = without_opt_outs(rows, test, config, has_budget=has_budget)
+    shared = () if split.is_same_file else warn_shared_answers(replace(table, rows=rows), test)
+    train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
+    tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
+    return LocalData(
+        train=train.examples,
+        test=tested.examples,
+        test_rows=test,
+        num_packed=train.num_records if train.mixes_records or train.num_records != len(train.examples) else 0,
+        class_counts=train.class_counts,
+        summary=summary_of(_split(rows, train, given), _split(test, tested, given)),
+        preprocessing=preparation.preprocessing() if isinstance(preparation, DescribesPreprocessing) else None,
+        train_units=units_of(rows, train.sources, config),
+        test_units=units_of(test, tested.sources, config),
+        opt_outs=opt_outs,
+        split=split.only([*rows, *test]),
+        notes=train.notes + tested.notes + shared,
+        shown=train.shown or tested.shown,
+    )
+
+
+def _fingerprinter(preparation: ExamplePreparer) -> Fingerprinter:
+    return preparation.given if isinstance(preparation, SupportsFingerprints) else lambda rows: [None] * len(rows)
+
+
+def _has_keys_as_fingerprints(table: Table) -> bool:
+    """A language model's fingerprints are the digests of `keyed_rows`, except that they include a prompt template."""
+    return table.task == CAUSAL_LM and table.config.prompt_template == DataConfig().prompt_template
+
+
+def _known_fingerprints(split: SiteSplit) -> Fingerprinter:
+    """Return a fingerprinter for some of the split's records, in order, that does not parse them again."""
+
+    def given(rows: Sequence[Row]) -> Sequence[Fingerprint]:
+        records = chain(split.train, split.test)
+        found = (next(one for one in records if one.row is row) for row in rows)
+        return answer_fingerprints([(one.given, one.answer) if one.given else None for one in found])
+
+    return given
+
+
+def _check_answers(table: Table, source: str, history: SiteHistory) -> None:
+    """Raise DataError for an answer with two meanings. A site that has trained goes on as before, with a warning."""
+    if problem := ambiguous_answer(table):
+        if history.state_dir is None or not has_sent_results(history.state_dir):
+            raise DataError(problem)
+        warn_unknown_values(source, f"{problem}; until then it is read as the text")
+
+
+def _checked_sample(table: Table, source: str, seed: int) -> list[Row]:
+    """Check the table's columns, and return the records to use. Raises DataError."""
+    config = table.config
+    warn_unknown_values(source, unsaved_formulas(table.rows))
+    if flags := suggested_settings(table):
+        raise DataError(
+            f"{source}: the columns are {', '.join(table.names)}, not those that [data] names; use: {flags}"
+        )
+    for key in ("text_pair_column", "context_column", "reasoning_column") if source == config.train else ():
+        if (column := getattr(config, key)) is not None and column not in table.names:
+            raise DataError(f"{source}: data.{key}: column {column!r} {table.rows[0].why_missing(column)}")
+    if missing := [name for name in config.option_columns if name not in table.names and source == config.train]:
+        raise DataError(f"{source}: data.option_columns: column {missing[0]!r} {table.rows[0].why_missing(missing[0])}")
+    if table.spec.is_vision_language:
+        check_one_group_each(table.rows, config)
+        if not config.option_columns and {"A", "B"} <= {*(options := named_options(table))}:  # as in MMBench
+            raise DataError(f"{source}: the model would not see the options; use: {setting('option_columns', options)}")
+    table = mapped_table(table)
+    known, unknown = known_records(table)
+    warn_unknown_values(source, unknown)
+    table = replace(table, rows=known)
+    check_class_order(table)
+    warn_unread_input(source, unread_input(table))
+    if not config.skip_empty:  # an empty record outside the sample does no harm
+        return filled_records(replace(table, rows=_sample(list(table.rows), config.max_examples, seed)))
+    kept = filled_records(table)
+    warn_empty_records(source, num_skipped=len(table.rows) - len(kept), num_records=len(table.rows))
+    return _sample(kept, config.max_examples, seed)
+
+
+def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter) -> Split:
+    fingerprints = prepared.fingerprints or given(rows)
+    return Split(fingerprints, prepared.class_counts or prepared.entity_counts, prepared.lengths)
+
+
+def read_first(config: DataConfig, *, offline: bool) -> Row:
+    """Return the first training record, or an evaluator's first test record. Raises DataError."""
+    source = next(filter(None, sources_of(config)))
+    return _some(source, list(islice(source.rows(columns_of(config), offline=offline), 1)))[0]
+
+
+def sources_of(config: DataConfig, task: str = "", rule: SplitRule | None = None) -> list[Source | None]:
+    """Return the training and the test data, or None for one that is not set."""
+    by_line = not (rule is None or rule.reads_documents if config.documents is None else config.documents)
+    has_topics = rule is None or rule.has_topics
+    named = (config.train, config.train_split), (config.test, config.test_split)
+    others = tuple(file_of(Path(name).expanduser()).resolve() for name in (config.test, config.opt_out) if name)
+    return [
+        Source(name, config.subset, split, task, by_line, others, config.json_columns, has_topics) if name else None
+        for name, split in named
+    ]
+
+
+def _check_splits(train: Source | None, test: Source | None) -> None:
+    """Raise DataError if two splits of a folder are the same files, because it has no splits."""
+    if not (train and test and train.path.is_dir()) or train.split == test.split or "[" in train.split + test.split:
+        return
+    if train.files and train.files == test.files:
+        raise DataError(
+            f"{test.name}: has no split {test.split!r}, so the training records would be tested; set data.test to the "
+            "test file itself, or remove it to hold out a part"
+        )
+
+
+def columns_of(config: DataConfig) -> frozenset[str]:
+    """Return the columns that any task type may read with these settings."""
+    return frozenset(str(value) for key, value in config if key.endswith("_column") and value).union(
+        config.option_columns
+    )
+
+
+def read_source(
+    source: str, subset: str | None, split: str, *, offline: bool, asked: Collection[str] = ()
+) -> list[Row]:
+    """Return all records of a `Source`. Raises DataError if there are none."""
+    found = Source(source, subset, split)
+    return _some(found, list(found.rows(asked, offline=offline)))
+
+
+def _some(source: Source, rows: list[Row]) -> list[Row]:
+    if not rows:
+        raise DataError(
+            f"{source.name}: holds no records, so there is nothing to train or evaluate on; add records, or set "
+            "data.train and data.test to another file or dataset"
+        )
+    return rows
+
+
+def _columns_with_content(config: DataConfig, present: Collection[str]) -> frozenset[str]:
+    """Return the columns in [data] that hold content, as opposed to a review status.
+
+    Some count only if their companion columns exist, because Prodigy stores its review status in "answer", trl stores
+    the rating of a response in "label", and "rejected" may mark a record.
+    """
+    named = {str(value) for key, value in config if key.endswith("_column") and key not in _READ_BESIDE}
+    return frozenset(named).union(
+        str(getattr(config, key))
+        for key, others in _READ_BESIDE.items()
+        if any(getattr(config, other) in present for other in others)
+    )
+
+
+def _sample(rows: list[Row], most: int | None, seed: int) -> list[Row]:
+    if most is None or len(rows) <= most:
+        return rows
+    # Sample at random instead of taking the first rows, because files are often sorted by label.
+    return [rows[i] for i in np.sort(_permutation(len(rows), seed)[:most])]
+
+
+def _permutation(count: int, seed: int) -> np.ndarray[Any, np.dtype[np.int64]]:
+    return np.random.Generator(np.random.PCG64(seed)).permutation(count)

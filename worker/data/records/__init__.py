@@ -1,0 +1,1 @@
+"""What one record holds: a conversation, an answer, a label, images or audio."""

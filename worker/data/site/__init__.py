@@ -1,0 +1,1 @@
+"""A site's records as a whole: their test split, opt-outs and summary."""

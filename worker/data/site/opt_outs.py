@@ -1,0 +1,139 @@
+"""The persons who opted out. They leave after the split is made, so that nobody else changes sides."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import structlog
+
+from raflora.worker.config import DataConfig
+from raflora.worker.data.groups import written_groups_of
+from raflora.worker.data.site.opt_out_list import KEPT_DIGITS, KnownIds, listed_ids
+from raflora.worker.readers.person_ids import canonical_id, has_lost_digits, padded_id, spellings_of
+from raflora.worker.readers.reading import read_lines
+from raflora.worker.readers.rows import DataError, Row
+
+_COUNTED = "persons who opted out: {}, with {} records; listed but not found: {}"
+NOBODY_LISTED = _COUNTED.format(0, 0, 0)
+_SHOWN = 5  # places per log line
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True)
+class _File:
+    """The IDs of one data file."""
+
+    spellings: Mapping[str, set[str]]  # as `spellings_of` returns them
+    by_number: Mapping[str, set[str]]  # for paths, the canonical IDs that have this number after a word
+    tells_apart: bool  # whether 7 and 007 are two persons if the file has both
+
+    def persons_named(self, listed: str) -> set[str]:
+        """Return the padded IDs that an entry of the list stands for."""
+        canonical = canonical_id(listed)
+        names = {canonical} | self.by_number.get(canonical, set())
+        found = {padded for name in names for padded in self.spellings.get(name, ())}
+        return {padded_id(listed)} if self.tells_apart and padded_id(listed) in found else found
+
+
+def without_opt_outs(
+    train: Sequence[Row], test: Sequence[Row], config: DataConfig, *, has_budget: bool = False
+) -> tuple[list[Row], list[Row], str]:
+    """Return both splits without these persons, and their count in words. Raises DataError.
+
+    With a budget, no record may decide how another's ID is read, so an entry stands for all spellings of its ID.
+    """
+    if config.opt_out is None:
+        return list(train), list(test), ""
+    if not config.has_groups:
+        raise DataError("data.opt_out lists persons, so it needs data.group_column or data.group_by")
+    written = [written_groups_of(rows, config) for rows in (train, test)]
+    _check_ids([*train, *test], [*written[0], *written[1]])
+    sources = written if config.test is not None else [[*written[0], *written[1]]] * 2
+    files = [_file_of(ids, config, tells_apart=not has_budget) for ids in sources]
+    listed = _read_list(config, files)
+    gone = [{person for entry in listed for person in file.persons_named(entry)} for file in files]
+    kept, tested = (
+        [row for row, name in zip(rows, ids, strict=True) if padded_id(name or "") not in persons]
+        for rows, ids, persons in zip((train, test), written, gone, strict=True)
+    )
+    if train and not kept:
+        raise DataError(f"data.opt_out: {config.opt_out} lists everybody in the training split")
+    unknown = [where for entry, where in listed.items() if not any(file.persons_named(entry) for file in files)]
+    _check_matches(config, len(listed), unknown)
+    _warn_of_other_spellings(files, gone)
+    in_train = {canonical_id(person) for person in gone[0]}
+    num_persons = len(gone[0]) + sum(canonical_id(person) not in in_train for person in gone[1])
+    num_records = len(train) + len(test) - len(kept) - len(tested)
+    counted = _COUNTED.format(num_persons, num_records, len(unknown))
+    if listed and (num_unnamed := sum(not name for ids in written for name in ids)):
+        counted += f"; records without an ID, which stay in: {num_unnamed}"
+    return kept, tested, counted
+
+
+def _check_ids(rows: Sequence[Row], written: Sequence[str | None]) -> None:
+    for row, name in zip(rows, written, strict=True):
+        if name and has_lost_digits(name):
+            raise DataError(
+                f"{row.where}: a spreadsheet has rounded this record's ID, so data.opt_out cannot be applied; export "
+                "the data again with the IDs as text"
+            )
+
+
+def _file_of(written: Sequence[str | None], config: DataConfig, *, tells_apart: bool) -> _File:
+    spellings = spellings_of(written)
+    by_number: dict[str, set[str]] = {}
+    for name in spellings if config.group_column is None and config.group_by == "path" else ():
+        if number := re.fullmatch(r"\D+([0-9]+)", name):
+            by_number.setdefault(canonical_id(number[1]), set()).add(name)
+    return _File(spellings, by_number, tells_apart)
+
+
+def _read_list(config: DataConfig, files: Sequence[_File]) -> dict[str, str]:
+    """Return where each padded ID stands in the list."""
+    assert config.opt_out is not None  # noqa: S101
+    known = KnownIds(
+        column=config.group_column or "",
+        has=lambda cell: bool(cell) and any(file.persons_named(cell) for file in files),
+        have_digits=all(re.search("[0-9]", name) for file in files for name in file.spellings),
+        beginnings=frozenset(
+            name[:KEPT_DIGITS] for file in files for name in file.spellings if name[KEPT_DIGITS + 1 :]
+        ),
+    )
+    try:
+        lines = read_lines(config.opt_out.expanduser(), [known.column or "patient_id"])
+        listed = listed_ids(lines, known)
+    except DataError as error:
+        raise DataError(f"data.opt_out: {error}") from None
+    if num_empty := sum(not cell for _, cell in listed):
+        if num_empty == len(listed):
+            raise DataError(f"data.opt_out: {config.opt_out}: the column of IDs is empty in all {num_empty} lines")
+        log.warning("opt-outs without an ID", lines=num_empty, of=len(listed), why="nobody is left out for them")
+    if not listed:
+        log.warning("the list of opt-outs is empty", file=str(config.opt_out), why="nobody is left out")
+    return {padded_id(cell): where for where, cell in listed if cell}
+
+
+def _check_matches(config: DataConfig, num_listed: int, unknown: Sequence[str]) -> None:
+    if num_listed and len(unknown) == num_listed and not config.opt_out_may_match_nobody:
+        raise DataError(
+            f"data.opt_out: none of the {num_listed:,} IDs in {config.opt_out} is in the data; check that the list has "
+            f"the same kind of ID as {config.group_column or 'the records'}. If it rightly matches nobody, as a "
+            "national register may, confirm that with data.opt_out_may_match_nobody = true"
+        )
+    if unknown:
+        first = "; ".join(unknown[:_SHOWN])
+        why = "check how the IDs are written"
+        log.warning("opt-outs without a record", lines=len(unknown), of=num_listed, first=first, why=why)
+
+
+def _warn_of_other_spellings(files: Sequence[_File], gone: Sequence[set[str]]) -> None:
+    staying = {
+        other
+        for file, persons in zip(files, gone, strict=True)
+        for person in persons
+        for other in file.spellings[canonical_id(person)] - persons
+    }
+    if staying:
+        why = "the data has both, so they count as other persons; if they are not, list both spellings"
+        log.warning("IDs that differ from an opt-out only in leading zeros stay in", ids=len(staying), why=why)

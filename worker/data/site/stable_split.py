@@ -1,0 +1,166 @@
+"""The test split that follows the person: a hash of a record's person, or else of its input, decides its side.
+
+No seed, row number, label or other record enters the hash, so the split is the same in every export and federation.
+What the site has used before overrides the hash, so that a record stays on its side even if its ID changes.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from hashlib import blake2b
+from typing import TypeAlias
+
+import structlog
+
+from raflora.worker.config import DataConfig
+from raflora.worker.data.site.record_keys import KeyedRow
+from raflora.worker.data.site.used_records import UsedRecords
+from raflora.worker.readers.rows import DataError
+from raflora.worker.split_rule import SplitRule, Use
+
+Sides: TypeAlias = tuple[list[KeyedRow], list[KeyedRow]]  # the training and the test records
+
+_TRAINED = (Use.TRAINED, Use.PERSONALIZED)
+_MOST_ANSWERS = 16  # per question; a prompt with more answers is a shared instruction
+_SHARED_SHARE = 0.2  # of the records; if so many have a shared instruction, prompts cannot decide the split
+
+log = structlog.get_logger()
+
+
+def first_rule(rule: SplitRule, records: Sequence[KeyedRow], config: DataConfig, *, has_budget: bool) -> SplitRule:
+    """Return the rule for a site that has used no record yet. With a budget, it does not depend on the records."""
+    rule = replace(rule, min_holdout=0.0, max_holdout=1.0)
+    if has_budget:
+        return replace(rule, with_answers=True)
+    answers = Counter(given for given, _ in {(one.given, one.answer) for one in records})
+    most = max(1, min(_MOST_ANSWERS, len(records) // 5))
+    num_shared = sum(answers[one.given] > most for one in records)
+    rule = replace(rule, with_answers=num_shared > _SHARED_SHARE * len(records))
+    places = {_place(one, rule) for one in records}
+    if config.test is None and len(places) > 1 and min(places) >= config.holdout:
+        return replace(rule, min_holdout=math.nextafter(min(places), 1.0))
+    if config.test is None and max(places) < config.holdout:
+        return replace(rule, max_holdout=max(places))
+    return rule
+
+
+def hold_out(records: Sequence[KeyedRow], config: DataConfig, rule: SplitRule) -> Sides:
+    """Return the records on each side of the hash."""
+    share = min(max(config.holdout, rule.min_holdout), rule.max_holdout)
+    sides: Sides = [], []
+    for record in records:
+        sides[_place(record, rule) < share].append(record)
+    return sides
+
+
+def check_sides(sides: Sides, config: DataConfig) -> None:
+    """Raise DataError if the training file cannot be split."""
+    train, test = sides
+    records = [*train, *test]
+    if len(records) == 1:
+        raise DataError(
+            f"{config.train}: 1 record(s) are too few to hold out {config.holdout:.0%} for evaluation; provide more "
+            "data or a test file"
+        )
+    if records[0].person and len({one.person for one in records}) == 1:
+        by = f"data.group_column {config.group_column!r}" if config.group_column else "data.group_by"
+        raise DataError(
+            f"{config.train}: {by} has the same group for all {len(records)} records, so none can be held out; set "
+            "data.test to a test file"
+        )
+    if not train:
+        raise DataError(f"{config.train}: all {len(records)} records were held out; add records, or set data.test")
+
+
+def without_overlap(sides: Sides, rule: SplitRule, *, has_budget: bool) -> Sides:
+    """Leave out the records of a test file that the training file has too. Raises DataError.
+
+    With a budget, all records of a person in both files leave the test split. Copies are never left out then,
+    because one training record would remove any number of them.
+    """
+    train, test = sides
+    contents = _contents(train, rule)
+    persons = {one.person for one in train}
+
+    def is_copy(record: KeyedRow) -> bool:
+        return record.content(with_answers=rule.with_answers) in contents and bool(record.given)
+
+    if not has_budget:
+        kept = [one for one in test if not is_copy(one)]
+    else:
+        kept = [one for one in test if one.person is None or one.person not in persons]
+        copies = list(filter(is_copy, kept))
+        has_other_ids = 2 * len(_contents(copies, rule)) > len(kept)  # persons share only a few common texts
+        if refused := [one for one in copies if has_other_ids or one.person is None]:
+            raise DataError(
+                f"{refused[0].row.where}: this record is also in the training data, as are {len(refused) - 1} more, "
+                "and would spend the privacy budget twice; remove them from data.train or data.test"
+            )
+    _log_left_out("test", len(kept), len(test), "they or their groups are in the training data")
+    return train, kept
+
+
+def with_earlier_sides(sides: Sides, used: UsedRecords, *, is_held_out: bool, has_budget: bool) -> Sides:
+    """Keep trained records out of the test split, and records with noised test counts out of the training split.
+
+    A trained record that the hash now holds out is trained on again. One in a test file is left out.
+    """
+    if not used:
+        return sides
+    train, test = sides
+    trained = _used_as(test, train, used, _TRAINED, by_person=is_held_out or has_budget)
+    kept = [one for one, is_used in zip(test, trained, strict=True) if not is_used]
+    if not is_held_out:
+        _log_left_out("test", len(kept), len(test), "this site has trained on them")
+    elif len(kept) < len(test):
+        why = "this site has trained on them; their IDs, the data or the settings of the split have changed"
+        log.warning("held-out records stay in the training split", records=len(test) - len(kept), of=len(test), why=why)
+        train = [*train, *(one for one, is_used in zip(test, trained, strict=True) if is_used)]
+    tested = _used_as(train, kept, used, (Use.TESTED,), by_person=True)
+    rest = [one for one, is_used in zip(train, tested, strict=True) if not is_used]
+    _log_left_out("training", len(rest), len(train), "they have spent the privacy budget of the test split")
+    return rest, kept
+
+
+def _used_as(
+    records: Sequence[KeyedRow],
+    across: Sequence[KeyedRow],
+    used: UsedRecords,
+    uses: Sequence[Use],
+    *,
+    by_person: bool,
+) -> list[bool]:
+    """Return whether each record has had one of these uses, or with `by_person`, whether its person has.
+
+    An input that is `across` the split today may have been used as another person's record.
+    """
+    if not used.has_any(*uses):
+        return [False] * len(records)
+    explained = {digest for one in across for digest in used.content_digests(one)}
+    found = [any(used.has(digest, *uses) for digest in {*used.content_digests(one)} - explained) for one in records]
+    if not by_person:
+        return found
+    persons = {one.person for one, is_used in zip(records, found, strict=True) if is_used} - {None}
+    return [
+        is_used or one.person in persons or used.has(used.person_digest(one), *uses)
+        for one, is_used in zip(records, found, strict=True)
+    ]
+
+
+def _place(record: KeyedRow, rule: SplitRule) -> float:
+    """Return the number from 0 to 1 that the record's hash stands for."""
+    if record.person is None:
+        key = record.images or record.content(with_answers=rule.with_answers)
+    else:
+        key = record.person.encode(errors="surrogatepass")
+    return int.from_bytes(blake2b(key, digest_size=6).digest()) / 2**48
+
+
+def _contents(records: Sequence[KeyedRow], rule: SplitRule) -> set[bytes]:
+    return {one.content(with_answers=rule.with_answers) for one in records}
+
+
+def _log_left_out(side: str, num_kept: int, num_records: int, why: str) -> None:
+    if num_kept < num_records:
+        log.warning(f"{side} records left out", left_out=num_records - num_kept, of=num_records, why=why)

@@ -1,0 +1,156 @@
+"""Inference with a language model: greedy generation from prompts that are formatted as in training."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from raflora.common.errors import ConfigError
+from raflora.common.reports.answer_scores import Grade, record_vector
+from raflora.worker.config import DataConfig
+from raflora.worker.data.records.answers import normalize_answer
+from raflora.worker.data.records.conversations import (
+    MESSAGES,
+    PROMPT_RESPONSE,
+    TEXT,
+    Conversation,
+    Instruction,
+    PlainText,
+    check_language_settings,
+    read_record,
+)
+from raflora.worker.data.records.turns import ASSISTANT
+from raflora.worker.prediction.model import InferenceModel
+from raflora.worker.prediction.tally import AnswerTally
+from raflora.worker.readers.rows import Row, is_null, parse_literal
+from raflora.worker.trainer.measuring.generation import (
+    CutTexts,
+    DecodingOptions,
+    LanguageModel,
+    PromptedAnswer,
+    generate_answers,
+)
+from raflora.worker.trainer.measuring.grading import grade, metric_for
+from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
+from raflora.worker.trainer.tasks.language.tokens import Tokens
+from raflora.worker.trainer.tasks.predictions import Prediction
+from raflora.worker.trainer.tasks.task import longest_input
+
+DEFAULT_NEW_TOKENS = 256
+_OPEN = "?"  # stands in for the answer, because the training code reads only answered records
+_INPUTS = {PROMPT_RESPONSE: "prompt_column", MESSAGES: "messages_column", TEXT: "text_column"}
+
+
+class AnswerRecords:
+    """The checks of a language model's records, which need the tokenizer but no weights."""
+
+    def __init__(self, tokens: Tokens, config: DataConfig, *, continues_text: bool) -> None:
+        """With `continues_text`, the model may have been trained on plain text, so a text column is a valid input."""
+        check_language_settings(config)
+        self.tokens = tokens
+        self.config = config
+        self._formats = (MESSAGES, PROMPT_RESPONSE, TEXT) if continues_text else (MESSAGES, PROMPT_RESPONSE)
+
+    def inputs(self, row: Row) -> Sequence[str]:
+        """See TaskRecords."""
+        return (_INPUTS[self._format(row)],)
+
+    def check(self, row: Row) -> None:
+        """See TaskRecords."""
+        self.prompt(row)
+
+    def reference(self, row: Row) -> str | None:
+        """See TaskRecords."""
+        record, is_answered = self._record(row)
+        return self.tokens.reference_text(record, row.where) if is_answered else None
+
+    def prompt(self, row: Row) -> Sequence[int]:
+        """Return the tokens before the answer. Raises DataError."""
+        return self.tokens.of_prompt(self._record(row)[0], row.where)
+
+    def question(self, text: str) -> str:
+        """Return what a person typed as the text of a user's turn."""
+        return text
+
+    def prompt_text(self, row: Row) -> str:
+        """Return the prompt as people read it, without the chat template's markers. Raises DataError."""
+        record, _ = self._record(row)
+        if isinstance(record, Instruction):
+            return record.prompt
+        turns = record.messages[: record.last_answer]
+        if len(turns) == 1:
+            return turns[0].content
+        return "\n".join(f"{turn.role}: {turn.content or dict(turn.more)}" for turn in turns)
+
+    def target(self, row: Row) -> PromptedAnswer:
+        """Return the trained tokens of the last answer, and those before them. Raises DataError."""
+        record, _ = self._record(row)
+        ids, labels = self.tokens.of_record(record, row.where)
+        end = 1 + max(place for place, label in enumerate(labels) if label != IGNORE_INDEX)
+        start = 1 + max(place for place in range(end) if labels[place] == IGNORE_INDEX)
+        return PromptedAnswer(self.tokens.as_prompt(ids[:start], record, row.where), ids[start:end])
+
+    def _format(self, row: Row) -> str:
+        if self.config.format != "auto":
+            return self.config.format
+        present = (kind for kind in self._formats if not is_null(row.values.get(getattr(self.config, _INPUTS[kind]))))
+        empty = (kind for kind in self._formats if getattr(self.config, _INPUTS[kind]) in row.values)
+        return next(present, None) or next(empty, PROMPT_RESPONSE)
+
+    def _record(self, row: Row) -> tuple[Instruction | Conversation, bool]:
+        """Return the record, and whether it has a reference answer."""
+        config = self.config
+        kind = self._format(row)
+        values = row.values
+        if kind == MESSAGES and isinstance(turns := parse_literal(row[config.messages_column]), list) and turns:
+            added = {config.messages_column: [*turns, {"role": ASSISTANT, "content": _OPEN}]}
+            asked = read_record(replace(row, values={**values, **added}), config, kind)
+            if isinstance(asked, Conversation) and all(turn.role != ASSISTANT for turn in asked.messages[-2:-1]):
+                return asked, False
+        is_choice = not is_null(values.get(config.choices_column)) and not is_null(values.get(config.answer_column))
+        is_open = kind == PROMPT_RESPONSE and is_null(values.get(config.response_column)) and not is_choice
+        record = read_record(
+            replace(row, values={**values, config.response_column: _OPEN}) if is_open else row, config, kind
+        )
+        return (Instruction(record.text, _OPEN), False) if isinstance(record, PlainText) else (record, not is_open)
+
+
+def decoding_options(model: LanguageModel, tokens: Tokens, max_new_tokens: int | None) -> DecodingOptions:
+    """Return where answers end. Raises ConfigError if they would leave no room for a prompt."""
+    longest = longest_input(model.base)
+    most = max_new_tokens or min(DEFAULT_NEW_TOKENS, longest // 2)
+    if most >= longest:
+        raise ConfigError(f"max_new_tokens {most}: this model handles at most {longest} tokens in total; lower it")
+    return DecodingOptions(tokens.tokenizer, most, tokens.ends)
+
+
+class AnswerWriter:
+    """A loaded language model."""
+
+    def __init__(self, model: InferenceModel, records: AnswerRecords, max_new_tokens: int | None) -> None:
+        """Raises ConfigError if the answers would leave no room for a prompt."""
+        self._model = model
+        self._records = records
+        self._options = decoding_options(model, records.tokens, max_new_tokens)
+        self.cuts = CutTexts(is_deferred=True)
+
+    def predict(self, rows: Sequence[Row], batch_size: int, tally: AnswerTally | None = None) -> list[Prediction]:
+        """See TaskModel."""
+        prompts = [self._records.prompt(row) for row in rows]
+        known = [text for row in rows if tally is not None and (text := self._records.reference(row))]
+        answers = generate_answers(
+            self._model,
+            prompts,
+            writer=self._options,
+            batch=batch_size,
+            report=lambda *_: None,
+            references=known,
+            cuts=self.cuts,
+        )
+        for row, answer in zip(rows, answers, strict=True):
+            if tally is not None and (wanted := self._records.reference(row)) is not None:
+                expected = normalize_answer(tally.match, wanted)
+                tally.num_answers += 1
+                is_equal = expected is not None and normalize_answer(tally.match, answer.text) == expected
+                tally.num_right += is_equal and not answer.is_cut
+                found = grade(wanted, answer=answer.text, is_cut=answer.is_cut)
+                tally.sums += record_vector(metric_for(wanted), before=Grade(), after=found)
+        return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]

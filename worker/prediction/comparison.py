@@ -1,0 +1,76 @@
+"""Answers of one loaded language model, with its adapter switched off and on."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+from raflora.worker.data.records.answers import comparable_text
+from raflora.worker.prediction.answers import AnswerRecords
+from raflora.worker.prediction.compared import ComparedRecord, ScoredAnswer
+from raflora.worker.readers.rows import Row
+from raflora.worker.trainer.measuring.generation import (
+    CutTexts,
+    DecodingOptions,
+    LanguageModel,
+    PromptedAnswer,
+    generate,
+    log_likelihoods,
+)
+from raflora.worker.trainer.modes import adapters_off
+from raflora.worker.trainer.tasks.seq2seq import rouge_l
+from raflora.worker.trainer.tasks.task import ModelError, longest_input
+from raflora.worker.trainer.training import Report
+
+
+@dataclass(frozen=True)
+class Question:
+    """A record's prompt and reference answer, as text and as tokens."""
+
+    text: str
+    prompt: Sequence[int]
+    reference: str | None
+    target: PromptedAnswer | None
+
+
+def question_in(row: Row, records: AnswerRecords, *, reads_reference: bool = True) -> Question:
+    """Prepare a record as in training. Raises DataError."""
+    reference = records.reference(row) if reads_reference else None
+    target = None if reference is None else records.target(row)
+    return Question(records.prompt_text(row), records.prompt(row), reference, target)
+
+
+def compare_answers(
+    model: LanguageModel, questions: Sequence[Question], options: DecodingOptions, *, batch: int, report: Report
+) -> list[ComparedRecord]:
+    """Answer each question twice. The adapter must not be merged. Raises ModelError if a loss is not finite."""
+    with adapters_off(model.live, with_saved=True):
+        base = _answers(model, questions, options, batch, report)
+    adapted = _answers(model, questions, options, batch, report)
+    return [
+        ComparedRecord(question.text, question.reference, _num_scored(model, question), before, after)
+        for question, before, after in zip(questions, base, adapted, strict=True)
+    ]
+
+
+def _answers(
+    model: LanguageModel, questions: Sequence[Question], options: DecodingOptions, batch: int, report: Report
+) -> list[ScoredAnswer]:
+    cuts = CutTexts(is_deferred=True)
+    texts = generate(model, [each.prompt for each in questions], writer=options, batch=batch, report=report, cuts=cuts)
+    answers = []
+    for question, text, is_cut in zip(questions, texts, cuts.were_cut, strict=True):
+        answer = ScoredAnswer(text, is_cut)
+        if question.target is not None and question.reference is not None:
+            # One at a time, because the logits of a whole batch take gigabytes.
+            (likelihood,) = log_likelihoods(model, [question.target], batch=1, report=report)
+            if not math.isfinite(likelihood):
+                raise ModelError(f"the model's output is not finite in {model.base.dtype}; try the dtype float32")
+            loss = -likelihood / _num_scored(model, question)
+            score = 0.0 if is_cut else rouge_l(comparable_text(question.reference), comparable_text(text))
+            answer = replace(answer, loss=loss, rouge_l=score)
+        answers.append(answer)
+    return answers
+
+
+def _num_scored(model: LanguageModel, question: Question) -> int:
+    return min(len(question.target.answer), longest_input(model.base) - 1) if question.target else 0

@@ -1,1 +1,0 @@
-"""Inference with an exported model, on records that are read and prepared as in training."""
