@@ -39,9 +39,9 @@ from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
 from raflora.worker.config import DataConfig, ModelConfig
+from raflora.worker.data.loading import Example
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model
 from raflora.worker.trainer.modes import adapters_off, evaluation_mode
-from raflora.worker.trainer.tasks.data import Example
 from raflora.worker.trainer_protocol import ModelOrder
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

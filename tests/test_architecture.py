@@ -350,7 +350,6 @@ def test_the_optimizers_name_selects_no_other_rule() -> None:
         "common/lora/training_plan.py",
         "coordinator/manifest.py",
         "coordinator/servicers/",
-        "worker/trainer_protocol",
     )
     wire += "worker/agent/messages.py", "worker/agent/transport/", "worker/agent/guard/validation.py"
     wire += "worker/agent/secure_aggregation/participant.py", "worker/trainer_protocol.py"

@@ -16,8 +16,8 @@ Sites of one federation may train their cores with Muon or, in a custom loop, wi
 core therefore also passes if Muon could have moved it that far, unless the same client's slice is clipped. A clipped
 core ends at the usual size, not at Muon's reach.
 
-Where Muon also trains the slices, the steps of lora_A, lora_B and the cores differ tenfold and more, so each has its own
-d, usual change and pace (`_Factor`). A partition is scaled by whichever of its two factors is further out.
+Where Muon also trains the slices, the steps of lora_A, lora_B and the cores differ tenfold and more, so each has its
+own d, usual change and pace (`_Factor`). A partition is scaled by whichever of its two factors is further out.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
