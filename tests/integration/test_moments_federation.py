@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from coordinators import serving
 from releases import release_of
+from safetensors.numpy import load_file
 from task_cases import CASES
 from tiny_models import word_problems
 
@@ -31,6 +32,8 @@ pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
 OPTIONS = ("rounds.num_rounds=2",)
 DECLINES = ("policy.may_send_input_moments=false",)
 BUDGET = ("policy.privacy.epsilon=8", 'policy.privacy.num_examples="exact"')
+TRAINS_ALL = ("training.freeze_token_layers=false",)  # as in a federation of an earlier release
+FREEZES = ("policy.may_train_token_layers=false",)
 LAYERS = 14
 DESCRIBED = LAYERS - 3  # all but the first block's queries, keys and values
 MODES = pytest.mark.parametrize("flags", [(), ("--secure-aggregation",)], ids=["plain", "secure"])
@@ -75,6 +78,12 @@ def sent_by(name):
     """Return the numbers of a site's sketches and of its updates with moments."""
     entries = egress.read_entries(Path(name))[0]
     return sum(e["kind"] == "sketch" for e in entries), sum("input_moments" in e.get("report", ()) for e in entries)
+
+
+def trained_layers(folder):
+    """Return the number of layers that an export changes."""
+    tensors = load_file(Path(folder, "adapter_model.safetensors"))
+    return sum(bool(values.any()) for name, values in tensors.items() if "lora_B" in name)
 
 
 def reports_of(name):
@@ -131,13 +140,29 @@ async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monk
     assert rounds[1]["federated_metrics"]["eval_loss"] < rounds[0]["federated_metrics"]["eval_loss"]
     first, second = (each for each in egress.read_entries(Path("a"))[0] if each["kind"] == "update")
     assert second["size_bytes"] < first["size_bytes"] if flags else second["dtype"] == "ternary"
-    assert (tmp_path / "a/adapter/adapter_config.json").exists()
+    assert trained_layers("adapter") == trained_layers("a/adapter") == DESCRIBED
     assert (tmp_path / f"a/slices/{read_history(Path('a')).newest.adapter.digest}.safetensors").exists()
     assert not (tmp_path / "a/changes").exists()
     assert "personalized" not in await run(capsys, "privacy", "a")
     assert "personalized" in await run(capsys, "privacy", "--config", "a.toml", "--set", "home=auto")
     (tmp_path / "a/home").mkdir()
     assert "personalized" in await run(capsys, "privacy", "a")
+
+
+@pytest.mark.parametrize(
+    ("flags", "sites", "trained"),
+    [
+        pytest.param((), {"a": FREEZES}, DESCRIBED, id="alone"),
+        pytest.param((), {"a": FREEZES, "b": ()}, LAYERS, id="plain", marks=pytest.mark.nightly),
+        pytest.param(("--secure-aggregation",), {"a": FREEZES, "b": (), "c": ()}, DESCRIBED, id="too few are left"),
+    ],
+)
+async def test_a_site_can_decline_the_token_layers(flags, sites, trained, *, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    consents, _, rounds = await federate(capsys, ("--recipe", "5", *flags), sites, records=96, overrides=TRAINS_ALL)
+    assert [len(each["contributions"]) for each in rounds] == [len(sites)] * 2
+    assert trained_layers("adapter") == trained
+    assert [name for name, text in consents.items() if "may_train_token_layers=false" in text] == list(sites)[1:]
 
 
 @pytest.mark.parametrize("flags", [(), pytest.param(("--secure-aggregation",), marks=pytest.mark.nightly)])
@@ -229,7 +254,9 @@ def older(tmp_path):
 @MODES
 async def test_a_worker_without_moments_still_contributes(flags, older, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    _, status, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), older, records=96)
+    _, status, rounds = await federate(
+        capsys, flags, dict.fromkeys("abcd", ()), older, records=96, overrides=TRAINS_ALL
+    )
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert "Bases: estimated from the sketches of 3 sites" in status
     assert ("round 2 took the plain mean of the core matrices" in status) == bool(flags)
@@ -242,7 +269,7 @@ async def test_a_worker_without_moments_can_join_a_task_that_omits_step_weights(
     monkeypatch.chdir(tmp_path)
     fewer = ("data.max_examples=20",)
     sites = {"a": (), "b": fewer, "c": (), "d": ()}
-    _, _, rounds = await federate(capsys, ("--secure-aggregation",), sites, older, task="dpo")
+    _, _, rounds = await federate(capsys, ("--secure-aggregation",), sites, older, task="dpo", overrides=TRAINS_ALL)
     assert [len(each["contributions"]) for each in rounds] == [4, 4]
     assert len({each["num_examples"] for each in rounds[0]["contributions"]}) == 2
     assert rounds[1]["federated_metrics"]["eval_loss"] < math.log(2)
@@ -252,7 +279,7 @@ async def test_a_worker_without_moments_can_join_a_task_that_omits_step_weights(
 @MODES
 async def test_sites_whose_layers_are_all_token_layers_send_equal_sketches(flags, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    first_values = ('adapter.target_modules=["layers.0.self_attn.v_proj"]',)
+    first_values = ('adapter.target_modules=["layers.0.self_attn.v_proj"]', *TRAINS_ALL)
     _, status, rounds = await federate(capsys, flags, dict.fromkeys("abc", ()), overrides=first_values)
     assert "Bases: estimated from the sketches of 3 sites" in status
     assert [len(each["contributions"]) for each in rounds] == [3, 3]
@@ -278,7 +305,9 @@ async def test_an_upgraded_worker_sends_nothing_that_holds_token_layers(
         unsent.extend(egress.read_entries(Path("a"))[0])
         await work(settings_of(WorkerConfig, file))
 
-    _, _, rounds = await federate(capsys, flags, dict.fromkeys("abcd", ()), upgraded, overrides=("rounds.quorum=3",))
+    _, _, rounds = await federate(
+        capsys, flags, dict.fromkeys("abcd", ()), upgraded, overrides=("rounds.quorum=3", *TRAINS_ALL)
+    )
     assert unsent[-1]["kind"] == kind
     since = [e for e in egress.read_entries(Path("a"))[0][len(unsent) :] if e["kind"] in ("sketch", "update")]
     assert unsent[-1]["digest"] not in {e["digest"] for e in since}
@@ -303,6 +332,24 @@ async def test_a_worker_without_recipe_5_is_told_to_upgrade_and_can_then_join(tm
 
     _, _, rounds = await federate(capsys, ("--recipe", "5"), {"a": ()}, upgraded)
     assert len(rounds) == 2
+
+
+@pytest.mark.nightly
+@MODES
+async def test_a_worker_that_trains_token_layers_is_warned_or_refused(flags, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    release = release_of("72f3baf0", tmp_path / "release", "0.7.0")
+
+    async def upgraded(file):
+        command = release.command("worker", "--config", str(file))
+        old = await asyncio.to_thread(subprocess.run, command, env=release.environment, capture_output=True, text=True)
+        said = " ".join((old.stdout + old.stderr).split())
+        assert (bool(old.returncode), "leave the token layers untrained" in said) == (bool(flags), True), said
+        if old.returncode:
+            await work(settings_of(WorkerConfig, file))
+
+    _, _, rounds = await federate(capsys, ("--recipe", "5", *flags), dict.fromkeys("abc", ()), upgraded, records=96)
+    assert [len(each["contributions"]) for each in rounds] == [3, 3]
 
 
 @pytest.mark.nightly

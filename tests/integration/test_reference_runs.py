@@ -10,6 +10,7 @@ egress logs, refusal logs and privacy ledgers. Only these are left out:
 - Which sites unmask a secure sum, since the fastest ones suffice. What such a site logs is compared.
 - The consistency round, which 0.5.0 lacks: its step in the journal and the egress logs, and the promises of it.
 - The mark on an evaluation that lacks a site, which earlier releases do not set.
+- The statistics of clipping in recipe 5, where 0.7.0 judges both factors together. What was clipped is compared.
 - What follows from fresh noise in the private federation. The sum that was open at the stop takes its noise from
   stored secrets, so its result is compared. Of later sums and of noised counts, only the amount of noise is.
 
@@ -68,8 +69,12 @@ def test_a_stored_federation_goes_on_to_the_same_bytes(mode, release_at, tmp_pat
         if version == "0.5.0" and MODES[mode].get("adapter__core"):
             correct_tensor_counts(tmp_path / "then" / stop, stored=tmp_path / "stored" / stop)
         num_stored = len(events_in(tmp_path / "stored" / stop))
+        by_factor = mode.startswith("recipe-5")
         expected = written_in(tmp_path / "then" / stop, num_stored, is_private=mode == "private")
         found = written_in(tmp_path / "today" / stop, num_stored, is_private=mode == "private")
+        for event in (*expected["journal"], *found["journal"]) if by_factor else ():
+            report = (event.get("report_json") or {}).get("report", {})
+            report["clipping"] = [report.get("clipping", {}).get(name) for name in ("clipped", "clipped_share")]
         assert [event["event"] for event in expected["journal"]].count("AdapterPublished") == 3
         assert found.keys() == expected.keys()
         for name, entries in expected.items():

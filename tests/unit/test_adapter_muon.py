@@ -14,9 +14,11 @@ from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.adapter_steps import largest_change
 from raflora.worker.config import ModelConfig
 from raflora.worker.trainer.custom.plan_overrides import applying_plan
+from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.training import train
+from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
 
@@ -92,6 +94,25 @@ def test_no_weights_carry_a_change_beyond_the_bound_of_clipping_and_secure_sums(
     for found, unit in zip(changes(model, plan), (1, 1, plan.recipe.core_step), strict=True):
         largest = max(np.sqrt(np.mean(each**2)) for each in found)
         assert 0.2 < largest / unit / largest_change(plan, steps) < 1
+
+
+def test_the_noise_of_dp_sgd_moves_a_factor_no_further_than_muon_does(model):
+    for layer in model.layers.values():
+        layer.get_base_layer().weight.data *= 0.02  # as in a wide model, Muon's step is far below AdamW's
+    plan = replace(PLAN, local_steps=4)
+    options = {"collator": default_data_collator, "memory_batch": None, "report": lambda *_: None}
+    noisy = partial(train_with_dp_sgd, privacy=Privacy(100.0, 1.0, 0.5, 4), **options)
+    whole = random_adapter(model.spec, 2)
+
+    def moved(trains):
+        write_adapter(model, whole, scaling=1.0)
+        trains()
+        after = read_adapter(model).modules
+        return np.linalg.norm([np.linalg.norm(after[name].lora_B - f.lora_B) for name, f in whole.modules.items()])
+
+    by_muon = moved(lambda: builtin(model, plan))
+    assert 0.3 < moved(lambda: noisy(model, EXAMPLES, plan)) / by_muon < 1.2
+    assert moved(lambda: noisy(model, EXAMPLES, replace(plan, uses_adapter_muon=False))) > 6 * by_muon
 
 
 def test_a_frozen_factor_and_the_first_step_of_a_warmup_do_not_move(model):

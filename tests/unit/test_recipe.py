@@ -217,14 +217,14 @@ def test_honest_sites_pass_and_a_broken_one_changes_little(optimizers, layer, co
 
 
 @pytest.mark.parametrize(("last", "names"), [(0.1, set()), (15.0, set()), (1000.0, {"2"})])
-def test_a_site_whose_slice_muon_trains_passes_among_slow_ones_unless_it_is_broken(last, names):
+def test_a_site_whose_lora_A_muon_trains_passes_among_slow_ones_unless_it_is_broken(last, names):
     plan = TrainingPlan(RATE, 4, 0.0, 8, 0.0, 1.0, 0, 0, recipe_name="5", uses_adapter_muon=True)
     previous = initial_adapter(AdapterSpec((ModuleShape("q", 20, 20),), ()), RANK, seed=0)
     begun = previous.modules["q"]
     updates = []
     for number, moved in enumerate(np.float32([0.1, 0.1, last]) * 4 * RATE):
-        factors = Factors(begun.lora_A + moved, begun.lora_B + moved)
-        update = Adapter({"q": factors}, {"q.core": np.full((RANK, RANK), moved)})
+        factors = Factors(begun.lora_A + moved, begun.lora_B + np.float32(RATE))
+        update = Adapter({"q": factors}, {"q.core": np.full((RANK, RANK), RATE, np.float32)})
         updates.append(EffectiveUpdate(str(number), update, 10, 4))
     rule = ChangeRule(4.0, RATE, pace=0.1, by_factors=True, muon=MuonReach(plan, RANK))
     result = aggregate_adapters(previous, updates, MethodOptions("raflora"), rule=rule, balances=False)

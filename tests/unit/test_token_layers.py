@@ -1,13 +1,14 @@
-"""No sketch and no input moments of a layer whose input depends on the token alone."""
+"""No sketch, no input moments and no update of a layer whose input depends on the token alone."""
 
 import dataclasses
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
 from model_families import DECODER, LAYERS, OPT, T5, TEXTS, save_model
 from task_cases import CASES
-from tiny_models import PLAN, same
+from tiny_models import PLAN, random_adapter, same
 from vision_models import FAMILIES as VISION_FAMILIES
 from vision_models import save_vision_model
 
@@ -17,10 +18,14 @@ from raflora.common.lora.moments import has_data, name_of_moments
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.loading import LocalData
 from raflora.worker.trainer.activation_cache import keep_frozen
+from raflora.worker.trainer.dp.training import train_with_dp_sgd
 from raflora.worker.trainer.measuring.basis_sketch import collect_sketch
 from raflora.worker.trainer.model.adapter import load_model, read_adapter, write_adapter
 from raflora.worker.trainer.model.core_with_slice import collect_moments, collected_moments
+from raflora.worker.trainer.slice_training import SliceTask, train_slice
+from raflora.worker.trainer.tasks.task import ModelError
 from raflora.worker.trainer.training import train
+from raflora.worker.trainer_protocol import Privacy
 
 pytestmark = pytest.mark.torch
 
@@ -189,3 +194,42 @@ def test_nothing_is_withheld_above_cached_blocks(tmp_path):
     preparation, data = keep_frozen(model, preparation_of(model), LocalData(records(), records(1)))
     sketch, _, moments = round_of(model, data.train, preparation.collator)
     assert described(model, sketch, moments) == (set(model.layers),) * 2
+
+
+def changed_layers(model, privacy=None, **plan):
+    """Return the layers whose factors or core two steps have changed."""
+    start = Adapter(random_adapter(model.spec, 4).modules, {})
+    drift = {name_of_core(name): np.full((4, 4), 0.01, np.float32) for name in model.layers if "corrects_drift" in plan}
+    steps = dataclasses.replace(PLAN, local_steps=2, batch_size=4, weight_decay=0.1, **plan)
+    task = SliceTask(start, 1.0, {}, drift, steps, records(), preparation_of(model).collator, 4, bool(privacy), False)
+    trains = partial(train_with_dp_sgd, privacy=privacy) if privacy else train
+    update, _ = train_slice(model, task, trains, memory_batch=None, report=lambda *_: None)
+    return {
+        name
+        for name, began in start.modules.items()
+        if not np.array_equal(update.modules[name].lora_A, began.lora_A)
+        or not np.array_equal(update.modules[name].lora_B, began.lora_B)
+        or update.tensors[name_of_core(name)].any()
+    }
+
+
+@pytest.mark.parametrize(
+    "how",
+    [
+        {},
+        {"muon_step": 0.05, "corrects_drift": True},
+        {"recipe_name": "5", "uses_adapter_muon": True},
+        {"recipe_name": "5", "uses_adapter_muon": True, "privacy": Privacy(1.0, 1.0, 0.5, 2)},
+    ],
+    ids=["adamw", "cores with drift", "muon", "dp-sgd"],
+)
+def test_frozen_token_layers_are_returned_unchanged_and_train_again_later(how, tmp_path):
+    model = family(tmp_path, "llama")
+    assert changed_layers(model, freezes_token_layers=True, **how) == set(model.layers) - LLAMA_LAYERS
+    assert changed_layers(model, **how) == set(model.layers)
+
+
+def test_training_stops_if_every_layer_is_a_frozen_token_layer(tmp_path):
+    model = family(tmp_path, "llama", targets=("layers.0.self_attn.v_proj",))
+    with pytest.raises(ModelError, match="adapt later layers too"):
+        changed_layers(model, freezes_token_layers=True)
