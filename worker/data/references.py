@@ -1,0 +1,52 @@
+"""What scores need to know of a site's records, apart from their examples. None of it leaves the site."""
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import sha256
+from random import Random
+from typing import Any
+
+from raflora.worker.config import DataConfig
+from raflora.worker.data.site.record_keys import KeyedRow
+from raflora.worker.data.site.splitting import SiteSplit
+from raflora.worker.readers.rows import DataError, is_null
+
+MAX_REFERENCES = 1000
+# `KeyedRow.given` has the content of media, wherever its files are.
+_NOT_HASHED = ("group_column", "image_column", "audio_column", "feature_column")
+
+
+@dataclass(frozen=True)
+class References:
+    """The training answers from which a baseline is chosen, and what identifies the test records."""
+
+    train: tuple[str, ...] = ()  # a random sample; empty unless the task writes answers
+    test_digest: str = ""  # of the inputs and targets, in any order
+    ordered_test_digest: str = ""  # a sample of the test records depends on their order
+
+
+def references_of(split: SiteSplit, preparation: Any, config: DataConfig) -> References:
+    """Return the references of a split from which the opt-outs are removed."""
+    answers = []
+    if hasattr(preparation, "response"):
+        for record in Random(0).sample(split.train, min(MAX_REFERENCES, len(split.train))):  # noqa: S311
+            with suppress(DataError):  # plain text has no answer
+                answers.append(preparation.response(record.row))
+    columns = {key: name for key, name in config if key.endswith("_column") and key not in _NOT_HASHED}
+    digests = [_digest_of(record, columns) for record in split.test]
+    unordered, ordered = (sha256(b"".join(each)).hexdigest() for each in (sorted(digests), digests))
+    return References(tuple(answers), unordered, ordered)
+
+
+def _digest_of(record: KeyedRow, columns: Mapping[str, str]) -> bytes:
+    cells = (record.row.values.get(name) for name in filter(None, columns.values()))
+    texts = [_text_of(cell) for cell in cells if not is_null(cell)]
+    return sha256(record.given + json.dumps(texts).encode()).digest()
+
+
+def _text_of(cell: Any) -> str:
+    """The text of an object such as an image holds its address in memory, so only its type counts."""
+    is_nested = isinstance(cell, Mapping | Sequence) and not isinstance(cell, str)
+    return json.dumps(cell, default=lambda each: type(each).__name__, skipkeys=True) if is_nested else str(cell)
