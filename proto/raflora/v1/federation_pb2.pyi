@@ -542,20 +542,22 @@ class MaskedMember(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., lora_rank: _Optional[int] = ..., keys: _Optional[bytes] = ..., sealed: _Optional[bytes] = ..., has_arrived: bool = ..., confirmation: _Optional[bytes] = ...) -> None: ...
 
 class EvaluationPlan(_message.Message):
-    __slots__ = ("method", "max_new_tokens", "match", "max_examples", "max_count_bytes", "metric")
+    __slots__ = ("method", "max_new_tokens", "match", "max_examples", "max_count_bytes", "metric", "answer_metric")
     METHOD_FIELD_NUMBER: _ClassVar[int]
     MAX_NEW_TOKENS_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     MAX_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     MAX_COUNT_BYTES_FIELD_NUMBER: _ClassVar[int]
     METRIC_FIELD_NUMBER: _ClassVar[int]
+    ANSWER_METRIC_FIELD_NUMBER: _ClassVar[int]
     method: str
     max_new_tokens: int
     match: str
     max_examples: int
     max_count_bytes: int
     metric: str
-    def __init__(self, method: _Optional[str] = ..., max_new_tokens: _Optional[int] = ..., match: _Optional[str] = ..., max_examples: _Optional[int] = ..., max_count_bytes: _Optional[int] = ..., metric: _Optional[str] = ...) -> None: ...
+    answer_metric: str
+    def __init__(self, method: _Optional[str] = ..., max_new_tokens: _Optional[int] = ..., match: _Optional[str] = ..., max_examples: _Optional[int] = ..., max_count_bytes: _Optional[int] = ..., metric: _Optional[str] = ..., answer_metric: _Optional[str] = ...) -> None: ...
 
 class BlobReference(_message.Message):
     __slots__ = ("digest", "size_bytes")
@@ -827,7 +829,7 @@ class AnswerStepResponse(_message.Message):
     def __init__(self, outcome: _Optional[_Union[SubmitOutcome, str]] = ...) -> None: ...
 
 class SubmitEvaluationRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "slice_digest", "num_examples", "metrics", "class_counts", "counts_status", "sums", "keys")
+    __slots__ = ("client_id", "enrol_key", "lease_token", "round", "attempt", "slice_digest", "num_examples", "metrics", "class_counts", "counts_status", "sums", "keys", "test_version")
     class MetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -847,6 +849,7 @@ class SubmitEvaluationRequest(_message.Message):
     COUNTS_STATUS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    TEST_VERSION_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     lease_token: int
@@ -859,7 +862,8 @@ class SubmitEvaluationRequest(_message.Message):
     counts_status: str
     sums: _containers.RepeatedCompositeFieldContainer[SiteSum]
     keys: bytes
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., class_counts: _Optional[bytes] = ..., counts_status: _Optional[str] = ..., sums: _Optional[_Iterable[_Union[SiteSum, _Mapping]]] = ..., keys: _Optional[bytes] = ...) -> None: ...
+    test_version: int
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., lease_token: _Optional[int] = ..., round: _Optional[int] = ..., attempt: _Optional[int] = ..., slice_digest: _Optional[str] = ..., num_examples: _Optional[int] = ..., metrics: _Optional[_Mapping[str, float]] = ..., class_counts: _Optional[bytes] = ..., counts_status: _Optional[str] = ..., sums: _Optional[_Iterable[_Union[SiteSum, _Mapping]]] = ..., keys: _Optional[bytes] = ..., test_version: _Optional[int] = ...) -> None: ...
 
 class SiteSum(_message.Message):
     __slots__ = ("name", "values")

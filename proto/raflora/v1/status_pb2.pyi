@@ -201,20 +201,24 @@ class Participation(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., passes: _Optional[float] = ..., updates: _Optional[int] = ..., partial_updates: _Optional[int] = ..., expected_passes: _Optional[float] = ...) -> None: ...
 
 class Summary(_message.Message):
-    __slots__ = ("quality", "protection", "next_step", "mode", "score", "answer_scores")
+    __slots__ = ("quality", "protection", "next_step", "mode", "score", "answer_scores", "site_scores", "new_test_rounds")
     QUALITY_FIELD_NUMBER: _ClassVar[int]
     PROTECTION_FIELD_NUMBER: _ClassVar[int]
     NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     SCORE_FIELD_NUMBER: _ClassVar[int]
     ANSWER_SCORES_FIELD_NUMBER: _ClassVar[int]
+    SITE_SCORES_FIELD_NUMBER: _ClassVar[int]
+    NEW_TEST_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     quality: Answer
     protection: Answer
     next_step: Answer
     mode: str
     score: MainScore
     answer_scores: _containers.RepeatedCompositeFieldContainer[MainScore]
-    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ..., answer_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ...) -> None: ...
+    site_scores: _containers.RepeatedCompositeFieldContainer[MainScore]
+    new_test_rounds: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, quality: _Optional[_Union[Answer, _Mapping]] = ..., protection: _Optional[_Union[Answer, _Mapping]] = ..., next_step: _Optional[_Union[Answer, _Mapping]] = ..., mode: _Optional[str] = ..., score: _Optional[_Union[MainScore, _Mapping]] = ..., answer_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., site_scores: _Optional[_Iterable[_Union[MainScore, _Mapping]]] = ..., new_test_rounds: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Answer(_message.Message):
     __slots__ = ("headline", "details", "command", "needs_attention", "more")
@@ -231,7 +235,7 @@ class Answer(_message.Message):
     def __init__(self, headline: _Optional[str] = ..., details: _Optional[_Iterable[str]] = ..., command: _Optional[str] = ..., needs_attention: bool = ..., more: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class MainScore(_message.Message):
-    __slots__ = ("metric", "round", "estimate", "initial", "chance", "num_sites", "num_examples", "has_too_few")
+    __slots__ = ("metric", "round", "estimate", "initial", "chance", "num_sites", "num_examples", "has_too_few", "client_id", "title", "is_percentage", "chance_title", "findings")
     METRIC_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ESTIMATE_FIELD_NUMBER: _ClassVar[int]
@@ -240,6 +244,11 @@ class MainScore(_message.Message):
     NUM_SITES_FIELD_NUMBER: _ClassVar[int]
     NUM_EXAMPLES_FIELD_NUMBER: _ClassVar[int]
     HAS_TOO_FEW_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    TITLE_FIELD_NUMBER: _ClassVar[int]
+    IS_PERCENTAGE_FIELD_NUMBER: _ClassVar[int]
+    CHANCE_TITLE_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
     metric: str
     round: int
     estimate: Estimate
@@ -248,7 +257,12 @@ class MainScore(_message.Message):
     num_sites: int
     num_examples: int
     has_too_few: bool
-    def __init__(self, metric: _Optional[str] = ..., round: _Optional[int] = ..., estimate: _Optional[_Union[Estimate, _Mapping]] = ..., initial: _Optional[_Union[Estimate, _Mapping]] = ..., chance: _Optional[float] = ..., num_sites: _Optional[int] = ..., num_examples: _Optional[int] = ..., has_too_few: bool = ...) -> None: ...
+    client_id: str
+    title: str
+    is_percentage: bool
+    chance_title: str
+    findings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, metric: _Optional[str] = ..., round: _Optional[int] = ..., estimate: _Optional[_Union[Estimate, _Mapping]] = ..., initial: _Optional[_Union[Estimate, _Mapping]] = ..., chance: _Optional[float] = ..., num_sites: _Optional[int] = ..., num_examples: _Optional[int] = ..., has_too_few: bool = ..., client_id: _Optional[str] = ..., title: _Optional[str] = ..., is_percentage: bool = ..., chance_title: _Optional[str] = ..., findings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class TrainingSettings(_message.Message):
     __slots__ = ("round", "learning_rate", "num_rounds", "final_learning_rate", "decay", "local_steps", "local_epochs", "batch_size", "epoch_parts")
@@ -524,7 +538,7 @@ class CollapseForecast(_message.Message):
     def __init__(self, smallest_rank: _Optional[int] = ..., largest_rank: _Optional[int] = ..., factor: _Optional[float] = ..., half_life_rounds: _Optional[float] = ..., sentence: _Optional[str] = ...) -> None: ...
 
 class RoundSummary(_message.Message):
-    __slots__ = ("round", "attempts", "adapter_digest", "partitions", "rho", "effective_rank", "rank_99", "energy", "energy_lost", "contributions", "evaluations", "accuracy", "eval_loss", "bytes_sent", "bytes_received", "training_seconds", "aggregation_seconds", "evaluation_seconds", "learning_rate", "train_loss", "rank_levels", "federated_metrics", "central_metrics", "certificate", "furthest", "discarded", "clipped_share")
+    __slots__ = ("round", "attempts", "adapter_digest", "partitions", "rho", "effective_rank", "rank_99", "energy", "energy_lost", "contributions", "evaluations", "accuracy", "eval_loss", "bytes_sent", "bytes_received", "training_seconds", "aggregation_seconds", "evaluation_seconds", "learning_rate", "train_loss", "rank_levels", "federated_metrics", "central_metrics", "certificate", "furthest", "discarded", "clipped_share", "phases")
     class FederatedMetricsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -566,6 +580,7 @@ class RoundSummary(_message.Message):
     FURTHEST_FIELD_NUMBER: _ClassVar[int]
     DISCARDED_FIELD_NUMBER: _ClassVar[int]
     CLIPPED_SHARE_FIELD_NUMBER: _ClassVar[int]
+    PHASES_FIELD_NUMBER: _ClassVar[int]
     round: int
     attempts: int
     adapter_digest: str
@@ -593,7 +608,16 @@ class RoundSummary(_message.Message):
     furthest: float
     discarded: bool
     clipped_share: float
-    def __init__(self, round: _Optional[int] = ..., attempts: _Optional[int] = ..., adapter_digest: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[RankPartition, _Mapping]]] = ..., rho: _Optional[float] = ..., effective_rank: _Optional[float] = ..., rank_99: _Optional[int] = ..., energy: _Optional[float] = ..., energy_lost: _Optional[float] = ..., contributions: _Optional[_Iterable[_Union[Contribution, _Mapping]]] = ..., evaluations: _Optional[_Iterable[_Union[EvaluationSummary, _Mapping]]] = ..., accuracy: _Optional[float] = ..., eval_loss: _Optional[float] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., training_seconds: _Optional[float] = ..., aggregation_seconds: _Optional[float] = ..., evaluation_seconds: _Optional[float] = ..., learning_rate: _Optional[float] = ..., train_loss: _Optional[float] = ..., rank_levels: _Optional[_Iterable[_Union[RankLevelSummary, _Mapping]]] = ..., federated_metrics: _Optional[_Mapping[str, float]] = ..., central_metrics: _Optional[_Mapping[str, float]] = ..., certificate: _Optional[_Union[AggregationCertificate, _Mapping]] = ..., furthest: _Optional[float] = ..., discarded: bool = ..., clipped_share: _Optional[float] = ...) -> None: ...
+    phases: _containers.RepeatedCompositeFieldContainer[RoundPhase]
+    def __init__(self, round: _Optional[int] = ..., attempts: _Optional[int] = ..., adapter_digest: _Optional[str] = ..., partitions: _Optional[_Iterable[_Union[RankPartition, _Mapping]]] = ..., rho: _Optional[float] = ..., effective_rank: _Optional[float] = ..., rank_99: _Optional[int] = ..., energy: _Optional[float] = ..., energy_lost: _Optional[float] = ..., contributions: _Optional[_Iterable[_Union[Contribution, _Mapping]]] = ..., evaluations: _Optional[_Iterable[_Union[EvaluationSummary, _Mapping]]] = ..., accuracy: _Optional[float] = ..., eval_loss: _Optional[float] = ..., bytes_sent: _Optional[int] = ..., bytes_received: _Optional[int] = ..., training_seconds: _Optional[float] = ..., aggregation_seconds: _Optional[float] = ..., evaluation_seconds: _Optional[float] = ..., learning_rate: _Optional[float] = ..., train_loss: _Optional[float] = ..., rank_levels: _Optional[_Iterable[_Union[RankLevelSummary, _Mapping]]] = ..., federated_metrics: _Optional[_Mapping[str, float]] = ..., central_metrics: _Optional[_Mapping[str, float]] = ..., certificate: _Optional[_Union[AggregationCertificate, _Mapping]] = ..., furthest: _Optional[float] = ..., discarded: bool = ..., clipped_share: _Optional[float] = ..., phases: _Optional[_Iterable[_Union[RoundPhase, _Mapping]]] = ...) -> None: ...
+
+class RoundPhase(_message.Message):
+    __slots__ = ("name", "seconds")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    seconds: float
+    def __init__(self, name: _Optional[str] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class AggregationCertificate(_message.Message):
     __slots__ = ("half_passes", "residual", "captured", "exact", "iterated", "dense")
