@@ -193,7 +193,7 @@ class DataConfig(Section):
     [start, end, label] with character offsets."""
     format: Literal["auto", "prompt-response", "messages", "text"] = "auto"
     """Dataset format for language models: prompt and response columns, chat messages, or plain text. `auto`: detected
-    from the first record."""
+    for each file."""
     prompt_column: str = "prompt"
     """Column with the prompt, for language models, or the source text, for seq2seq. It is excluded from the loss."""
     context_column: str | None = None
@@ -209,10 +209,11 @@ class DataConfig(Section):
     json_columns: tuple[str, ...] = ()
     """Columns of text whose cells are lists or objects, written as JSON or as pandas writes them. Joining sets it.
     Messages, choices, tools and entities do not need it."""
-    answer_form: Literal["index", "text", "json", "json-without-nulls"] | None = None
-    """What an ambiguous answer is. `index` or `text`: of a choice, if the choices are numbers. `json`: a list of texts
-    is trained as JSON. `json-without-nulls` also drops null fields, which Parquet adds. Joining sets it if the records
-    show it. `text` also unwraps `["yes"]` and `{"text": "yes"}`. Unset: a list of one text is that text."""
+    answer_form: Literal["index", "text", "accepted", "json", "json-without-nulls"] | None = None
+    """What an ambiguous answer is. `index` or `text`: of a choice, if the choices are numbers. `accepted`: the first
+    text of a list is trained, and any of them is right. `json`: the list is trained as JSON. `json-without-nulls` also
+    drops null fields, which Parquet adds. Joining sets it if the records show it, and otherwise asks. `text` also
+    unwraps `["yes"]` and `{"text": "yes"}`. Unset: a list of one text is that text."""
     system_message: str = Field(default="", max_length=16_384)
     """A language model's system message for all of this site's prompts, such as "You answer for Northgate Clinic." It
     goes before a record's own. The site's adapters record it for `chat`, `predict` and exports. It is not reported, but

@@ -55,7 +55,7 @@ KINDS = {
     "object": lambda w, _: ({"answer": {"label": w}}, as_json({"label": w})),
     "object with a role": lambda w, _: ({"answer": {"role": w, "ok": True}}, as_json({"role": w, "ok": True})),
     "objects": lambda w, n: ({"answer": [{"text": w}] * n}, as_json([{"text": w}] * n)),
-    "list": lambda w, n: ({"answer": [w] * n}, as_json([w] * n)),
+    "list": lambda w, n: ({"answer": [w] * (n % 2)}, as_json([w] * (n % 2))),
     "wrapped": lambda w, _: ({"context": [w], "answer": [w]}, w),
     "compact JSON": lambda _, n: ({"answer": f'{{"n":{n}}}'}, f'{{"n":{n}}}'),
     "mask": lambda w, _: (chat(turn("assistant", "No", loss_mask=0), turn("assistant", w, loss_mask=1)), w),
@@ -138,6 +138,10 @@ def test_every_task_gets_the_same_examples_from_every_format(task, tmp_path):
     [
         ([{"choices": NUMBERS, "answer": 2}] * 2, "data.csv", "index", ["3", "3"]),
         ([{"choices": NUMBERS, "answer": 2}] * 2, "data.xlsx", "text", ["2", "2"]),
+        ([{"answer": ["a"]}, {"answer": ["b", "c"]}], "data.jsonl", "accepted", ["a", "b"]),
+        ([{"answer": ["a"]}, {"answer": ["b", "c"]}], "data.pandas.csv", "accepted", ["a", "b"]),
+        ([{"answer": ["a"]}, {"answer": ["b", "c"]}], "data.pandas.csv", "json", ['["a"]', '["b", "c"]']),
+        ([{"answer": {"text": ["a"], "answer_start": [3]}}] * 2, "data.parquet", "accepted", ["a", "a"]),
         ([{"answer": {"a": 1}}, {"answer": {"b": 2}}], "data.parquet", "json-without-nulls", ['{"a": 1}', '{"b": 2}']),
     ],
 )

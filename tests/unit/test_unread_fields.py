@@ -180,7 +180,7 @@ def test_a_site_that_has_trained_is_only_warned_of_an_answer_with_two_meanings(s
 
 
 def test_joining_sets_no_convention_under_a_privacy_budget_and_inherits_none(site):
-    found = site(lambda n: pair(n, response=["yes"] if n else ["a", "b"]))
+    found = site(lambda n: pair(n, response=["yes"] if n else []))
     assert _outdated_by([], found, ["data.answer_form"]) == {"data.answer_form"}
     draft = found.model_copy(update={"data": DataConfig(train=found.data.train)})
     handshake = SimpleNamespace(model=SimpleNamespace(task=TASK, labels=()))

@@ -13,6 +13,7 @@ from raflora.common.tasks import Input, Target
 from raflora.worker.data.columns.checks import Table, setting
 from raflora.worker.data.columns.contents import filled_rows, lists_option, quotes, strings_in
 from raflora.worker.data.hold_out import row_fingerprints
+from raflora.worker.data.records.accepted_answers import LIST_ADVICE, listed_answers
 from raflora.worker.data.records.answers import choices_of, has_two_meanings, options_in
 from raflora.worker.data.records.conversations import MESSAGES, TEXT
 from raflora.worker.data.records.turns import ASSISTANT, THOUGHTS, Message, turns_in
@@ -66,6 +67,16 @@ def ambiguous_answer(table: Table) -> str:
                 f"of one choice and the index of another; say which with {setting('answer_form', 'index')} or "
                 f"{setting('answer_form', 'text')}"
             )
+    return ""
+
+
+def ambiguous_list(table: Table) -> str:
+    """Return a message about the first answer that may list accepted answers or be meant as JSON, or else ""."""
+    name = table.config.response_column
+    for row in table.rows if name in table.answers and not table.config.answer_form else ():
+        cell = decoded(row.values.get(name))
+        if (answers := listed_answers(cell)) and not isinstance(unwrapped(cell), str):
+            return f"{row.where}: column {name!r} lists {len(answers)} text(s); {LIST_ADVICE}"
     return ""
 
 

@@ -24,11 +24,12 @@ from raflora.worker.data.columns.checks import (
     mapped_table,
     setting,
 )
-from raflora.worker.data.columns.conventions import check_null_fields, conventions_of, named_options
+from raflora.worker.data.columns.conventions import ambiguous_list, check_null_fields, conventions_of, named_options
 from raflora.worker.data.columns.label_map import label_map_for, with_mapped_labels
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.groups import likely_grouping
 from raflora.worker.data.hold_out import row_fingerprints
+from raflora.worker.data.records.accepted_answers import ACCEPTED_OR_JSON
 from raflora.worker.data.records.image_records import image_columns
 from raflora.worker.data.records.labels import LabelColumn, Labels
 from raflora.worker.data.records.one_hot import are_exclusive, class_columns, indicator_columns
@@ -85,6 +86,8 @@ def detect_columns(
         if not has_trained:
             detected = replace(table, config=found.applied_to(table.config))
             check_null_fields(detected)
+            if problem := ambiguous_list(detected):
+                raise DataError(problem)
             found = replace(found, conventions=conventions_of(detected))
         table = mapped_table(replace(table, config=found.applied_to(table.config)))
         if len(rows) < _SAMPLE:  # in a longer file, later records may have known labels
@@ -180,6 +183,8 @@ def usual_conventions(table: Table) -> dict[str, Any]:
     config = table.config
     table = with_answer_column(table)
     found = {key: value for key, value in conventions_of(table).items() if key in ("json_columns", "answer_form")}
+    if ambiguous_list(table):
+        found["answer_form"] = ACCEPTED_OR_JSON
     if "json_columns" in found:  # objects in JSON are read alike either way, and the output copies the cells
         first = {name: contents.filled_rows(table.rows, name)[:1] for name in table.answers}
         plain = {name for name, rows in first.items() for row in rows if str(row[name]).startswith(('{"', '[{"'))}

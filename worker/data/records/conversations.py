@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeAlias
 
 from raflora.common.reports.preprocessing import fill_template, with_system_message
 from raflora.worker.config import DataConfig
+from raflora.worker.data.records.accepted_answers import ACCEPTED, ACCEPTED_OR_JSON, LIST_ADVICE, listed_answers
 from raflora.worker.data.records.answers import choices_of, options_in
 from raflora.worker.data.records.side_columns import HISTORY, OPTIONS, TOOLS, side_columns, side_values
 from raflora.worker.data.records.turns import (
@@ -328,6 +329,15 @@ def response_in(row: Row, column: str, form: str | None = None) -> str:
         if text := _only_text(turns, row, column):
             return text
         raise DataError(f"{row.where}: column {column!r} holds messages; a text or one plain answer is expected")
+    if form in (ACCEPTED, ACCEPTED_OR_JSON) and (accepted := listed_answers(cell)):
+        return accepted[0]
+    if form == ACCEPTED and isinstance(decoded(cell), list | Mapping):
+        raise DataError(f"{row.where}: column {column!r} holds {cell!r:.{_SHOWN}}; list at least one accepted text")
+    return _written_response(row, column, form)
+
+
+def _written_response(row: Row, column: str, form: str | None) -> str:
+    cell = row[column]
     if form == "text" and isinstance(cell, list | Mapping):
         return row.text(column)
     if isinstance(cell, str) and "\\u" in cell and cell == as_json(decoded(cell), is_ascii=True):
@@ -343,10 +353,7 @@ def response_in(row: Row, column: str, form: str | None = None) -> str:
     if isinstance(cell, list) and not form and all(isinstance(each, str) for each in cell):
         if len(cell) == 1:  # as annotation tools write a text
             return row.text(column)
-        raise DataError(
-            f"{row.where}: column {column!r} holds {cell!r:.{_SHOWN}}; a text is expected, or to train such lists as "
-            "JSON: --set data.answer_form=json"
-        )
+        raise DataError(f"{row.where}: column {column!r} holds {cell!r:.{_SHOWN}}; a text is expected; {LIST_ADVICE}")
     if isinstance(cell, list | Mapping):
         return replace_surrogates(as_json(without_nulls(cell) if form == "json-without-nulls" else cell))
     # True and 4.0 are refused, because each file format spells them differently.
