@@ -47,6 +47,7 @@ from raflora.worker.data.hold_out import (
     warn_overlap,
 )
 from raflora.worker.data.progress import with_progress
+from raflora.worker.data.references import References, references_of
 from raflora.worker.data.site.independence import check_independent
 from raflora.worker.data.site.opt_outs import without_opt_outs
 from raflora.worker.data.site.privacy_units import Units, split_independently, units_of
@@ -154,6 +155,7 @@ class LocalData:
     notes: tuple[str, ...] = ()  # of both splits, as in PreparedExamples
     shown: tuple[tuple[str, bool], ...] = ()  # as in PreparedExamples
     store: ExampleStore | None = field(default=None, compare=False)  # None: the examples are in memory
+    references: References = field(default_factory=References)
 
     @property
     def num_examples(self) -> int:
@@ -327,6 +329,7 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
     shared = () if split.is_same_file else warn_shared_answers(replace(table, rows=rows), test)
     train = preparation.examples(rows, is_training=True) if rows else PreparedExamples((), 0)
     tested = preparation.examples(test, is_training=False) if test else PreparedExamples((), 0)
+    kept = split.only([*rows, *test])
     return LocalData(
         train=train.examples,
         test=tested.examples,
@@ -338,7 +341,8 @@ def _prepared(split: SiteSplit, table: Table, preparation: ExamplePreparer, *, h
         train_units=units_of(rows, train.sources, config),
         test_units=units_of(test, tested.sources, config),
         opt_outs=opt_outs,
-        split=split.only([*rows, *test]),
+        split=kept,
+        references=references_of(kept, preparation, config),
         notes=train.notes + tested.notes + shared,
         shown=train.shown or tested.shown,
     )

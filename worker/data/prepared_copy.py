@@ -27,6 +27,7 @@ from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.system.durable import write_durably
 from raflora.worker.data.arrow_files import ArrowSequence, write_arrow
 from raflora.worker.data.loading import Example, LocalData
+from raflora.worker.data.references import References
 from raflora.worker.data.site.privacy_units import Units
 from raflora.worker.data.site.record_keys import KeyedRow
 from raflora.worker.data.site.splitting import SiteSplit
@@ -68,6 +69,7 @@ class _Contents:
     opt_outs: str
     notes: tuple[str, ...]
     shown: tuple[tuple[str, bool], ...]
+    references: References
 
 
 _STAMP = TypeAdapter(_Stamp)
