@@ -67,6 +67,9 @@ class BestModel:
             now = {NO_NAME if state.clients[name].membership == "withdrawn" else name for name in now}
             records = [each for each in (state.initial, *state.history) if each and each.evaluations]
             earlier = {r.number: {name for name, _, one in r.evaluations if _is_of(one, stopping)} for r in records}
+            if self._has_other_records(state):
+                self.best = (state.round, value, 0)
+                return
             if earlier[self.best[0]] - now and earlier[self.best[0]] == earlier[records[-1].number]:
                 return  # sites are missing for the first time
             self.best = self.best if now == earlier[self.best[0]] else None
@@ -76,6 +79,15 @@ class BestModel:
             self._found_by = stopping
         else:
             self.best = (*self.best[:2], self.best[2] + 1)
+
+    def _has_other_records(self, state: State) -> bool:
+        stopping = state.known_rules.stopping
+        now = {part.client_id: part.evaluation for part in state.open.assignments}
+        return any(
+            (then.test_version, then.num_examples) != (now[name].test_version, now[name].num_examples)
+            for name, _, then in state.record_of(self.best[0]).evaluations
+            if _is_of(then, stopping) and _is_of(now.get(name), stopping)
+        )
 
     def _note_rollback(self, state: State, event: RolledBack) -> None:
         """A best adapter that is not discarded gives way only to a round that the rollback restores."""

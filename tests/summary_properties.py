@@ -38,6 +38,8 @@ def check_figures_have_sources(state: State) -> None:
     verdict = verdict_of(state, 1.0)
     quality = (summary := summary_of(state, CONFIG, verdict)).quality
     assert summary.next_step.headline != "Let it train" or not state.has_finished
+    if "went from" in verdict.sentence:
+        _check_same_records(state, map(int, re.findall(r"in round (\d+)", verdict.sentence)))
     for text in (verdict.sentence, " ".join((quality.headline, *quality.details)), *quality.more):
         if not re.search(r"went from|interval|\d %|\d\.\d", text):
             continue
@@ -46,9 +48,18 @@ def check_figures_have_sources(state: State) -> None:
         for number in numbers:
             results = state.record_of(number).evaluations
             sources = [[name for name, _, one in results if one.is_central == central] for central in (False, True)]
-            if " of the answers " in text:
+            if " of the answers " in text and "on too few records" not in text:
                 sources = [each.sites for each in state.scorings if each.round == number]
             assert any(_are_named(state, names, text) for names in sources if names), text
+
+
+def _check_same_records(state: State, numbers) -> None:
+    is_central = state.known_rules.stopping.is_central
+    first, last = (
+        {name: one.test_version for name, _, one in state.record_of(number).evaluations if one.is_central == is_central}
+        for number in numbers
+    )
+    assert first == last
 
 
 def _are_named(state: State, names, text: str) -> bool:

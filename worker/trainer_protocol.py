@@ -69,6 +69,7 @@ class EvaluationPlan:
     match: str = EXACT  # one of MATCHES
     max_examples: int = 0  # use the first N of a seeded order that is the same in every round; 0: all
     metric: str = ""  # the metric that selects the federation's best adapter; empty if unknown
+    answer_metric: str = ""  # `evaluation.answer_metric`; empty from a coordinator up to release 0.7.0
 
 
 @dataclass(frozen=True)
@@ -313,6 +314,7 @@ class Evaluated:
     missed_classes: tuple[int, ...] = ()  # with `outcomes`: the classes that occur but are never found
     record_weight: float = 0.0  # how far one record can move the sum of `outcomes`; 0: not known
     sums: Sums = field(default_factory=dict)
+    test_digest: str = ""  # identifies the evaluated records and their targets; it never leaves the site
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from cyclopts import Parameter
 from cyclopts.types import PositiveInt
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
+from raflora.cli.prediction.answer_report import answer_report
 from raflora.cli.prediction.comparing import report_comparison
 from raflora.cli.prediction.loading import (
     DEFAULT_BATCH_SIZE,
@@ -27,9 +28,8 @@ from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_screen, stderr_console, to_json
 from raflora.cli.support.roles import site_settings_of
 from raflora.common.errors import ConfigError
-from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, VALID_JSON, scores_from
 from raflora.common.reports.counts import class_names
-from raflora.common.reports.report import report_of, wilson
+from raflora.common.reports.report import report_of
 from raflora.common.tasks import Input, task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.servicers.reports_view import report_message
@@ -176,7 +176,7 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
     screen = None
     verdict = ""
     if isinstance(tally, AnswerTally):
-        summary["report"], sentences = _answer_report(tally)
+        summary["report"], sentences, verdict = answer_report(tally)
         lines += sentences
     elif isinstance(tally, TermTally):
         metrics = tally.metrics()
@@ -195,26 +195,3 @@ def _report(inference: "Inference", survey: "Survey", tally: "Tally | None", out
         print_screen(screen)
     if verdict:
         stderr_console().print(f"warning: {verdict}", soft_wrap=True)
-
-
-def _answer_report(tally: AnswerTally) -> tuple[dict[str, Any], list[str]]:
-    """Return the exact match of all answers, and the scores by kind of reference, also in words."""
-    titles = {
-        EXACT_MATCH: f"Exact match ({tally.match})",
-        "short_exact_match": "Short references: exact match (as in `raflora status`)",
-        FIELD_F1: "JSON references: F1 by field",
-        VALID_JSON: "JSON references: valid JSON",
-        ROUGE_L: "Long references: ROUGE-L",
-    }
-    scores = [(EXACT_MATCH, tally.num_answers, wilson(tally.num_right, tally.num_answers))]
-    for each in scores_from(tally.sums.tolist()):
-        if each.metric in (FIELD_F1, VALID_JSON, ROUGE_L):
-            scores.append((each.metric, each.num_records, each.after))
-        elif each.metric == EXACT_MATCH and each.num_records < tally.num_answers:
-            scores.append(("short_exact_match", each.num_records, each.after))
-    sentences = [
-        f"{titles[metric]} on {counted(count, 'reference answer')}: {100 * found.value:.1f} % "
-        f"[{100 * (found.low or 0):.1f}, {100 * (found.high or 0):.1f}] at 95 % confidence."
-        for metric, count, found in scores
-    ]
-    return {"metrics": {metric: asdict(found) for metric, _, found in scores}, "match": tally.match}, sentences

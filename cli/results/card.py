@@ -18,7 +18,8 @@ from raflora.cli.results.privacy_section import privacy_facts, privacy_tables
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.watching.evaluation_screen import value_of
 from raflora.common.privacy import scores
-from raflora.common.reports.report import Estimate
+from raflora.common.reports.answer_scores import FIELD_F1, ROUGE_L
+from raflora.common.reports.report import Estimate, beats_baseline
 from raflora.common.tasks import Target, task_spec
 from raflora.common.telemetry.metric_names import CHANCE, LOW
 
@@ -221,16 +222,23 @@ def _answers_table(results: Sequence[AnswerResult]) -> Iterator[str]:
     if not results:
         return
     yield from ("Scores of generated answers, with 95 % intervals. Similar wording can hide wrong facts.", "")
-    yield from _head("Metric", "Before training", "This adapter", "Sites", "Test records")
+    yield from _head("Metric", "Before training", "Constant answer", "This adapter", "Sites", "Test records")
     for each in results:
         records = f"{each.num_examples or 'noised'}{', too few to judge' * each.has_too_few}"
-        yield _row(escaped(each.metric), _percentage(each.before), _percentage(each.after), each.num_sites, records)
+        before, after = (_answer_figure(each.metric, estimate) for estimate in (each.before, each.after))
+        constant = "-" if each.baseline is None else _answer_figure(each.metric, Estimate(each.baseline))
+        yield _row(escaped(each.metric), before, constant, after, each.num_sites, records)
     yield ""
+    headline = results[0]
+    if headline.baseline is not None and not beats_baseline(headline.after.low or 0.0, headline.baseline):
+        yield from ("**Warning:** the model is not clearly better than always giving the same answer.", "")
 
 
-def _percentage(share: Estimate) -> str:
-    interval = "" if share.low is None or share.high is None else f" ({100 * share.low:.0f}-{100 * share.high:.0f})"
-    return f"{100 * share.value:.0f} %{interval}"
+def _answer_figure(metric: str, score: Estimate) -> str:
+    is_share = metric not in (ROUGE_L, FIELD_F1)
+    known = (each for each in (score.value, score.low, score.high) if each is not None)
+    value, *ends = (f"{100 * each:.0f}" if is_share else f"{each:.2f}" for each in known)
+    return value + " %" * is_share + (f" ({'-'.join(ends)})" if ends else "")
 
 
 def _metrics_table(rows: Mapping[str, Mapping[str, float]]) -> Iterator[str]:

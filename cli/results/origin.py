@@ -86,6 +86,7 @@ class AnswerResult:
     num_sites: int
     num_examples: int | None  # None: the score is from a noised sum
     has_too_few: bool
+    baseline: float | None = None  # the score of a constant answer
 
 
 @dataclass(frozen=True)
@@ -373,7 +374,9 @@ def _measured(summary: status_pb2.RoundSummary) -> RoundEvaluation:
 
 def _answer_result(score: status_pb2.MainScore) -> AnswerResult:
     before, after = (Estimate(each.value, each.low, each.high) for each in (score.initial, score.estimate))
-    return AnswerResult(score.metric, before, after, score.num_sites, score.num_examples or None, score.has_too_few)
+    baseline = score.chance if score.HasField("chance") else None
+    count = score.num_examples or None
+    return AnswerResult(score.metric, before, after, score.num_sites, count, score.has_too_few, baseline)
 
 
 def _report_record(report: status_pb2.MetricsReport, *, with_client_names: bool) -> dict[str, Any]:

@@ -3,36 +3,59 @@
 Each record is answered twice, before and after training. docs/reference/reports.md defines the scores.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from math import hypot, sqrt
+from typing import TypeAlias
 
 from raflora.common.reports.report import Estimate, wilson
 
-EXACT_MATCH, FIELD_F1, ROUGE_L = BY_REFERENCE = ("exact_match", "field_f1", "rouge_l")  # a record has one of them
+EXACT_MATCH = "exact_match"  # the answer is wholly right
+ROUGE_L = "rouge_l"
+FIELD_F1 = "field_f1"
 VALID_JSON = "valid_json"
 STOPPED = "stopped_answers"
+_SCORES = (EXACT_MATCH, FIELD_F1, ROUGE_L)
 _RECORDS = "records"
+_BASELINE = "baseline"
 _TIMES = ("before", "after")
-_PLACES = (
-    *((metric, _RECORDS) for metric in BY_REFERENCE),
-    *((metric, time) for metric in (*BY_REFERENCE, VALID_JSON, STOPPED) for time in _TIMES),
+# Release 0.7.0 sends and stores these places. There, each record has only one of the three scores.
+_LEGACY_PLACES = (
+    *((metric, _RECORDS) for metric in _SCORES),
+    *((metric, time) for metric in (*_SCORES, VALID_JSON, STOPPED) for time in _TIMES),
     *((metric, f"{time} squared") for metric in (FIELD_F1, ROUGE_L) for time in _TIMES),
 )
+# EXACT_MATCH counts all records, FIELD_F1 those with fields, and ROUGE_L those whose site has chosen it.
+_PLACES = (*_LEGACY_PLACES, *((metric, _BASELINE) for metric in _SCORES))
+LEGACY_SIZE = len(_LEGACY_PLACES)
 SIZE = len(_PLACES)
-# A record can displace another from the sample. Without the squares, their vectors differ in at most 10 places.
-SENSITIVITY = sqrt(10)
+SENSITIVITY = sqrt(10)  # without fields and squares, a record moves at most 10 places by at most 1
+_BASELINE_UNITS = {EXACT_MATCH: 1, FIELD_F1: 1, ROUGE_L: 2}  # a record is in two terms of ROUGE-L's noised baseline
 _Z = 1.96
 _NOISE_MARGIN = 3  # standard deviations by which a noised number of records must exceed 0
+_Totals: TypeAlias = Mapping[tuple[str, str], float]  # by place
 
 
 @dataclass(frozen=True)
 class Grade:
-    """The result of one answer."""
+    """One answer's value of each metric, from 0 to 1."""
 
-    score: float = 0.0  # from 0 to 1
-    has_stopped: bool = False
-    is_valid_json: bool = False  # only if its reference is JSON
+    exact_match: float = 0.0
+    rouge_l: float = 0.0
+    field_f1: float = 0.0
+    valid_json: float = 0.0
+    stopped_answers: float = 0.0
+
+
+@dataclass(frozen=True)
+class GradedRecord:
+    """The grades of a record's two answers."""
+
+    before: Grade
+    after: Grade
+    metric: str = EXACT_MATCH  # its site's choice for the headline
+    has_fields: bool = False  # it counts for FIELD_F1 and VALID_JSON
 
 
 @dataclass(frozen=True)
@@ -43,39 +66,78 @@ class AnswerScore:
     num_records: int
     before: Estimate
     after: Estimate
+    baseline: float | None = None  # of a constant answer; a check of the format has none
+    baseline_margin: float = 0.0  # half of the 95 % interval of the baseline's noise
 
 
-def record_vector(metric: str, *, before: Grade, after: Grade, is_noised: bool = False) -> list[float]:
-    """Return one record's values. A noised sum has no squares, since they would need more noise than they are worth."""
-    values = {(metric, _RECORDS): 1.0}
-    for time, grade in zip(_TIMES, (before, after), strict=True):
-        values[metric, time] = grade.score
-        values[metric, f"{time} squared"] = 0.0 if is_noised else grade.score**2
-        values[VALID_JSON, time] = float(grade.is_valid_json)
-        values[STOPPED, time] = float(grade.has_stopped)
-    return [values.get(place, 0.0) for place in _PLACES]
+def headline_metric(*, num_free_texts: float, num_records: float) -> str:
+    """Return ROUGE_L only if over two thirds are free texts, because word overlap flatters any other answer."""
+    return ROUGE_L if 3 * num_free_texts > 2 * num_records else EXACT_MATCH
 
 
-def scores_from(values: Sequence[float], noise_variance: float | None = None) -> list[AnswerScore]:
-    """Return the metrics that have records, starting with that of the most frequent kind of reference."""
-    sums = dict(zip(_PLACES, values, strict=True))
-    noise = noise_variance or 0.0
-    counts = {metric: sums[metric, _RECORDS] for metric in BY_REFERENCE}
-    kinds = [metric for metric, count in counts.items() if count > max(0.5, _NOISE_MARGIN * sqrt(noise))]
-    covered = {metric: [metric] for metric in sorted(kinds, key=lambda metric: -counts[metric])}
-    covered |= {VALID_JSON: [FIELD_F1]} if FIELD_F1 in kinds else {}
-    covered |= {STOPPED: kinds} if kinds else {}
-    found = []
-    for metric, own in covered.items():
-        count = sum(counts[kind] for kind in own)
-        before, after = (
-            _exact(sums[metric, time], count, sums.get((metric, f"{time} squared")))
-            if noise_variance is None
-            else _noised(sums[metric, time], count, noise, num_counts=len(own))
-            for time in _TIMES
-        )
-        found.append(AnswerScore(metric, round(count), before, after))
-    return found
+def vector_of(
+    records: Sequence[GradedRecord], baselines: Mapping[str, float], *, with_squares: bool = True
+) -> tuple[float, ...]:
+    """Add up the records. `baselines` has the summed scores of a constant answer, by metric."""
+    totals = defaultdict(float, {(name, _BASELINE): total / _BASELINE_UNITS[name] for name, total in baselines.items()})
+    for record in records:
+        totals[EXACT_MATCH, _RECORDS] += 1
+        totals[FIELD_F1, _RECORDS] += record.has_fields
+        totals[ROUGE_L, _RECORDS] += record.metric == ROUGE_L
+        for metric in [EXACT_MATCH, ROUGE_L, STOPPED] + [FIELD_F1, VALID_JSON] * record.has_fields:
+            for time, grade in zip(_TIMES, (record.before, record.after), strict=True):
+                value = getattr(grade, metric)
+                totals[metric, time] += value
+                totals[metric, f"{time} squared"] += value**2 if with_squares else 0.0
+    return tuple(totals[place] for place in _PLACES)
+
+
+def legacy_vector(values: Sequence[float], metric: str) -> tuple[float, ...]:
+    """Return the sums as a coordinator of release 0.7.0 reads them, with all records under this metric."""
+    totals = dict(zip(_PLACES, values, strict=True))
+    totals[metric, _RECORDS] = totals[EXACT_MATCH, _RECORDS]
+    return tuple(totals[place] if place[0] in (metric, STOPPED) else 0.0 for place in _LEGACY_PLACES)
+
+
+def scores_from(values: Sequence[float], noise_variance: float | None = None, headline: str = "") -> list[AnswerScore]:
+    """Return the metrics that have records. The first is `headline`, or else the one that the sites have chosen."""
+    is_legacy = len(values) == LEGACY_SIZE
+    totals = dict(zip(_LEGACY_PLACES if is_legacy else _PLACES, values, strict=True))
+    counts = _legacy_counts(totals) if is_legacy else _counts(totals, headline, is_noised=noise_variance is not None)
+    fewest = max(0.5, _NOISE_MARGIN * sqrt(noise_variance or 0.0))
+    found = [_score(totals, metric, count, noise_variance) for metric, count in counts.items() if count > fewest]
+    return found if found and found[0].metric in _SCORES else []
+
+
+def _counts(totals: _Totals, headline: str, *, is_noised: bool) -> dict[str, float]:
+    """Return the number of records of each metric that is shown."""
+    count = totals[EXACT_MATCH, _RECORDS]
+    num_free_texts = totals[ROUGE_L, _RECORDS]
+    names = [headline or headline_metric(num_free_texts=num_free_texts, num_records=count), EXACT_MATCH]
+    if num_free_texts and not is_noised:
+        names.append(ROUGE_L)
+    num_forms = 0.0 if is_noised else totals[FIELD_F1, _RECORDS]
+    return dict.fromkeys(names, count) | {FIELD_F1: num_forms, VALID_JSON: num_forms, STOPPED: count}
+
+
+def _legacy_counts(totals: _Totals) -> dict[str, float]:
+    counts = {name: totals[name, _RECORDS] for name in sorted(_SCORES, key=lambda name: -totals[name, _RECORDS])}
+    return counts | {VALID_JSON: counts[FIELD_F1], STOPPED: sum(counts.values())}
+
+
+def _score(totals: _Totals, metric: str, count: float, noise: float | None) -> AnswerScore:
+    before, after = (
+        _exact(totals[metric, time], count, totals.get((metric, f"{time} squared")))
+        if noise is None
+        else _noised(totals[metric, time], count, noise)
+        for time in _TIMES
+    )
+    score = AnswerScore(metric, round(count), before, after)
+    if (metric, _BASELINE) not in totals:
+        return score
+    unit = _BASELINE_UNITS[metric]
+    baseline = min(1.0, max(0.0, unit * totals[metric, _BASELINE] / count))
+    return replace(score, baseline=baseline, baseline_margin=_Z * unit * sqrt(noise or 0.0) / count)
 
 
 def _exact(total: float, count: float, squares: float | None) -> Estimate:
@@ -88,10 +150,10 @@ def _exact(total: float, count: float, squares: float | None) -> Estimate:
     return Estimate(mean, max(0.0, min(mean, center - half)), min(1.0, max(mean, center + half)))
 
 
-def _noised(total: float, count: float, noise: float, *, num_counts: int) -> Estimate:
-    """Widen Wilson's interval, which holds for any score from 0 to 1, by the noise in the total and in the counts."""
+def _noised(total: float, count: float, noise: float) -> Estimate:
+    """Widen Wilson's interval, which holds for any score from 0 to 1, by the noise in the total and in the count."""
     exact = _exact(total, count, None)
     mean = exact.value
-    margin = _Z * sqrt(noise * (1 + num_counts * mean**2)) / count
+    margin = _Z * sqrt(noise * (1 + mean**2)) / count
     below, above = (hypot(margin, mean - (end or 0.0)) for end in (exact.low, exact.high))
     return Estimate(mean, max(0.0, mean - below), min(1.0, mean + above))

@@ -34,3 +34,5 @@ LOSS = "eval_loss"
 LOW = "score_low"
 HIGH = "score_high"
 CHANCE = "score_by_chance"
+BASELINES = {name: f"{name}_baseline" for name in ("exact_match", "rouge_l")}
+"""By metric of generated answers: the name under which an evaluation reports the score of a constant answer."""

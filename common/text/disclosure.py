@@ -21,7 +21,7 @@ CLASS_COUNTS = (
     "with each evaluation, class counts: the confusion matrix of the test records, and histograms of each class's "
     "scores, in which a bin can hold a single record"
 )
-METRICS = "losses and accuracies"
+METRICS = "losses and accuracies, their trivial baselines, and whether the test records have changed"
 PROGRESS = "the numbers of training and test records, and the progress and timing of each task"
 SHORT_ROUNDS = (
     "one update per round, with its number of steps if time runs out. The coordinator plans the rounds: few for small "

@@ -597,7 +597,7 @@ def _evaluated(state: State, event: EvaluationClosed) -> State:
     assert latest is not None, "an evaluation closed, but there is no adapter"  # noqa: S101
     record = replace(latest, evaluations=event.evaluations_in(state), evaluated_at=event.evaluated_at)
     record = replace(record, pooled=event.pooled, sums=event.sums, withheld=secure.withheld)
-    record = replace(record, has_other_sites=event.has_other_sites)
+    record = replace(record, has_other_sites=event.has_other_sites, has_new_records=event.has_new_records)
     state = replace(state, summed_data=secure.data or state.summed_data)
     if not record.number:  # an untrained adapter is only a reference, and never the best one
         record = replace(record, pooled=tuple(replace(one, report_json="") for one in record.pooled))

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from raflora.coordinator.federation.head import Head, Retraining
-from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.rounds import RoundRecord, Scoring
 from raflora.coordinator.federation.state import Client, Membership, Phase, Profile, Rules, State
 
 NO_NAME = ""  # replaces the ID of a withdrawn client in its evaluations
@@ -60,7 +60,9 @@ def withdrawn(state: State, client_id: str) -> State:
     )
     history = tuple(_without_name(record, client_id) for record in state.history)
     initial = state.initial and _without_name(state.initial, client_id)
-    return _without_assignment(replace(state.with_client(kept), history=history, initial=initial), client_id)
+    scorings = tuple(_without_scores(each, client_id) for each in state.scorings)
+    state = replace(state.with_client(kept), history=history, initial=initial, scorings=scorings)
+    return _without_assignment(state, client_id)
 
 
 def with_retraining(state: State, retraining: Retraining) -> State:
@@ -83,6 +85,10 @@ def _without_name(record: RoundRecord, client_id: str) -> RoundRecord:
         return record
     evaluations = ((NO_NAME if name == client_id else name, rank, result) for name, rank, result in record.evaluations)
     return replace(record, evaluations=tuple(evaluations))
+
+
+def _without_scores(scoring: Scoring, client_id: str) -> Scoring:
+    return replace(scoring, by_site={name: values for name, values in scoring.by_site.items() if name != client_id})
 
 
 def _without_assignment(state: State, client_id: str) -> State:

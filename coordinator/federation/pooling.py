@@ -13,7 +13,7 @@ from math import fsum
 from raflora.common.reports.combined_metrics import combined_metrics
 from raflora.common.reports.counts import MAX_COUNT_BYTES, CountsStatus, add_counts, decode_counts
 from raflora.common.reports.report import class_coverage, report_of
-from raflora.common.reports.sums import Sums, add_sums
+from raflora.common.reports.sums import ANSWER_SCORES, Sums, add_sums
 from raflora.common.telemetry.metric_names import POOLED
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import (
@@ -44,6 +44,7 @@ class EvaluationClosed:
     # An earlier evaluation had other clients, so `best_after` compares the two sets. Releases up to 0.6.0 did not, and
     # a replay of their journals must choose the adapters that they kept.
     has_other_sites: bool = False
+    has_new_records: bool = False  # a client's test records differ from those of its evaluation before
 
     @classmethod
     def of(
@@ -52,22 +53,30 @@ class EvaluationClosed:
         """Close the open evaluation, pooling what it has received with the `totals` of its secure sum."""
         copies = () if state.open and state.open.quantity else copies_in(state)  # their other records differ
         clear = _weighted_scores(state) if state.is_scoring else [result.sums for result in _readable(state, copies)]
-        sums = add_sums([*clear, *(total.sums for total in totals)])
-        return cls(now, pooled_in(state, copies, totals), copies, sums, secure, _has_other_sites(state))
+        sums = add_sums(_in_one_format([*clear, *(total.sums for total in totals)]))
+        if secure and state.is_scoring and any(_score_size(total.sums) != _score_size(sums) for total in totals):
+            secure = replace(secure, counted=())
+        pooled = pooled_in(state, copies, totals)
+        return cls(now, pooled, copies, sums, secure, _has_other_sites(state), _has_new_records(state))
 
     def audit_in(self, state: State) -> Audit:
         """Return the outcome of the open round for a requested quantity."""
         name = state.open.quantity if state.open else ""
         secure = self.secure or SecureSum()
-        clear = (one.client_id for one, result in _evaluated(state) if name in result.sums)
-        tested = sorted({*clear, *secure.counted})
         values = tuple(self.sums.get(name, ()))
+        clear = (one.client_id for one, result in _evaluated(state) if len(result.sums.get(name, ())) == len(values))
+        tested = sorted({*clear, *secure.counted})
         return Audit(state.adapter_round, tuple(tested) if values else (), values, secure.withheld)
 
     def scoring_in(self, state: State) -> Scoring:
         """Return the outcome of the open scoring."""
         found = self.audit_in(state)
-        return Scoring(state.result_round, state.round, found.tested, self.sums if found.values else {}, found.withheld)
+        clear = {
+            one.client_id: result.sums[ANSWER_SCORES] for one, result in _evaluated(state) if _score_size(result.sums)
+        }
+        by_site = {name: clear[name] for name in found.tested if name in clear}
+        sums = self.sums if found.values else {}
+        return Scoring(state.result_round, state.round, found.tested, sums, found.withheld, by_site)
 
     def evaluations_in(self, state: State) -> tuple[tuple[str, int, Evaluation], ...]:
         """Return the open round's evaluations as its record keeps them."""
@@ -148,6 +157,28 @@ def _weighted_scores(state: State) -> list[Sums]:
             found.append(((data and data.test_digest) or assignment.client_id, result.sums))
     sharers = Counter(key for key, _ in found)
     return [{name: tuple(value / sharers[key] for value in sums[name]) for name in sums} for key, sums in found]
+
+
+def _in_one_format(parts: Sequence[Sums]) -> list[Sums]:
+    """Leave out the answer scores of release 0.7.0 if there are others, since the two measure different things."""
+    size = max(map(_score_size, parts), default=0)
+    return [part for part in parts if _score_size(part) in (0, size)]
+
+
+def _score_size(sums: Sums) -> int:
+    return len(sums.get(ANSWER_SCORES, ()))
+
+
+def _has_new_records(state: State) -> bool:
+    if state.open is None or state.open.quantity:
+        return False
+    unmatched = {assignment.client_id: result.records for assignment, result in _evaluated(state)}
+    for record in filter(None, (*reversed(state.history), state.initial)):
+        if not unmatched:
+            break
+        if any(unmatched.pop(name, result.records) != result.records for name, _, result in record.evaluations):
+            return True
+    return False
 
 
 def _has_other_sites(state: State) -> bool:

@@ -72,6 +72,12 @@ class Evaluation:
     is_copy: bool = False  # another client evaluated on the same records
     sums: Sums = field(default_factory=dict)  # the state drops them when the evaluation closes
     is_summed: bool = False  # the client sent keys for a secure sum in place of its results
+    test_version: int | None = None  # how often the client's test records have changed; None: never, as far as is known
+
+    @property
+    def records(self) -> tuple[int, int]:
+        """What identifies the client's test records. Workers up to release 0.7.0 tell only their number."""
+        return self.test_version or 0, self.num_examples
 
 
 @dataclass(frozen=True)
@@ -298,6 +304,7 @@ class RoundRecord:
     withheld: str = ""  # as in SecureSum
     claims: Mapping[str, PrivacyClaim] = field(default_factory=dict)  # of the contributions that had one
     has_other_sites: bool = False  # as in EvaluationClosed
+    has_new_records: bool = False  # as in EvaluationClosed
 
     @property
     def seconds(self) -> float:
@@ -363,6 +370,7 @@ class Scoring:
     sites: tuple[str, ...]  # the clients whose scores are in `sums`
     sums: Sums = field(default_factory=dict)
     withheld: str = ""  # as in SecureSum
+    by_site: Mapping[str, tuple[float, ...]] = field(default_factory=dict)  # the scores that came in the clear
 
 
 @dataclass(frozen=True)

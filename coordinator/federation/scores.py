@@ -78,6 +78,21 @@ def sites_in_score(record: RoundRecord, *, is_central: bool) -> frozenset[str]:
     return frozenset(name for name, _, result in record.evaluations if result.is_central == is_central)
 
 
+def changed_sites(one: RoundRecord, other: RoundRecord, *, is_central: bool) -> frozenset[str]:
+    """Return the sites that have evaluated both rounds, but on different test records."""
+    first, second = (
+        {name: each.records for name, _, each in record.evaluations if each.is_central == is_central}
+        for record in (one, other)
+    )
+    return frozenset(name for name in first.keys() & second.keys() if first[name] != second[name])
+
+
+def are_comparable(one: RoundRecord, other: RoundRecord, *, is_central: bool) -> bool:
+    """Return whether two rounds were scored at the same sites and on the same test records."""
+    is_same = sites_in_score(one, is_central=is_central) == sites_in_score(other, is_central=is_central)
+    return is_same and not changed_sites(one, other, is_central=is_central)
+
+
 def rules_in_force(stopping: StoppingRules, best: Best | None, record: RoundRecord | None = None) -> StoppingRules:
     """Return the rules with the fallback metric, if neither the best round nor this one has the tracked metric."""
     is_measured = best is not None and _is_comparable(best, stopping)
@@ -99,7 +114,8 @@ def best_after(
     reset the early stopping patience. `history` holds the earlier rounds, and `initial` round 0.
 
     A score of other sites than the best one's is not compared with it. It is passed over if it lacks a site, and
-    the evaluation before it had the best one's sites. Otherwise, the search starts again with this round.
+    the evaluation before it had the best one's sites. Otherwise, the search starts again with this round, as
+    it does whenever a site's test records have changed.
     """
     best = _by_fallback(best, record, stopping, history)
     stopping = rules_in_force(stopping, best, record)
@@ -107,6 +123,10 @@ def best_after(
     evaluations_since = 0
     if isnan(value):
         return best
+    if best is not None and _has_other_records(record, best, stopping, (initial, *history)):
+        if record.number < best.round:  # a rollback has restored it
+            return best
+        best = None
     if best is not None and _is_comparable(best, stopping) and record.has_other_sites:
         sites = {
             each.number: sites_in_score(each, is_central=stopping.is_central)
@@ -177,6 +197,16 @@ def reason_not_counted(record: RoundRecord, stopping: StoppingRules) -> str:
     names = sorted(_most_reported_names(counting))
     reported = ", ".join(names[:_SHOWN]) + (", ..." if len(names) > _SHOWN else "")
     return f"evaluation.metric {stopping.metric!r} was not among {reported or '(no metric at all)'}"
+
+
+def _has_other_records(
+    record: RoundRecord, best: Best, stopping: StoppingRules, earlier: Sequence[RoundRecord | None]
+) -> bool:
+    """Only a journaled change counts, so that a replay chooses the adapters that an earlier release has kept."""
+    records = {each.number: each for each in (*earlier, record) if each is not None}
+    if best.round not in records or not any(each.has_new_records for each in records.values()):
+        return False
+    return bool(changed_sites(records[best.round], record, is_central=stopping.is_central))
 
 
 def _is_passed_over(number: int, best_round: int, sites: Mapping[int, frozenset[str]]) -> bool:

@@ -42,7 +42,7 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.manifest import passes_of, sums_reports, trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import passes_of, scores_answers, sums_reports, trained_parts_of, uses_adapter_muon
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
@@ -437,6 +437,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
                 max_new_tokens=wanted.max_scored_tokens,
                 match=wanted.match,
                 max_examples=wanted.scored_answers,
+                answer_metric=wanted.answer_metric,
             )
         if task.quantity:
             return pb.EvaluationPlan(method=task.quantity, match=wanted.match)
@@ -447,6 +448,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             max_examples=wanted.max_examples,
             max_count_bytes=max_count_bytes(self._service.engine.state),
             metric=wanted.metric_of(self._service.config.model.task),
+            answer_metric=wanted.answer_metric if scores_answers(self._service.config) else "",
         )
 
     def _message_of(self, task: Task) -> pb.Task:
@@ -484,7 +486,7 @@ def evaluation_of(request: pb.SubmitEvaluationRequest, config: CoordinatorConfig
     sums = checked_sums(
         {one.name: one.values for one in request.sums}, request.num_examples, () if is_noised else wanted_sums(config)
     )
-    evaluation = Evaluation(request.num_examples, _metrics_of(request))
+    evaluation = Evaluation(request.num_examples, _metrics_of(request), test_version=request.test_version or None)
     return replace(with_counts(evaluation, request.class_counts, request.counts_status, config), sums=sums)
 
 

@@ -9,13 +9,15 @@ from raflora.coordinator.federation.schedule import Change
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
-from raflora.coordinator.watching.main_score import MainScore, answer_scores
+from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, answer_scores, site_scores
 from raflora.coordinator.watching.participation import Pace, participation_in
+from raflora.coordinator.watching.quality import chance_title_of, findings_of, title_of
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
 from raflora.v1 import status_pb2 as pb
 
 MAX_CHANGES = 100
+MAX_SITE_SCORES = 500
 
 
 def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.FederationStatus:
@@ -46,6 +48,7 @@ def summary_message(
     pace = Pace(status.pace.seconds_left, status.pace.slowest, limit) if status.HasField("pace") else None
     is_insecure = status.security.startswith("INSECURE")
     summary = summary_of(state, config, verdict, is_insecure=is_insecure, manifest=manifest, pace=pace)
+    by_site = site_scores(state, summary.score)[:MAX_SITE_SCORES] if summary.score else []
     return pb.Summary(
         quality=asdict(summary.quality),
         protection=asdict(summary.protection),
@@ -53,6 +56,8 @@ def summary_message(
         mode=config.aggregation.protection,
         score=_score_message(summary.score) if summary.score else None,
         answer_scores=map(_score_message, answer_scores(state)),
+        site_scores=[_score_message(each, client_id=min(each.sites)) for each in by_site],
+        new_test_rounds=[record.number for record in state.history if record.has_new_records][-MAX_CHANGES:],
     )
 
 
@@ -81,7 +86,7 @@ def change_message(change: Change) -> pb.TrainingChange:
     )
 
 
-def _score_message(score: MainScore) -> pb.MainScore:
+def _score_message(score: MainScore, client_id: str = "") -> pb.MainScore:
     return pb.MainScore(
         metric=score.rules.metric,
         round=score.round,
@@ -91,6 +96,11 @@ def _score_message(score: MainScore) -> pb.MainScore:
         num_sites=len(score.sites),
         num_examples=score.num_examples or None,
         has_too_few=score.has_too_few,
+        client_id=client_id,
+        title=title_of(score),
+        is_percentage=score.rules.metric in PERCENTAGES,
+        chance_title=chance_title_of(score),
+        findings=() if client_id or score.has_too_few else findings_of(score),
     )
 
 

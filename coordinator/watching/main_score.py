@@ -4,25 +4,26 @@ Everything follows from the metrics that the sites reported, so a new task needs
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from math import exp, hypot, isnan, sqrt
 from typing import Any
 
-from raflora.common.reports.answer_scores import FIELD_F1, STOPPED, VALID_JSON, scores_from
+from raflora.common.reports.answer_scores import STOPPED, VALID_JSON, AnswerScore, scores_from
 from raflora.common.reports.combined_metrics import TARGET_SD
 from raflora.common.reports.quantities import LOSS_SPREAD
 from raflora.common.reports.report import Estimate, beats_baseline, wilson
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.tasks import task_spec
-from raflora.common.telemetry.metric_names import CHANCE, HIGH, LOSS, LOW, SCORES, SHARES
+from raflora.common.telemetry.metric_names import BASELINES, CHANCE, HIGH, LOSS, LOW, SCORES, SHARES
+from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import RoundRecord, Scoring
-from raflora.coordinator.federation.scores import counted_examples, counted_value, sites_in_score
+from raflora.coordinator.federation.scores import changed_sites, counted_examples, counted_value, sites_in_score
 from raflora.coordinator.federation.state import State, StoppingRules
 
-PERCENTAGES = SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", "preference_accuracy", "rouge_l", "wer"}
-PERCENTAGES |= {FIELD_F1, STOPPED, VALID_JSON}
+PERCENTAGES = SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", "preference_accuracy", "wer"}
+PERCENTAGES |= {STOPPED, VALID_JSON}
 MIN_TEST_RECORDS = 30
 _WIDEST_INTERVAL = 0.5  # of a noised score of generated answers that still says something
 _ONE_TRIAL_PER_RECORD = frozenset({"accuracy", "exact_match", "whole_answers", "preference_accuracy"})
@@ -46,6 +47,8 @@ class MainScore:
     initial: Estimate | None = None  # of round 0, if that is an earlier round and was evaluated at these sites
     sites: frozenset[str] = frozenset()
     is_initial_of_other_sites: bool = False
+    is_initial_of_other_records: bool = False
+    chance_margin: float = 0.0  # half of the 95 % interval of the noise in `chance`
     is_generated: bool = False  # it is from the scoring of answers, not from a round's evaluation
 
     @property
@@ -85,7 +88,8 @@ class MainScore:
         if self.chance is None:
             return False
         if self.rules.is_larger_better:
-            return not beats_baseline(estimate.value if estimate.low is None else estimate.low, self.chance)
+            margin = 0.0 if estimate.low is None else estimate.value - estimate.low
+            return not beats_baseline(estimate.value - hypot(margin, self.chance_margin), self.chance)
         return (estimate.value if estimate.high is None else estimate.high) >= self.chance
 
 
@@ -112,35 +116,68 @@ def scoring_of(state: State) -> Scoring | None:
 
 
 def answer_scores(state: State) -> list[MainScore]:
-    """Return the scores of the best adapter's answers, starting with that of the most frequent kind of reference."""
+    """Return the scores of the best adapter's answers, starting with the headline's."""
     if (scoring := scoring_of(state)) is None or not scoring.sums:
         return []
     variance = next(iter(scoring.sums.get(f"{ANSWER_SCORES}/variance", ())), None)
-    is_central = all(state.clients[name].profile.evaluates_only for name in scoring.sites)
-    return [
-        MainScore(
-            StoppingRules(each.metric, is_central=is_central),
-            scoring.round,
-            each.after,
-            num_examples=0 if variance else each.num_records,
-            is_noised=bool(variance),
-            initial=each.before,
-            sites=frozenset(scoring.sites),
-            is_generated=True,
-        )
-        for each in scores_from(scoring.sums[ANSWER_SCORES], variance)
-    ]
+    scores = scores_from(scoring.sums[ANSWER_SCORES], variance)
+    return [_generated(state, each, frozenset(scoring.sites), is_noised=bool(variance)) for each in scores]
+
+
+def site_scores(state: State, score: MainScore) -> list[MainScore]:
+    """Return each site's own part of a score, worst first. A site whose results went into a secure sum has none."""
+    found = _answers_by_site(state, score) if score.is_generated else _evaluations_by_site(state, score)
+    return sorted(found, key=lambda each: each.estimate.value * (1 if each.rules.is_larger_better else -1))
 
 
 def score_in(state: State, number: int, rules: StoppingRules) -> MainScore | None:
     """Return a round's value of a metric beside that of round 0, or None if it was not measured."""
-    found = _measured_at_sites(state.record_of(number), rules)
+    record = state.record_of(number)
+    found = _measured_at_sites(record, rules)
     initial = _measured_at_sites(state.initial, rules) if found and number else None
     if found is None or initial is None:
         return found
     if initial.sites != found.sites:
         return replace(found, is_initial_of_other_sites=True)
+    if record and state.initial and changed_sites(state.initial, record, is_central=rules.is_central):
+        return replace(found, is_initial_of_other_records=True)
     return replace(found, initial=initial.estimate)
+
+
+def _generated(state: State, score: AnswerScore, sites: frozenset[str], *, is_noised: bool = False) -> MainScore:
+    return MainScore(
+        StoppingRules(score.metric, is_central=all(state.clients[name].profile.evaluates_only for name in sites)),
+        state.result_round,
+        score.after,
+        num_examples=0 if is_noised else score.num_records,
+        chance=score.baseline,
+        chance_margin=score.baseline_margin,
+        is_noised=is_noised,
+        initial=score.before,
+        sites=sites,
+        is_generated=True,
+    )
+
+
+def _answers_by_site(state: State, score: MainScore) -> Iterator[MainScore]:
+    scoring = scoring_of(state)
+    for name, values in scoring.by_site.items() if scoring else ():
+        for own in scores_from(values, headline=score.rules.metric):
+            if own.metric == score.rules.metric:
+                yield _generated(state, own, frozenset({name}))
+
+
+def _evaluations_by_site(state: State, score: MainScore) -> Iterator[MainScore]:
+    """A metric of the pooled class counts has no value by site, so one that the sites report stands in."""
+    if (record := state.record_of(score.round)) is None:
+        return
+    reported = {metric for *_, result in record.evaluations for metric in result.metrics}
+    stand_ins = (replace(score.rules, metric=name, is_larger_better=True) for name in ("accuracy", "f1"))
+    rules = next((each for each in (score.rules, *stand_ins) if each.metric in reported), score.rules)
+    for name, rank, result in record.evaluations:
+        own = replace(record, evaluations=((name, rank, replace(result, is_copy=False)),), pooled=(), sums={})
+        if name != NO_NAME and (found := _measured_at_sites(own, rules)):
+            yield found
 
 
 def _measured_at_sites(record: RoundRecord | None, rules: StoppingRules) -> MainScore | None:
@@ -159,12 +196,14 @@ def _measured(record: RoundRecord | None, rules: StoppingRules) -> MainScore | N
         return MainScore(rules, record.number, estimate, chance=metrics.get(CHANCE), is_noised=True)
     count = counted_examples(record, rules)
     chance = metrics.get(TARGET_SD) if name == "rmse" else _BY_CHANCE.get(name)
+    if name in BASELINES and not isnan(constant := counted_value(record, replace(rules, metric=BASELINES[name]))):
+        chance = constant
     score = MainScore(rules, record.number, Estimate(value), count, chance)
     if pooled and pooled.report_json and name in (report := _parsed(pooled.report_json))["metrics"]:
         score = replace(score, chance=report["baseline"].get(name))
         if (counted := Estimate(**report["metrics"][name])).value == value:  # the counts may cover fewer records
             return replace(score, estimate=counted, is_approximate=report["is_reduced"])
-    if count and name in PERCENTAGES and 0 <= value <= 1:
+    if count and name in (*PERCENTAGES, "rouge_l") and 0 <= value <= 1:
         # A record's share of right tokens or words varies at most as much as one trial does.
         estimate = replace(wilson(value * count, count), value=value)
         return replace(score, estimate=estimate, is_approximate=name not in _ONE_TRIAL_PER_RECORD)

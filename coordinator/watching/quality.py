@@ -1,10 +1,11 @@
 """The answer to "How good is it?": one figure with its interval and its starting point, and the others apart. Pure."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, STOPPED, VALID_JSON
-from raflora.common.telemetry.metric_names import LOSS, SCORES, WHOLE_ANSWERS
+from raflora.common.reports.report import Estimate
+from raflora.common.telemetry.metric_names import BASELINES, LOSS, SCORES, WHOLE_ANSWERS
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.main_score import (
@@ -14,6 +15,7 @@ from raflora.coordinator.watching.main_score import (
     answer_scores,
     score_in,
     scoring_of,
+    site_scores,
 )
 from raflora.coordinator.watching.participation_words import named_sites
 
@@ -26,14 +28,14 @@ _TITLES = {
     "r2": "R²",
     "f1": "F1",
     "macro_f1": "macro-F1",
-    "rouge_l": "ROUGE-L",
+    ROUGE_L: "word overlap (ROUGE-L)",
     "auroc": "AUROC",
     "pr_auc": "PR-AUC",
 }
 _OF_ANSWERS = {
-    EXACT_MATCH: "{} of the answers match the reference answer",
-    FIELD_F1: "{} of the fields in the answers are right",
-    ROUGE_L: "Answers share {} of their wording with the reference answer",
+    EXACT_MATCH: "{} of the answers are wholly right",
+    FIELD_F1: "Partial credit for the fields of the answers: {} out of 1",
+    ROUGE_L: "Word overlap of the answers with the references: {} out of 1",
     VALID_JSON: "{} of the answers are valid JSON",
     STOPPED: "{} of the answers end within their length limit",
 }
@@ -45,25 +47,27 @@ _MEANINGS = {
     "rmse": "This is the typical error of a prediction.",
 }
 _METHODS = {
-    EXACT_MATCH: "Short references are scored by exact match.",
-    FIELD_F1: "JSON references are scored by F1 over their fields.",
-    ROUGE_L: "Longer references are scored by ROUGE-L.",
+    EXACT_MATCH: "A wholly right answer matches a reference in every word, number, symbol and field.",
+    FIELD_F1: "Partial credit is F1 over the JSON fields.",
+    ROUGE_L: "Word overlap is ROUGE-L.",
     STOPPED: "An answer that does not end scores 0.",
 }
 _REFERENCES = {EXACT_MATCH: "short", FIELD_F1: "JSON", VALID_JSON: "JSON", ROUGE_L: "long"}
-_WRONG_FACTS = (
-    "This is not the share of right answers: similar wording can hide wrong facts. Each site can check them in its "
-    "`comparison.html`."
-)
-_FEWER_RECORDS = (
-    "Answers are scored on fewer records than the other figures: each site takes a sample, and leaves out records that "
-    "are too long and any kind of reference of which it has very few."
-)
+_FEWER_RECORDS = "Answers are scored on fewer records than the other figures, because each site takes a sample."
+_CONSTANT_ANSWER = "always giving the same answer"
 
 
 def shown_score(state: State, evaluated: MainScore) -> MainScore:
     """Return the headline's score: that of the generated answers if it has enough records, or else the evaluation's."""
     return next((score for score in answer_scores(state)[:1] if not score.has_too_few), evaluated)
+
+
+def trivial_answers(state: State) -> MainScore | None:
+    """Return the score of the generated answers if it does not beat its baseline, on however few records."""
+    for score in answer_scores(state)[:1]:
+        if score.reaches_chance(Estimate(score.estimate.value) if score.has_too_few else score.estimate):
+            return None if score.has_too_few and score.is_noised else score
+    return None
 
 
 def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
@@ -74,20 +78,77 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     if score.has_too_few:
         advice = f"A score needs at least {MIN_TEST_RECORDS}. Sites add test records with `data.test`."
         return Answer("Too few test records to judge", (_source(state, score), advice), more=more)
-    details = [_interval(score), *_comparisons(score), _MEANINGS.get(score.rules.metric, "")]
+    sites = site_scores(state, score)
+    details = [_interval(score), _starting_points(score), *findings_of(score), *_worst_site(state, score, sites)]
+    details.append(_MEANINGS.get(score.rules.metric, ""))
     if state.statistics_in(0) and has_head:
         details.append("Round 0 already has a head that was computed from the sites' records.")
     details += [_source(state, score), *_caveats(state, score)]
     is_settled = state.has_finished or not score.is_gain_uncertain
     is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))
-    return Answer(_headline(score), tuple(filter(None, details)), needs_attention=is_poor, more=more)
+    headline = _headline(score)
+    if _has_constant_baseline(score) and score.round and score.reaches_chance(score.estimate):
+        headline += f", not clearly better than {_CONSTANT_ANSWER}"
+    is_poor = is_poor or bool(_at_chance(sites) or trivial_answers(state))
+    return Answer(headline, tuple(filter(None, details)), needs_attention=is_poor, more=more)
+
+
+def title_of(score: MainScore) -> str:
+    """Name a score's metric."""
+    if score.is_generated and score.rules.metric == EXACT_MATCH:
+        return "wholly right answers"
+    return _TITLES.get(score.rules.metric) or score.rules.metric.replace("_", " ")
+
+
+def chance_title_of(score: MainScore) -> str:
+    """Name a score's trivial baseline."""
+    return _CONSTANT_ANSWER if _has_constant_baseline(score) else "chance"
+
+
+def findings_of(score: MainScore) -> Iterator[str]:
+    """Yield what follows from round 0 and the baseline. A gain that a trivial model would have too is no finding."""
+    is_trivial = score.round > 0 and score.reaches_chance(score.estimate)
+    if score.has_not_improved:
+        yield "Training has not improved on round 0."
+        if score.is_below_initial and score.is_gain_uncertain:
+            yield "The difference is within the uncertainty."
+    elif score.is_gain_uncertain:
+        yield "The gain over round 0 is within the uncertainty."
+    elif score.initial and not is_trivial:
+        yield "Training has improved on round 0."
+    if is_trivial:
+        yield f"The model is not clearly better than {chance_title_of(score)}."
+    if score.rules.metric == ROUGE_L:
+        yield "This is not the share of right answers: similar wording can hide wrong facts."
+
+
+def _has_constant_baseline(score: MainScore) -> bool:
+    return score.is_generated or score.rules.metric in BASELINES
+
+
+def _worst_site(state: State, score: MainScore, sites: Sequence[MainScore]) -> Iterator[str]:
+    if not sites or len(score.sites) < 2:
+        return
+    worst = sites[0]
+    among = "" if len(sites) == len(score.sites) else " of those whose own score is known"
+    metric = "" if worst.rules.metric == score.rules.metric else f"{title_of(worst)} "
+    figure = f"{metric}{_figure(worst, worst.estimate.value)} on {worst.num_examples:,} test records"
+    yield f"Worst site{among}: {named_sites(state, worst.sites)}, with {figure}."
+    if (trivial := _at_chance(sites)) and not score.reaches_chance(score.estimate):
+        yield f"The model does not beat {chance_title_of(score)} at {named_sites(state, trivial)}."
+
+
+def _at_chance(sites: Sequence[MainScore]) -> set[str]:
+    """One site has too few records for its interval to decide, so its value does."""
+    judged = (each for each in sites if each.round and not each.has_too_few)
+    return {name for each in judged if each.reaches_chance(Estimate(each.estimate.value)) for name in each.sites}
 
 
 def _all_scores(state: State, evaluated: MainScore) -> Iterator[MainScore]:
     yield from (generated := answer_scores(state))
     yield evaluated
     names = [*SCORES, "token_accuracy"] if evaluated.rules.metric == LOSS and not generated else []
-    if evaluated.rules.metric != WHOLE_ANSWERS:
+    if evaluated.rules.metric != WHOLE_ANSWERS and not any(each.chance is not None for each in generated):
         # Token accuracy and ROUGE-L can be high although every answer is wrong in its one important word.
         names.append(WHOLE_ANSWERS)
     rules = (replace(evaluated.rules, metric=name) for name in names)
@@ -114,7 +175,11 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
         elif stopped.initial and stopped.initial.value < 0.5:
             yield "Before training, most answers ran on past their length limit, and scored 0."
         if score.rules.metric == ROUGE_L:
-            yield _WRONG_FACTS
+            yield "Each site can check the facts in its `comparison.html`."
+        if score.chance is None:
+            yield "Workers of an earlier release gave this score, which has no baseline."
+    elif trivial := trivial_answers(state):
+        yield f"{_headline(trivial)}, on too few records to judge. {_chance(trivial)}"
     elif (scoring := scoring_of(state)) is not None:
         why = "there are too few test records" if scoring.sums else scoring.withheld or "no site has sent one"
         yield f"The generated answers have no score: {why}."
@@ -125,6 +190,7 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
 
 def _in_full(state: State, score: MainScore) -> str:
     initial = f" Round 0: {_figure(score, score.initial.value)}." if score.initial else ""
+    initial += f" {_chance(score)}".rstrip()
     caveat = " (too few records to judge)" if score.has_too_few else ""
     return f"{_headline(score)}{caveat}. {_interval(score)}{initial} {_source(state, score)}"
 
@@ -133,8 +199,7 @@ def _headline(score: MainScore) -> str:
     figure = _figure(score, score.estimate.value)
     if score.is_generated:
         return _OF_ANSWERS[score.rules.metric].format(figure)
-    title = _TITLES.get(score.rules.metric) or score.rules.metric.replace("_", " ")
-    return f"{capitalized(title)} {figure}"
+    return f"{capitalized(title_of(score))} {figure}"
 
 
 def _interval(score: MainScore) -> str:
@@ -145,28 +210,21 @@ def _interval(score: MainScore) -> str:
     return f"{name}{noise}: {_figure(score, score.estimate.low)} to {_figure(score, score.estimate.high)}."
 
 
-def _comparisons(score: MainScore) -> Iterator[str]:
-    """Yield round 0 and chance, and then what follows from them."""
+def _starting_points(score: MainScore) -> str:
     figures = []
     if score.round:
         initial = _figure(score, score.initial.value) if score.initial else "not measured"
         initial += " at the same sites" * score.is_initial_of_other_sites
+        initial += " on the same test records" * score.is_initial_of_other_records
         figures.append(f"Round 0, before training: {initial}.")
-    if score.chance is not None:
-        figures.append(f"Chance: {_figure(score, score.chance)}.")
+    figures.insert(0 if _has_constant_baseline(score) else 1, _chance(score))
     if not score.rules.is_larger_better:
         figures.append("Lower is better.")
-    yield " ".join(figures)
-    if score.has_not_improved:
-        yield "Training has not improved on round 0."
-        if score.is_below_initial and score.is_gain_uncertain:
-            yield "The difference is within the uncertainty."
-    elif score.is_gain_uncertain:
-        yield "The gain over round 0 is within the uncertainty."
-    elif score.initial:
-        yield "Training has improved on round 0."
-    if score.round and score.reaches_chance(score.estimate):
-        yield "The model is not clearly better than chance."
+    return " ".join(filter(None, figures))
+
+
+def _chance(score: MainScore) -> str:
+    return "" if score.chance is None else f"{capitalized(chance_title_of(score))}: {_figure(score, score.chance)}."
 
 
 def _source(state: State, score: MainScore) -> str:
@@ -184,4 +242,6 @@ def _source(state: State, score: MainScore) -> str:
 def _figure(score: MainScore, value: float) -> str:
     if score.rules.metric in PERCENTAGES and (0 <= value <= 1 or score.rules.metric == "wer"):
         return f"{100 * value:.{0 if score.is_generated else 1}f} %"
+    if score.rules.metric in (ROUGE_L, FIELD_F1):
+        return f"{value:.2f}"
     return f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"

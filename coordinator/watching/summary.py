@@ -30,7 +30,7 @@ from raflora.coordinator.watching.participation_words import (
     training_sentences,
 )
 from raflora.coordinator.watching.private_quality import REMEDIES
-from raflora.coordinator.watching.quality import quality_of, shown_score
+from raflora.coordinator.watching.quality import quality_of, shown_score, trivial_answers
 from raflora.coordinator.watching.verdict import Trend, Verdict
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
@@ -276,7 +276,18 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
             )
             return Answer("Start again with more data", advice, "raflora docs differential-privacy", True)
         return Answer("Check the sites' data", ("If they are sound, try another learning rate.",), "raflora data", True)
-    if verdict.trend is Trend.IMPROVING and not any(site_claims(state)):  # a privacy budget is spent by now
+    return _after_improvement(state, score, verdict, export)
+
+
+def _after_improvement(state: State, score: MainScore, verdict: Verdict, export: str) -> Answer:
+    """Advise on an adapter that its evaluation favors. Its generated answers may still be useless."""
+    rounds = _exported_rounds(state)
+    may_improve = verdict.trend is Trend.IMPROVING and not any(site_claims(state))  # a privacy budget is spent by now
+    if trivial_answers(state):
+        longer = (f"If the data is sound, train for longer: `{verdict.command}`.",) * may_improve
+        checks = ("Check that the questions hold what the answers need. Each site can read its `comparison.html`.",)
+        return Answer("Do not use this adapter yet", (*checks, *longer), "raflora data", True)
+    if may_improve:
         details = (
             "The score was still improving. The sites must start their workers again.",
             f"Or keep it: `{export}`.",

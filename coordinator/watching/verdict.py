@@ -7,6 +7,7 @@ advice: nothing acts on it.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import compress
 from math import isnan, sqrt
 
 from raflora.common.modes import Protection
@@ -14,7 +15,13 @@ from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.rounds import RoundRecord
 from raflora.coordinator.federation.schedule import Change
-from raflora.coordinator.federation.scores import counted_examples, counted_value, rules_in_force, sites_in_score
+from raflora.coordinator.federation.scores import (
+    are_comparable,
+    counted_examples,
+    counted_value,
+    rules_in_force,
+    sites_in_score,
+)
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State, StoppingRules
 from raflora.coordinator.global_adapter.merging import train_loss_of
 from raflora.coordinator.watching.main_score import score_in
@@ -59,7 +66,11 @@ class _Point:
     record: RoundRecord
     value: float
     merit: float  # the value, negated if lower is better
-    sites: frozenset[str]  # that it was measured at; a point is compared only with those of the same
+    sites: frozenset[str]  # that it was measured at
+    is_central: bool
+
+    def compares_with(self, other: "_Point") -> bool:
+        return are_comparable(self.record, other.record, is_central=self.is_central)
 
 
 def verdict_of(state: State, learning_rate: float) -> Verdict:
@@ -75,9 +86,9 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
     rules = rules_in_force(state.known_rules.stopping, state.best)
     points = _points(state.kept_history, rules)
     initial = _points([state.initial], rules) if state.initial else []
-    has_other_sites = len({point.sites for point in points}) > 1
+    condition = _missing_condition(points)
     points = _comparable(points)
-    initial = [point for point in initial if not points or point.sites == points[-1].sites]
+    initial = [point for point in initial if not points or point.compares_with(points[-1])]
     # Round 0 can be the best adapter only in a warm start.
     candidates = [*initial, *points] if state.known_rules.is_warm else points
     fallen = _fall(state, candidates, rules, lower) if points else None
@@ -92,10 +103,7 @@ def verdict_of(state: State, learning_rate: float) -> Verdict:
         before = max([*initial, *points[:-1]], key=lambda point: point.merit) if initial and points else None
         if before and (early := _progress(state, [before, points[-1]], rules)).trend is Trend.IMPROVING:
             return early
-        return Verdict(
-            Trend.UNKNOWN,
-            f"no verdict before {MIN_VALUES} rounds are evaluated{' at the same sites' * has_other_sites}",
-        )
+        return Verdict(Trend.UNKNOWN, f"no verdict before {MIN_VALUES} rounds are evaluated{condition}")
     return _progress(state, points, rules)
 
 
@@ -168,7 +176,7 @@ def _instead_of_trial(state: State, point: _Point, rules: StoppingRules) -> _Poi
     """Return round 0 in place of a planned federation's round 1, which is short because it only times the sites."""
     if point.record.number != 1 or state.known_rules.planning is None or state.initial is None:
         return point
-    return next((start for start in _points([state.initial], rules) if start.sites == point.sites), point)
+    return next((start for start in _points([state.initial], rules) if start.compares_with(point)), point)
 
 
 def _points(history: Sequence[RoundRecord], rules: StoppingRules) -> list[_Point]:
@@ -180,17 +188,24 @@ def _points(history: Sequence[RoundRecord], rules: StoppingRules) -> list[_Point
             value,
             value if rules.is_larger_better else -value,
             sites_in_score(record, is_central=rules.is_central),
+            rules.is_central,
         )
         for record, value in values
         if not isnan(value)
     ]
 
 
+def _missing_condition(points: Sequence[_Point]) -> str:
+    if len({point.sites for point in points}) > 1:
+        return " at the same sites"
+    return " on the same test records" * any(point.record.has_new_records for point in points[1:])
+
+
 def _comparable(points: Sequence[_Point]) -> list[_Point]:
-    """Return the points of the latest one's sites, back to where the search for the best adapter started again."""
-    is_same = [point.sites == points[-1].sites for point in points]
+    """Return the points that compare with the latest, back to where the search for the best adapter started again."""
+    is_same = [point.compares_with(points[-1]) for point in points]
     start = max((place for place in range(1, len(points)) if not is_same[place] and not is_same[place - 1]), default=0)
-    return [point for point in points[start:] if point.sites == points[-1].sites]
+    return list(compress(points[start:], is_same[start:]))
 
 
 def _thresholds(best: _Point, rules: StoppingRules) -> tuple[float, float]:

@@ -123,7 +123,7 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
         scores = (await summary(run, "warm"))["answer_scores"]
     assert scores[0]["initial"]["value"] > 0
     counts = {each["metric"]: int(each["num_examples"]) for each in scores}
-    assert counts == {"exact_match": 59, "stopped_answers": 59}, "the one JSON record's score stays at the site"
+    assert counts == {"exact_match": 60, "stopped_answers": 60}, "the one JSON record's own score stays at the site"
 
     report = json.loads(
         await run("predict", "a/adapter", "a-test.jsonl", "--compare", "--format=json", "--max-new-tokens=16")
@@ -133,6 +133,8 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
     assert found["score"]["estimate"]["value"] == pytest.approx(right / 60, abs=0.04)
     assert report["comparison"]["adapter"]["rouge_l"] == pytest.approx(right / 60)
     assert found["score"]["initial"]["value"] == 0 < right
+    assert found["score"]["chance"] == 0.75
+    assert [each["client_id"] for each in found["site_scores"]] == ["a"]
     scored = await run("predict", "a/adapter", "a-test.jsonl", "--out=out.csv", "--format=json", "--max-new-tokens=16")
     assert json.loads(scored)["report"]["metrics"]["exact_match"]["value"] == pytest.approx(right / 60)
     monkeypatch.setattr("sys.stdin", io.StringIO("a test 1?\n"))
@@ -154,6 +156,8 @@ async def test_answer_scores_leave_the_sites_only_in_a_sum(run, flag):
         found = await summary(run)
     score = found["answer_scores"][0]
     assert (score["metric"], score["num_sites"]) == ("exact_match", 3)
+    assert score["chance"] == pytest.approx(0.75, abs=0.35)
+    assert not found.get("site_scores")
     assert score["estimate"]["low"] < score["estimate"]["high"]
     assert load("a/adapter", max_new_tokens=2).predict("Who?").text is not None
     if flag == "--secure-aggregation":

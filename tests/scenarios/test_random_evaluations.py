@@ -1,10 +1,11 @@
 """Complete rounds with random evaluations: the best adapter and early stopping must match a reference model.
 
 test_random_histories.py sends arbitrary requests and rarely gets far. Here every step is a round, so patience often
-runs out. Evaluators join, go silent or switch to training, the operator changes the stopping rules, and the journal is
-replayed.
+runs out. Evaluators join, go silent or switch to training, test records change, the operator changes the stopping
+rules, and the journal is replayed.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -16,7 +17,7 @@ from rounds import EVERYBODY, RULES, Act, claims, joins, lost, opened, publishes
 from summary_properties import check_figures_have_sources, check_verdict_stays
 
 from raflora.common.errors import TooBusy
-from raflora.common.reports.answer_scores import EXACT_MATCH, Grade, record_vector
+from raflora.common.reports.answer_scores import Grade, GradedRecord, vector_of
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.coordinator.federation.events import FederationReopened, FederationStopped, evolve
 from raflora.coordinator.federation.explain import explain, explain_no_best
@@ -41,7 +42,7 @@ pytestmark = pytest.mark.search
 EVE = "eve"  # normally an evaluator
 # Sums of these are exact: the model may add them up in any order.
 METRICS = st.sampled_from([{}, {"accuracy": 0.25}, {"accuracy": 0.5}, {"accuracy": 0.75, "eval_loss": 1.0}])
-RIGHT_ANSWER = record_vector(EXACT_MATCH, before=Grade(), after=Grade(1.0, has_stopped=True))
+RIGHT_ANSWER = vector_of([GradedRecord(Grade(), Grade(1.0, stopped_answers=1.0))], {})
 STOPPINGS = st.builds(
     StoppingRules,
     metric=st.sampled_from(["accuracy", "accuracy", "accuracy", "eval_loss"]),
@@ -59,6 +60,7 @@ class Step:
     told: Mapping[str, Mapping[str, float]]  # metrics by client; a missing client reports nothing
     eve_is: str  # what she does when the round opens
     stopping: StoppingRules | None  # new stopping rules from the operator
+    changed: str = ""  # the client whose test records change
 
 
 STEPS = st.builds(
@@ -66,6 +68,7 @@ STEPS = st.builds(
     st.dictionaries(st.sampled_from([*EVERYBODY, EVE]), METRICS, min_size=2),
     st.sampled_from(["here", "here", "lost", "training", "evaluating"]),
     st.one_of(st.none(), st.none(), st.none(), STOPPINGS),
+    st.sampled_from(["", "", "", EVE, *EVERYBODY]),
 )
 
 
@@ -77,6 +80,7 @@ class Story:
         self.model = BestModel()
         self.journal = list[Entry]()
         self.now = 0.0
+        self.versions = Counter[str]()
         rules = replace(RULES, num_rounds=6, evaluate_every=every, stopping=stopping, scores_answers=True)
         self.ask(Initialize(rules, "manifest", "adapter-0"))
         self.ask(Join(EVE, f"key-of-{EVE}", Profile(6, 100, evaluates_only=True)))
@@ -101,6 +105,7 @@ class Story:
     def play(self, story: Step) -> None:
         if story.stopping is not None:
             self.ask(ChangeRules(replace(self.state.known_rules, stopping=story.stopping)))
+        self.versions[story.changed] += 1
         self.move_eve(story.eve_is)
         if self.state.is_scoring:
             self.evaluate(story.told)
@@ -133,6 +138,7 @@ class Story:
                 held = opened(self.state).assignment_of(part.client_id)
                 assert held is not None
                 result = Evaluation(10 if part.client_id in EVERYBODY else 30, told[part.client_id])
+                result = replace(result, test_version=self.versions[part.client_id] or None)
                 if self.state.is_scoring:
                     result = Evaluation(20, sums={ANSWER_SCORES: tuple(20 * value for value in RIGHT_ANSWER)})
                 lease = (part.client_id, held.lease_token, round.number, round.attempt, held.slice_digest)

@@ -1,17 +1,24 @@
-"""Scores of generated answers: their grades, their intervals, and the round that collects them."""
+"""Scores of generated answers: their intervals, the round that collects them, and their summary."""
 
 from dataclasses import replace
-from itertools import product
 
 import numpy as np
 import pytest
 from plans import config_of
 from rounds import EVERYBODY, after, claims, evaluates, one_round, opened, started
 
-from raflora.common.reports import answer_scores
-from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade, record_vector, scores_from
+from raflora.common.reports.answer_scores import (
+    EXACT_MATCH,
+    ROUGE_L,
+    Grade,
+    GradedRecord,
+    legacy_vector,
+    scores_from,
+    vector_of,
+)
 from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.quantities import ANSWER_SUMS
+from raflora.coordinator.federation.leaving import withdrawn
 from raflora.coordinator.federation.requests import AbortRound, RequestAudit
 from raflora.coordinator.federation.rounds import Evaluation
 from raflora.coordinator.federation.state import Phase, StoppingRules
@@ -19,53 +26,10 @@ from raflora.coordinator.servicers.handshake import wanted_sums
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import verdict_of
-from raflora.worker.trainer.measuring.grading import grade, metric_for
+from raflora.worker.scoring.totals import AnsweredRecord, exact_totals
 
-pytestmark = pytest.mark.torch
-RIGHT = Grade(1.0, has_stopped=True)
-
-
-@pytest.mark.parametrize(
-    ("reference", "answer", "metric", "score"),
-    [
-        ("Twice a day", " twice a  day.", EXACT_MATCH, 1),
-        ("5 mg", "5 mg or 50 mg", EXACT_MATCH, 0),
-        ("1.5", "15", EXACT_MATCH, 0),
-        ("1.5", "1.5.", EXACT_MATCH, 1),
-        ("A", "the", EXACT_MATCH, 0),
-        ("-2", "\N{MINUS SIGN}2", EXACT_MATCH, 1),
-        ("10²", "102", EXACT_MATCH, 0),
-        ("fie\u0300vre", "fièvre", EXACT_MATCH, 1),
-        ("两片", "两片。", EXACT_MATCH, 1),
-        ("شَرِبَ الدَّوَاءَ", "شَرِبَ الدَّوَاءَ", EXACT_MATCH, 1),
-        ("<think>It says so on the label.</think>No", "<think>It says so on the label.</think>Yes", EXACT_MATCH, 0),
-        ('{"a": 1}', '<think>One.</think>\n```JSON\n{"a": 1}\n```', FIELD_F1, 1),
-        ('{"a": 1, "b": 2}', '{"a": 1, "b": NaN}', FIELD_F1, 0),
-        ("खाने के बाद एक गोली लें।", "खाने के बाद एक गोली लें", ROUGE_L, 1),
-        ("กินยาหลังอาหาร", "กินยา", ROUGE_L, 10 / 19),
-        ("ກິນຢາຫຼັງອາຫານ", "ກິນຢາ", ROUGE_L, 10 / 19),
-        ('{"a": 1, "b": {"c": "x"}}', '```json\n{"b": {"c": "x"}, "a": 1.0}\n```', FIELD_F1, 1),
-        ('{"a": 1, "b": 2}', '{"a": true, "b": 2, "c": 1e999}', FIELD_F1, 0.4),
-        ('{"a": 1}', '{"a": 1} and so on', FIELD_F1, 0),
-        ('[{"a": 1, "b": 1}, {"a": 2, "b": 2}]', '[{"a": 1, "b": 2}, {"a": 2, "b": 1}]', FIELD_F1, 0),
-        ("[]", "[]", FIELD_F1, 1),
-        pytest.param("[]", "[" * 100_000, FIELD_F1, 0, id="deep"),
-        ("take one tablet with your meal", "take two tablets with a meal", ROUGE_L, 0.5),
-        ("每天饭后服用一片", "每天饭后服用两片", ROUGE_L, 0.875),
-    ],
-)
-def test_the_reference_decides_how_an_answer_is_scored(reference, answer, metric, score):
-    assert metric_for(reference) == metric
-    assert grade(reference, answer=answer, is_cut=False).score == pytest.approx(score)
-    assert grade(reference, answer=reference, is_cut=True) == Grade()
-
-
-def test_adding_or_displacing_a_record_moves_a_noised_sum_by_at_most_its_clip():
-    vectors = [np.zeros(answer_scores.SIZE)]
-    for metric in answer_scores.BY_REFERENCE:
-        grades = [Grade(*each) for each in product((0, 1), (False, True), (False, metric == FIELD_F1))]
-        vectors += [np.array(record_vector(metric, before=each, after=each, is_noised=True)) for each in grades]
-    assert max(np.linalg.norm(a - b) for a, b in product(vectors, vectors)) == pytest.approx(ANSWER_SUMS.clip)
+LABELS = ["yes", "no"] * 20
+TEXTS = [f"Take tablet {number} with your evening meal." for number in range(90)]
 
 
 @pytest.mark.parametrize(("count", "variance"), [(30, None), (150, 50.0)])
@@ -73,7 +37,7 @@ def test_the_interval_covers_the_true_score(count, variance):
     random = np.random.default_rng(0)
     covered = []
     for scores in random.beta(0.4, 0.1, (200, count)):
-        total = np.sum([record_vector(ROUGE_L, before=Grade(), after=Grade(score)) for score in scores], axis=0)
+        total = np.array(vector_of([GradedRecord(Grade(), Grade(rouge_l=score), ROUGE_L) for score in scores], {}))
         found = scores_from(total + random.normal(0, (variance or 0) ** 0.5, len(total)), variance)[0].after
         covered.append(found.low <= 0.8 <= found.high and found.high - found.low < 0.4)
     assert np.mean(covered) >= 0.92
@@ -104,21 +68,40 @@ def answered(state, result):
     return state
 
 
+def summary(state):
+    return summary_of(state, config_of(), verdict_of(state, 1.0))
+
+
 def quality(state):
-    return summary_of(state, config_of(), verdict_of(state, 1.0)).quality
+    return summary(state).quality
+
+
+def totals(references, answers):
+    return exact_totals([AnsweredRecord((one,), answer) for one, answer in zip(references, answers, strict=True)])
+
+
+def scored(state=None, **by_site):
+    state = state or trained(*by_site)
+    for name, values in by_site.items():
+        result = Evaluation(round(values[0]), sums={ANSWER_SUMS.name: values})
+        state = after(claims(name), evaluates(name, evaluation=result), start=state)
+    return state
 
 
 def test_the_sites_that_offer_it_score_the_best_round_once():
     state = trained("ada", "bob")
     assert state.start_digest == state.history[0].adapter_digest != state.adapter_digest
     assert state_of(snapshot_of(state)) == state
-    vectors = [record_vector(EXACT_MATCH, before=Grade(), after=each) for each in [RIGHT] * 15 + [Grade()] * 5]
-    state = answered(state, Evaluation(20, sums={ANSWER_SUMS.name: tuple(np.sum(vectors, axis=0).tolist())}))
+    state = scored(state, ada=totals(LABELS[:20], LABELS[:20]), bob=totals(LABELS[:20], ["no"] * 20))
     assert state.phase is Phase.FINISHED
     assert state_of(snapshot_of(state)) == state
     found = quality(state)
-    assert found.headline == "75 % of the answers match the reference answer"
-    assert found.details[:2] == ("95 % interval: 60 % to 86 %.", "Round 0, before training: 0 %.")
+    assert found.headline == "75 % of the answers are wholly right"
+    assert found.details[0] == "95 % interval: 60 % to 86 %."
+    assert found.details[1] == "Always giving the same answer: 50 %. Round 0, before training: 0 %."
+    assert "Worst site: bob, with 50 % on 20 test records." in found.details
+    assert not found.needs_attention
+    assert list(withdrawn(state, "bob").scorings[0].by_site) == ["ada"]
     assert "Measured in round 1, the best trained one, on 40 test records at ada, bob." in found.details
     assert found.more[1].startswith("Test loss 1. 95 % interval: 0.804 to 1.196.")
 
@@ -134,37 +117,50 @@ def test_a_failed_scoring_is_no_score_of_0_and_a_leakage_test_waits_for_it():
 
 def test_sites_with_the_same_questions_all_count_but_add_no_records():
     state = trained("ada", "bob")
-    for name, result in (("ada", RIGHT), ("bob", Grade())):
+    for name in ("ada", "bob"):
         client = state.clients[name]
         state = state.with_client(replace(client, profile=replace(client.profile, data=DataSummary(test_digest="a"))))
-        sums = {ANSWER_SUMS.name: tuple(40 * each for each in record_vector(EXACT_MATCH, before=RIGHT, after=result))}
-        state = after(claims(name), evaluates(name, evaluation=Evaluation(40, sums=sums)), start=state)
+    state = scored(state, ada=totals(LABELS, LABELS), bob=totals(LABELS, LABELS[::-1]))
     assert quality(state).headline.startswith("50 %")
-    assert quality(state).details[-1].endswith("on 40 test records at ada, bob.")
+    assert quality(state).details[-2].endswith("on 40 test records at ada, bob.")
 
 
-def quality_with_short_references_at_one_site():
-    state = trained("ada", "bob")
-    for name, kinds in (("ada", [ROUGE_L] * 15 + [EXACT_MATCH] * 6), ("bob", [ROUGE_L] * 20)):
-        total = np.sum([record_vector(kind, before=Grade(), after=RIGHT) for kind in kinds], axis=0)
-        result = Evaluation(len(kinds), sums={ANSWER_SUMS.name: tuple(total.tolist())})
-        state = after(claims(name), evaluates(name, evaluation=result), start=state)
-    return quality(state)
+@pytest.mark.parametrize("references", [["no"] * 47 + ["yes"] * 3, ["no"] * 19 + ["yes"], TEXTS])
+def test_an_adapter_with_one_answer_is_never_called_good(references):
+    found = summary(scored(ada=totals(references, references[:1] * len(references))))
+    assert found.quality.needs_attention
+    assert "Training has improved on round 0." not in found.quality.details
+    assert found.next_step.headline == "Do not use this adapter yet"
 
 
-def test_similar_wording_does_not_hide_how_few_answers_are_identical():
-    found = quality_with_short_references_at_one_site()
-    assert found.headline == "Answers share 100 % of their wording with the reference answer"
-    assert found.details[-1].startswith("This is not the share of right answers")
-    assert any(each.startswith("Answers identical to the reference 56.0 %.") for each in found.more)
+def test_a_good_mean_does_not_hide_a_site_at_its_baseline():
+    found = quality(scored(ada=totals(LABELS, LABELS), bob=totals(LABELS, ["no"] * 40)))
+    assert "The model does not beat always giving the same answer at bob." in found.details
+    assert found.needs_attention
 
 
-def test_a_score_of_one_kind_of_reference_explains_its_count():
-    found = quality_with_short_references_at_one_site()
-    assert "on 35 test records with a long reference, out of 41 answered" in " ".join(found.details)
-    assert "(too few records to judge)" in found.more[0]
-    assert found.more[0].endswith("on 6 test records with a short reference, out of 41 answered at ada, bob.")
-    assert found.more[-1].startswith("Answers are scored on fewer records")
+@pytest.mark.parametrize(("num_texts", "metric"), [(40, EXACT_MATCH), (90, ROUGE_L)])
+def test_the_headline_covers_sites_with_different_kinds_of_answers(num_texts, metric):
+    found = summary(scored(ada=totals(TEXTS[:num_texts], TEXTS[:num_texts]), bob=totals(LABELS, LABELS)))
+    assert (found.score.rules.metric, found.score.num_examples) == (metric, num_texts + 40)
+    assert ("%" in found.quality.headline) == (metric == EXACT_MATCH)
+
+
+def test_the_scores_of_an_earlier_release_are_shown_but_not_added_to_others():
+    earlier = legacy_vector(totals(LABELS, ["no"] * 40), EXACT_MATCH)
+    alone = summary(scored(ada=earlier)).score
+    mixed = summary(scored(ada=earlier, bob=totals(LABELS, LABELS))).score
+    assert (alone.estimate.value, alone.chance) == (0.5, None)
+    assert (mixed.estimate.value, mixed.sites) == (1, {"bob"})
+
+
+@pytest.mark.parametrize(("change", "best"), [({}, 1), ({"test_version": 1}, 2), ({"num_examples": 99}, 2)])
+def test_a_loss_on_other_test_records_starts_the_search_for_the_best_round_again(change, best):
+    state = after(*one_round(), start=trained(losses=(1.0,)))
+    state = answered(state, replace(Evaluation(100, {"eval_loss": 2.0}), **change))
+    assert state.best.round == best
+    assert verdict_of(state, 1.0).sentence.endswith("on the same test records") == bool(change)
+    assert state_of(snapshot_of(state)) == state
 
 
 @pytest.mark.parametrize(("loss", "is_unstable"), [(1.19, False), (1.2, True)])

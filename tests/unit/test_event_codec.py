@@ -36,6 +36,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
             **dict.fromkeys(
                 ("pooled", "training", "is_discarded", "sums", "withheld", "claims", "has_other_sites"), True
             ),
+            "has_new_records": True,
             "contributions": {"__all__": {"update": {"partial"}}},
         }
     },
@@ -44,6 +45,7 @@ UNUSED = {  # the fields that a federation without the newer features does not w
             "profile": {
                 "sends_statistics",
                 "min_round_examples",
+                "batched_examples",
                 "scores_answers",
                 "organisation",
                 "data",

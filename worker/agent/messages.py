@@ -341,3 +341,4 @@ class Evaluation:
     counts_status: str = ""  # a CountsStatus; empty: the federation does not ask for counts
     sums: Sums = field(default_factory=dict)
     keys: bytes = b""  # the offer for a secure sum, in place of the results
+    test_version: int = 0  # how often the test records have changed

@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
+from raflora.worker.data.records.accepted_answers import other_answers
+
 from raflora.common.errors import ConfigError
-from raflora.common.reports.answer_scores import Grade, record_vector
 from raflora.worker.config import DataConfig
-from raflora.worker.data.records.answers import normalize_answer
 from raflora.worker.data.records.conversations import (
     MESSAGES,
     PROMPT_RESPONSE,
@@ -21,6 +21,7 @@ from raflora.worker.data.records.turns import ASSISTANT
 from raflora.worker.prediction.model import InferenceModel
 from raflora.worker.prediction.tally import AnswerTally
 from raflora.worker.readers.rows import Row, is_null, parse_literal
+from raflora.worker.scoring.totals import AnsweredRecord
 from raflora.worker.trainer.measuring.generation import (
     CutTexts,
     DecodingOptions,
@@ -28,7 +29,6 @@ from raflora.worker.trainer.measuring.generation import (
     PromptedAnswer,
     generate_answers,
 )
-from raflora.worker.trainer.measuring.grading import grade, metric_for
 from raflora.worker.trainer.tasks.language.language_trainer import IGNORE_INDEX
 from raflora.worker.trainer.tasks.language.tokens import Tokens
 from raflora.worker.trainer.tasks.predictions import Prediction
@@ -147,10 +147,6 @@ class AnswerWriter:
         )
         for row, answer in zip(rows, answers, strict=True):
             if tally is not None and (wanted := self._records.reference(row)) is not None:
-                expected = normalize_answer(tally.match, wanted)
-                tally.num_answers += 1
-                is_equal = expected is not None and normalize_answer(tally.match, answer.text) == expected
-                tally.num_right += is_equal and not answer.is_cut
-                found = grade(wanted, answer=answer.text, is_cut=answer.is_cut)
-                tally.sums += record_vector(metric_for(wanted), before=Grade(), after=found)
+                accepted = (wanted, *other_answers(row, self._records.config))
+                tally.add(AnsweredRecord(accepted, None if answer.is_cut else answer.text))
         return [Prediction(text=answer.text, reasoning=answer.reasoning) for answer in answers]

@@ -4,10 +4,13 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from raflora.worker.data.records.answers import comparable_text
+from raflora.worker.data.records.accepted_answers import other_answers
+
+from raflora.common.reports.answer_scores import ROUGE_L
 from raflora.worker.prediction.answers import AnswerRecords
 from raflora.worker.prediction.compared import ComparedRecord, ScoredAnswer
 from raflora.worker.readers.rows import Row
+from raflora.worker.scoring.grading import score
 from raflora.worker.trainer.measuring.generation import (
     CutTexts,
     DecodingOptions,
@@ -17,7 +20,6 @@ from raflora.worker.trainer.measuring.generation import (
     log_likelihoods,
 )
 from raflora.worker.trainer.modes import adapters_off
-from raflora.worker.trainer.tasks.seq2seq import rouge_l
 from raflora.worker.trainer.tasks.task import ModelError, longest_input
 from raflora.worker.trainer.training import Report
 
@@ -30,13 +32,15 @@ class Question:
     prompt: Sequence[int]
     reference: str | None
     target: PromptedAnswer | None
+    other_answers: tuple[str, ...] = ()  # which are accepted too
 
 
 def question_in(row: Row, records: AnswerRecords, *, reads_reference: bool = True) -> Question:
     """Prepare a record as in training. Raises DataError."""
     reference = records.reference(row) if reads_reference else None
     target = None if reference is None else records.target(row)
-    return Question(records.prompt_text(row), records.prompt(row), reference, target)
+    others = () if reference is None else other_answers(row, records.config)
+    return Question(records.prompt_text(row), records.prompt(row), reference, target, others)
 
 
 def compare_answers(
@@ -66,8 +70,8 @@ def _answers(
             if not math.isfinite(likelihood):
                 raise ModelError(f"the model's output is not finite in {model.base.dtype}; try the dtype float32")
             loss = -likelihood / _num_scored(model, question)
-            score = 0.0 if is_cut else rouge_l(comparable_text(question.reference), comparable_text(text))
-            answer = replace(answer, loss=loss, rouge_l=score)
+            overlap = 0.0 if is_cut else score(ROUGE_L, (question.reference, *question.other_answers), text)
+            answer = replace(answer, loss=loss, rouge_l=overlap)
         answers.append(answer)
     return answers
 

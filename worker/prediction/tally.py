@@ -6,10 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from raflora.common.reports.answer_scores import SIZE
 from raflora.common.reports.counting import Probabilities, count_entities, count_predictions
 from raflora.common.reports.counts import ClassCounts, add_counts
 from raflora.worker.readers.rows import Row
+from raflora.worker.scoring.grading import matches
+from raflora.worker.scoring.totals import AnsweredRecord
 
 BLOCK_SCORES = 1 << 20  # probabilities that are held before they are counted
 _BLOCK_TEXTS = 1 << 14
@@ -104,4 +105,10 @@ class AnswerTally:
     match: str  # one of trainer_protocol.MATCHES
     num_answers: int = 0
     num_right: int = 0
-    sums: Probabilities = field(default_factory=lambda: np.zeros(SIZE))  # of the vectors of `record_vector`
+    records: list[AnsweredRecord] = field(default_factory=list)  # metric and baseline depend on all of them
+
+    def add(self, record: AnsweredRecord) -> None:
+        """Add an answer that has a reference."""
+        self.records.append(record)
+        self.num_answers += 1
+        self.num_right += record.after is not None and matches(self.match, record.accepted, record.after)

@@ -472,7 +472,7 @@ class _Trainer:
             doing=f"evaluating at LoRA rank {request.lora_rank}",
             device=str(session.model.device),
         )
-        return evaluated
+        return replace(evaluated, test_digest=tests.digest_under(request.plan))
 
     def _collect(self, request: Collect) -> Collected:
         from raflora.worker.trainer.distributed.group import SINGLE_PROCESS  # noqa: PLC0415
@@ -639,7 +639,7 @@ class _Trainer:
         progress = Progress(self._say, "scoring answers", self._stopping, model.device)
         answer_all = partial(
             session.evaluating.fit,
-            self._synchronized(partial(sample.grades, report=progress)),
+            self._synchronized(partial(sample.answers, report=progress)),
             batch_size=1 if is_single else EvaluationOptions(config.batch_size, progress).batch,
             doing="scoring answers",
             device=str(model.device),

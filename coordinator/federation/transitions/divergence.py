@@ -20,6 +20,7 @@ from raflora.common.telemetry.metric_names import LOSS
 from raflora.coordinator.federation.events import RolledBack
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, RoundRecord
+from raflora.coordinator.federation.scores import changed_sites
 from raflora.coordinator.federation.state import RECENT_ROUNDS, State
 from raflora.coordinator.federation.transitions.changes import paused_if_unmasking, rollback_to
 
@@ -134,20 +135,22 @@ def _before_rise(
     state: State, earlier: Sequence[RoundRecord], latest: RoundRecord, kind: Kind, rise: Rise
 ) -> RoundRecord | None:
     """If the loss has risen since one of the earlier rounds, return the last of them before it began to rise."""
-    losses = _train_losses if kind is Kind.TRAIN else _test_losses
 
     def has_risen(since: Sequence[RoundRecord], record: RoundRecord, by: Rise) -> bool:
-        now = losses(record)
-        return any(
-            _is_majority(
-                state, kind, {c: by.is_reached(before=then[c], after=now[c]) for c in then.keys() & now.keys()}
-            )
-            for then in map(losses, since)
-        )
+        return any(_is_majority(state, kind, _rises(first, record, kind, by)) for first in since)
 
     if not has_risen(earlier, latest, rise):
         return None
     return [record for index, record in enumerate(earlier) if not has_risen(earlier[:index], record, MODERATE)][-1]
+
+
+def _rises(first: RoundRecord, last: RoundRecord, kind: Kind, rise: Rise) -> dict[str, bool]:
+    """Return for each site whether its loss has risen. A loss on other test records says nothing about that."""
+    then, now = map(_train_losses if kind is Kind.TRAIN else _test_losses, (first, last))
+    changed = changed_sites(first, last, is_central=False) | changed_sites(first, last, is_central=True)
+    if changed:  # these sites share one pooled loss
+        changed |= {name for name, _, each in last.evaluations if each.is_summed}
+    return {name: rise.is_reached(before=then[name], after=now[name]) for name in (then.keys() & now.keys()) - changed}
 
 
 def _is_majority(state: State, kind: Kind, votes: Mapping[str, bool]) -> bool:

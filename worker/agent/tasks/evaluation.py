@@ -12,10 +12,11 @@ from raflora.common.reports.vectors import counts_vector, metric_vectors, summar
 from raflora.worker.agent.guard.counts_release import counting_for, release_of, sums_to_send
 from raflora.worker.agent.guard.report_offer import limits_of
 from raflora.worker.agent.personalization import history
-from raflora.worker.agent.privacy.disclosure import reported_evaluation
+from raflora.worker.agent.privacy.disclosure import reported_evaluation, reported_metrics
 from raflora.worker.agent.tasks.context import TaskContext, check_finite
 from raflora.worker.agent.tasks.evaluation_sample import within_time
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
+from raflora.worker.agent.tasks.records_version import version_of
 from raflora.worker.trainer_protocol import Evaluated
 
 log = structlog.get_logger()
@@ -47,6 +48,7 @@ class SliceEvaluation(ReportKind):
             metrics=reported_evaluation(policy, own, evaluated.num_examples),
             class_counts=counts.content,
             counts_status=counts.status,
+            test_version=await self._test_version(evaluated),
         )
 
     async def _for_a_sum(self) -> Report:
@@ -72,7 +74,15 @@ class SliceEvaluation(ReportKind):
             logged={**counts.logged, **sums, **summary, "parts": sorted(values)},
             metrics=metrics,
             counts_status=CountsStatus.SUMMED.value if has_counts else counts.status,
+            test_version=await self._test_version(evaluated),
         )
+
+    async def _test_version(self, evaluated: Evaluated) -> int:
+        """A site that sends no metrics does not say when its records change either."""
+        if not reported_metrics(self._site.policy, evaluated.metrics):
+            return 0
+        digest = f"{evaluated.test_digest}/{evaluated.num_examples}"
+        return await asyncio.to_thread(version_of, self._site.state_dir, digest)
 
     async def _evaluate(self, counting: CountLimits | None) -> Evaluated:
         """Evaluate the slice, and show the results to this site."""

@@ -25,6 +25,7 @@ class Report:
     metrics: Mapping[str, float] = field(default_factory=dict)
     class_counts: bytes = b""  # empty for a secure sum
     counts_status: str = ""  # as in Evaluation
+    test_version: int = 0  # see records_version.py
 
 
 @dataclass(frozen=True)

@@ -88,7 +88,13 @@ class PlainSender:
         report = await self.kind.compute(is_summed=False)
         words = f"class counts: {report.counts_status}" if report.counts_status else ""
         evaluation = Evaluation(
-            self.site.task, report.num_examples, report.metrics, report.class_counts, report.counts_status, report.sums
+            self.site.task,
+            report.num_examples,
+            report.metrics,
+            report.class_counts,
+            report.counts_status,
+            report.sums,
+            test_version=report.test_version,
         )
         return Release(evaluation, (_report_entry(self.site, report, words),))
 
@@ -258,14 +264,21 @@ def _report_entry(site: TaskContext, report: Report, words: str, mark: str = "")
         metrics=report.metrics,
         words=words,
         training=mark,
-        report=report.logged,
+        report={**report.logged, "test_version": report.test_version} if report.test_version else report.logged,
     )
 
 
 def _offer_report(site: TaskContext, report: Report, mark: str = "") -> Release:
     """Store a report for its secure sum, and return the release of the public keys. Blocking."""
     keys = _participant(site, ReportParticipant).offer_report(report.sums)
-    evaluation = Evaluation(site.task, report.num_examples, {}, counts_status=report.counts_status, keys=keys)
+    evaluation = Evaluation(
+        site.task,
+        report.num_examples,
+        {},
+        counts_status=report.counts_status,
+        keys=keys,
+        test_version=report.test_version,
+    )
     return Release(evaluation, (_report_entry(site, report, egress.MASKED, mark), _masking_entry(site, keys)))
 
 

@@ -321,6 +321,7 @@ class CoordinatorClient:
             counts_status=evaluation.counts_status,
             sums=[pb.SiteSum(name=name, values=values) for name, values in evaluation.sums.items()],
             keys=evaluation.keys,
+            test_version=evaluation.test_version,
         )
         answer = await self._answer(self._connection.federation.SubmitEvaluation(request, timeout=self._rpc_seconds))
         return wire.outcome_of(answer.outcome)

@@ -218,6 +218,7 @@ def task_of(task: pb.Task) -> Task:
             match=task.evaluation.match or "exact",
             max_examples=task.evaluation.max_examples,
             metric=task.evaluation.metric,
+            answer_metric=task.evaluation.answer_metric,
         ),
         remainder=_blob_of(task.remainder) if task.HasField("remainder") else None,
         masked=_masked(task.masked) if task.HasField("masked") else None,

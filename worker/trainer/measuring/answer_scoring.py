@@ -3,19 +3,19 @@
 A record's token limit and grade depend on no other record, as a noised sum requires.
 """
 
-from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from random import Random, SystemRandom
 
-import numpy as np
 import structlog
+from raflora.worker.data.records.accepted_answers import other_answers
 
-from raflora.common.reports.answer_scores import SIZE, Grade, record_vector
-from raflora.worker.readers.rows import Row
+from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.scoring.grading import Accepted
+from raflora.worker.scoring.totals import AnsweredRecord, bounded_totals, exact_totals
 from raflora.worker.trainer.measuring.evaluation import SupportsAnswers, TestData, WrongMethod
 from raflora.worker.trainer.measuring.generation import CutTexts, DecodingOptions, LanguageModel, generate
-from raflora.worker.trainer.measuring.grading import grade, metric_for
 from raflora.worker.trainer.tasks.task import longest_input
 from raflora.worker.trainer.training import Report
 from raflora.worker.trainer_protocol import ScoreAnswers
@@ -26,34 +26,39 @@ log = structlog.get_logger()
 
 
 @dataclass(frozen=True)
-class _Question:
+class Question:
+    """A test record, ready to be answered."""
+
     prompt: Sequence[int]
-    reference: str
+    accepted: Accepted
     max_new_tokens: int  # 0: the prompt is too long to be answered
     has_room: bool  # for an answer as long as the reference
 
 
-class AnswerSample:
-    """The test records that both models answer."""
+class Questionnaire:
+    """Test records that several adapters of one model answer."""
 
-    def __init__(self, model: LanguageModel, tests: TestData, request: ScoreAnswers, min_records: int) -> None:
-        """Without noise, each kind of reference needs `min_records`. Raises WrongMethod or DataError."""
+    def __init__(self, model: LanguageModel, tests: TestData, rows: Sequence[Row], max_new_tokens: int) -> None:
+        """Records of plain text are left out. Raises WrongMethod."""
         if not isinstance(tests.preparation, SupportsAnswers):
             raise WrongMethod("answer scores need a language model; set evaluation.scored_answers = 0")
         self._model = model
+        self._tests = tests
         self._answering = tests.preparation
-        self._request = request
-        self._questions = [self._question(row, tests) for row in _sampled_rows(tests, request)]
-        if not request.is_noised:
-            self._questions = _without_rare_kinds(self._questions, min_records)
-        if num_long := sum(not each.has_room for each in self._questions):
+        self.questions = list[Question]()
+        for row in rows:
+            with suppress(DataError):
+                self.questions.append(self._question(row, max_new_tokens))
+        if num_plain := len(rows) - len(self.questions):
+            log.info("test records without an answer are not scored", records=num_plain, of=len(rows))
+        if num_long := sum(not each.has_room for each in self.questions):
             why = "they count as wrong; raise data.max_length, policy.max_new_tokens or evaluation.max_new_tokens"
-            log.warning("test records too long to answer", records=num_long, of=len(self._questions), why=why)
+            log.warning("test records too long to answer", records=num_long, of=len(self.questions), why=why)
 
-    def grades(self, batch: int, report: Report) -> list[Grade]:
-        """Let the model answer as it is now, and grade each answer."""
-        questions = self._questions
-        grades = [Grade()] * len(questions)
+    def answers(self, batch: int, report: Report) -> list[str | None]:
+        """Let the model answer as it is now. None stands for an answer that was cut or has no room."""
+        questions = self.questions
+        answers: list[str | None] = [None] * len(questions)
         for limit in sorted({each.max_new_tokens for each in questions} - {0}, reverse=True):
             numbers = [number for number, each in enumerate(questions) if each.max_new_tokens == limit]
             options = DecodingOptions(self._answering.tokenizer, limit, self._answering.ends)
@@ -61,28 +66,40 @@ class AnswerSample:
             prompts = [questions[number].prompt for number in numbers]
             texts = generate(self._model, prompts, writer=options, batch=batch, report=report, cuts=cuts)
             for number, text, is_cut in zip(numbers, texts, cuts.were_cut, strict=True):
-                grades[number] = grade(questions[number].reference, answer=text, is_cut=is_cut)
-        return grades
+                answers[number] = None if is_cut else text
+        return answers
 
-    def total(self, *, before: Sequence[Grade], after: Sequence[Grade]) -> tuple[float, ...]:
-        """Return the sum of the records' vectors."""
-        vectors = [
-            record_vector(metric_for(each.reference), before=first, after=last, is_noised=self._request.is_noised)
-            for each, first, last in zip(self._questions, before, after, strict=True)
-        ]
-        return tuple(np.reshape(vectors, (-1, SIZE)).sum(axis=0).tolist())
-
-    def _question(self, row: Row, tests: TestData) -> _Question:
+    def _question(self, row: Row, max_new_tokens: int) -> Question:
+        tests = self._tests
         prompt = self._answering.prompt(row)
-        reference = self._answering.response(row)
+        accepted = (self._answering.response(row), *other_answers(row, tests.config))
         if len(prompt) >= min(tests.config.max_length, longest := longest_input(self._model.base)):
-            return _Question(prompt, reference, 0, has_room=False)
+            return Question(prompt, accepted, 0, has_room=False)
         # The example also has any reasoning and markup, but may be truncated.
         trained = len(tests.preparation.example(row)["input_ids"]) - len(prompt)
-        length = max(trained, len(self._answering.answer(row, reference)) + 1)
+        length = max(trained, *(len(self._answering.answer(row, text)) + 1 for text in accepted))
         wanted = max(_FEWEST_NEW_TOKENS, 1 << (2 * length - 1).bit_length())  # few different limits give full batches
-        limit = min(wanted, self._request.given.plan.max_new_tokens, longest - len(prompt))
-        return _Question(prompt, reference, limit, has_room=length <= limit)
+        limit = min(wanted, max_new_tokens, longest - len(prompt))
+        return Question(prompt, accepted, limit, has_room=length <= limit)
+
+
+class AnswerSample(Questionnaire):
+    """The sample of the test records whose scores the federation adds up."""
+
+    def __init__(self, model: LanguageModel, tests: TestData, request: ScoreAnswers, min_records: int) -> None:
+        """`min_records` is as in `exact_totals`. Raises WrongMethod."""
+        super().__init__(model, tests, _sampled_rows(tests, request), request.given.plan.max_new_tokens)
+        self._request = request
+        self._min_records = min_records
+
+    def total(self, *, before: Sequence[str | None], after: Sequence[str | None]) -> tuple[float, ...]:
+        """Return the summed scores of these answers."""
+        answers = zip(self.questions, before, after, strict=True)
+        records = [AnsweredRecord(question.accepted, after=last, before=first) for question, first, last in answers]
+        wanted = self._request.given.plan.answer_metric
+        if self._request.is_noised:
+            return bounded_totals(records, wanted=wanted)
+        return exact_totals(records, self._tests.data.references.train, wanted=wanted, min_records=self._min_records)
 
 
 def _sampled_rows(tests: TestData, request: ScoreAnswers) -> list[Row]:
@@ -93,13 +110,3 @@ def _sampled_rows(tests: TestData, request: ScoreAnswers) -> list[Row]:
     records = data.test_units.records or range(len(data.test))
     chosen = random.sample(units, min(len(units), request.given.plan.max_examples or len(units)))
     return [data.test_rows[records[random.choice(unit)]] for unit in chosen]
-
-
-def _without_rare_kinds(questions: Sequence[_Question], min_records: int) -> list[_Question]:
-    """Each kind of reference has its own sums, so those of a rare kind would be the scores of single records."""
-    counts = Counter(metric_for(each.reference) for each in questions)
-    kept = [each for each in questions if counts[metric_for(each.reference)] >= min_records]
-    if num_rare := len(questions) - len(kept):
-        why = f"fewer than {min_records} have their kind of reference; see policy.min_class_records and min_cell_size"
-        log.info("test records left out of the answer scores", records=num_rare, of=len(questions), why=why)
-    return kept

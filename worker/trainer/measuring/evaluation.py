@@ -113,6 +113,13 @@ class TestData:
 
     __test__ = False  # keeps pytest from collecting this class
 
+    def digest_under(self, plan: EvaluationPlan) -> str:
+        """Return a text that is the same for two evaluations if they score the same records in the same way."""
+        references = self.data.references
+        is_sample = 0 < plan.max_examples < len(self.data.test)
+        records = f"{references.ordered_test_digest}/{plan.max_examples}" if is_sample else references.test_digest
+        return f"{records}/{plan.match}" if plan.method == GENERATION else records
+
 
 @dataclass(frozen=True)
 class EvaluationOptions:

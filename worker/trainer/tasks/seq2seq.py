@@ -1,11 +1,8 @@
 """Sequence-to-sequence learning with an encoder-decoder model, such as T5 or BART. Speech to text builds on it."""
 
-import re
-import unicodedata
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -31,6 +28,7 @@ from raflora.worker.data.records.answers import normalize_answer
 from raflora.worker.data.records.conversations import check_language_settings, prompt_in, response_in
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.rows import Row
+from raflora.worker.scoring.word_overlap import rouge_l
 from raflora.worker.trainer.tasks.language.token_metrics import TokenMetrics
 from raflora.worker.trainer.tasks.language.translation import follow_languages, in_language
 from raflora.worker.trainer.tasks.record_scores import RecordScores
@@ -41,23 +39,6 @@ from raflora.worker.trainer_protocol import EXACT
 REFERENCE = "reference"  # the key of an example's target text, with which generated texts are compared
 _IGNORED = -100
 _MEASURED_TOGETHER = 256  # records
-# Thai, Lao, Burmese, Khmer, Japanese and Chinese have no spaces, so each character is a word.
-_UNSPACED = re.compile(r"[\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u9fff]")
-
-
-def words_of(text: str) -> list[str]:
-    """Return the words that ROUGE compares. rouge-score's own tokenizer drops everything but a-z and 0-9."""
-    text = unicodedata.normalize("NFC", text.lower())
-    kept = "".join(char if unicodedata.category(char)[0] in "LMN" else " " for char in text)  # letters, marks, numbers
-    return _UNSPACED.sub(r" \g<0> ", kept).split()
-
-
-def rouge_l(reference: str, text: str) -> float:
-    """Return the F1 score of the longest common subsequence of the two texts' words."""
-    from rouge_score.rouge_scorer import RougeScorer  # noqa: PLC0415 # slow to import
-
-    scorer = RougeScorer(["rougeL"], tokenizer=SimpleNamespace(tokenize=words_of))
-    return float(scorer.score(reference, text)["rougeL"].fmeasure)
 
 
 def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, torch.Tensor]:

@@ -1,0 +1,54 @@
+"""The trivial baseline of a score: what a model gets that gives the same answer to every question."""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Sequence
+from random import Random
+from typing import TypeAlias
+
+from raflora.worker.scoring.answer_kinds import kind_of, normal_form
+from raflora.worker.scoring.grading import Accepted
+
+Measure: TypeAlias = Callable[[Accepted, str], float]  # an answer's score; larger is better
+_CANDIDATES = 20
+_COMPARED = 200  # different references, on which each candidate is tried
+
+
+def baseline_total(
+    measure: Measure, references: Sequence[str], tests: Sequence[Accepted], answers: Sequence[str] = ()
+) -> float:
+    """Return the summed test scores of the best constant answer to the training `references`.
+
+    Without any, the test references stand in. If most of the model's `answers` are one text, that text is tried too, so
+    that a constant model never beats its baseline.
+    """
+    constants = [best_constant(measure, references or [accepted[0] for accepted in tests])]
+    constants += [group[0] for group in _groups(answers)[:1] if 2 * len(group) > len(answers)]
+    return max(sum(measure(accepted, constant) for accepted in tests) for constant in constants)
+
+
+def best_constant(measure: Measure, references: Sequence[str]) -> str:
+    """Return the one of the most frequent references that scores best as the answer to all. "" if there are none."""
+    groups = _groups(references)[:_COMPARED]
+
+    def total(candidate: str) -> float:
+        return sum(len(group) * measure((group[0],), candidate) for group in groups)
+
+    return max((group[0] for group in groups[:_CANDIDATES]), key=total, default="")
+
+
+def largest_agreement(tests: Sequence[Accepted]) -> int:
+    """Return the largest number of records that accept the same answer. One record changes it by at most 1."""
+    counts = Counter(form for accepted in tests for form in set(map(_own_form, accepted)))
+    return max(counts.values(), default=0)
+
+
+def _groups(texts: Sequence[str]) -> list[list[str]]:
+    """Group the texts that are the same answer, largest first. Ties are shuffled, since a file may be sorted."""
+    by_form = defaultdict[Hashable, list[str]](list)
+    for text in Random(0).sample(texts, len(texts)):  # noqa: S311
+        by_form[_own_form(text)].append(text)
+    return sorted(by_form.values(), key=len, reverse=True)
+
+
+def _own_form(text: str) -> Hashable:
+    return normal_form(text, kind_of(text))
