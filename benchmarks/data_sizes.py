@@ -2,7 +2,7 @@
 
 The real sites of a source (real_sources.py) train the testbed (testbed.py) for three passes. An arm is one of
 
-  pooled RATE     one machine with all records at the global rank: AdamW with 5 % warmup and linear decay
+  pooled RATE     one machine with all records at the global rank: AdamW with warmup and linear decay
   alone RATE      each site does that with its own records at its own rank, and is scored on its own records
   fedavg RATE     the mean of factors at the smallest site's rank, with AdamW in planned rounds
   recipe-4        what `raflora init --recipe 4` writes
@@ -25,6 +25,7 @@ import tomllib
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle
+from math import ceil
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -36,23 +37,25 @@ from benchmarks.common.report import print_table
 from benchmarks.common.resumable_arms import run_missing_arms
 from benchmarks.real_sources import SOURCES, Record
 from benchmarks.testbed_sites import TASK, Testbed, load_splits
-from raflora.common.lora.adapter import Adapter, initial_adapter
-from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.lora.adapter import Adapter
 from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.telemetry.logs import set_up_logs
-from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import default_settings
 from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate
-from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.federation import Setup, initialize_federation, privacy_of, publish_next
+from raflora.simulation.engine.local_pass import SimulatedSite
+from raflora.simulation.engine.personalization import FinishedFederation
 from raflora.simulation.engine.timing import Speed
 from raflora.simulation.experiment import PrivacySection
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter
+from raflora.worker.agent.personalization.recipe import local_only, single_run
 from raflora.worker.trainer.quiet import silence_libraries
 
-_PASSES = 3
+PASSES = 3
 _FIXED_ROUNDS = 9
 _BATCH_SIZE = 8
 _HELD_OUT = 600  # validation records, and as many test records
@@ -91,12 +94,21 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
     """Return the losses of one arm's last adapter."""
     kind, *words = arm.split()
-    if kind == "alone":
-        return mean_losses(bed, [_trained_alone(bed, site, float(words[0])) for site in bed.sites])
-    if kind == "pooled":
-        everyone = replace(bed.sites[0], rank=global_rank, train=np.concatenate([site.train for site in bed.sites]))
-        return mean_losses(bed, [_trained_alone(bed, everyone, float(words[0]))])
-    manifest = _manifest(bed, kind, words, global_rank)
+    if kind in ("alone", "pooled"):
+        learners = bed.sites if kind == "alone" else [replace(pooled_client(bed.sites), rank=global_rank)]
+        return mean_losses(bed, [trained_alone(bed, site, float(words[0])).adapter for site in learners])
+    checkpoint = federate(bed, kind, words, global_rank).checkpoint
+    reports = [report_from_json(record.report_json)[0].clipping for record in checkpoint.state.history]
+    clipping = {
+        "clipped": sum(len(each.worst) for each in reports),
+        "furthest": round(max(r.furthest for r in reports), 2),
+    }
+    return {"rounds": checkpoint.state.round, **mean_losses(bed, [checkpoint.adapter]), **clipping}
+
+
+def federate(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> FinishedFederation:
+    """Run all rounds of a federated arm."""
+    manifest = manifest_of(bed, kind, words, global_rank)
     sites = [replace(site, rank=min(site.rank, manifest.adapter.global_rank)) for site in bed.sites]
     speeds = {site.client_id: _SLOW_LINK for site in sites} if "slow-link" in words else {}
     work: Any = _WithPrivateSite(bed, is_full_rate="full-rate" in words) if "dp-site" in words else bed.work
@@ -105,13 +117,8 @@ def run(bed: Testbed, arm: str, global_rank: int) -> dict[str, Any]:
     while not checkpoint.is_over:
         checkpoint = publish_next(setup, checkpoint).checkpoint
     if checkpoint.state.is_paused:
-        raise SystemExit(f"{arm}: {checkpoint.state.pause_reason}")
-    reports = [report_from_json(record.report_json)[0].clipping for record in checkpoint.state.history]
-    clipping = {
-        "clipped": sum(len(each.worst) for each in reports),
-        "furthest": round(max(r.furthest for r in reports), 2),
-    }
-    return {"rounds": checkpoint.state.round, **mean_losses(bed, [checkpoint.adapter]), **clipping}
+        raise SystemExit(f"{kind}: {checkpoint.state.pause_reason}")
+    return FinishedFederation(setup, checkpoint)
 
 
 class _WithPrivateSite:
@@ -139,11 +146,12 @@ def _shuffled(sites: Sequence[SimulatedClient]) -> list[SimulatedClient]:
     return [replace(site, train=share) for site, share in zip(sites, shares, strict=True)]
 
 
-def _manifest(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:
+def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> Manifest:
+    """Return the manifest of a federated arm."""
     settings = _settings(bed, kind, words, global_rank)
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "testbed", "task": TASK}
-    settings["rounds"] = {"evaluate_every": 0, "min_clients": len(bed.sites), "passes": _PASSES}
+    settings["rounds"] = {"evaluate_every": 0, "min_clients": len(bed.sites), "passes": PASSES}
     settings["rounds"] |= {"num_rounds": _FIXED_ROUNDS} if "dp-site" in words else {}
     constants = []
     for name, change in tomllib.loads("\n".join(word for word in words if "=" in word)).items():
@@ -168,19 +176,13 @@ def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
     return default_settings(global_rank, TASK, masked="secure" in words, recipe=recipes[kind])
 
 
-def _trained_alone(bed: Testbed, site: SimulatedClient, rate: float) -> Adapter:
-    plan = TrainingPlan(
-        learning_rate=rate,
-        local_steps=0,
-        local_epochs=_PASSES,
-        batch_size=_BATCH_SIZE,
-        weight_decay=0.0,
-        max_grad_norm=1.0,
-        warmup_steps=round(0.05 * _PASSES * site.num_examples / _BATCH_SIZE),
-        seed=0,
-    )
-    start = initial_adapter(bed.work.spec, site.rank, 0)
-    return bed.work.train(LocalTask(site, start, 1.0, plan, MethodOptions("raflora"), decays=True)).adapter
+def trained_alone(
+    bed: Testbed, site: SimulatedClient, rate: float, *, passes: int = PASSES, core_rank: int = 0
+) -> SiteAdapter:
+    """Train one site from the base model: plain LoRA with AdamW or, with a `core_rank`, the default's task."""
+    task = manifest_of(bed, "recipe-5", (), core_rank or site.rank).plan(1, "")
+    stage = single_run(replace(task, seed=0), rate, passes * ceil(site.num_examples / _BATCH_SIZE))
+    return SimulatedSite(bed.work, site).train_alone(stage if core_rank else local_only(stage), core_rank or site.rank)
 
 
 def mean_losses(bed: Testbed, adapters: Sequence[Adapter]) -> dict[str, float]:
@@ -203,11 +205,11 @@ def _load(given: argparse.Namespace, folder: Path) -> Testbed:
     return load_splits([split[name] for split in splits for name in ranks], ranks, folder, model, targets)
 
 
-def pairs_by_site(model: str, records: Sequence[Record], count: int) -> dict[str, list[testbed.Pair]]:
-    """Return the tokens of the first `count` short records, by site."""
+def pairs_by_site(model: str, records: Sequence[Record], count: int | None = None) -> dict[str, list[testbed.Pair]]:
+    """Return the tokens of the first `count` short records, or of all, by site."""
     pairs = testbed.tokenized([each.prompt for each in records], [each.response for each in records], model)
     short = [(each.site, pair) for each, pair in zip(records, pairs, strict=True) if testbed.is_short(pair)]
-    if len(short) < count:
+    if count and len(short) < count:
         raise SystemExit(f"the source has {len(short)} short records, but {count} are needed")
     sites: dict[str, list[testbed.Pair]] = {}
     for site, pair in short[:count]:

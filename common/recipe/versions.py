@@ -118,6 +118,7 @@ class Recipe:
     overhead_share: float = 0.1  # of a round's time, for transfers and aggregation
     full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
     transfers_changes: float = 0.0  # 1: `adapter.transfer = "changes"` applies
+    ends_with_local_pass: float = 0.0  # 1: a site personalizes by one more pass of the rounds' task
 
 
 FIRST = Recipe()
@@ -157,6 +158,7 @@ _FIFTH = replace(
     overhead_share=0.25,
     full_rate_rounds=20.0,
     transfers_changes=1.0,
+    ends_with_local_pass=1.0,
 )
 VERSIONS: Mapping[str, Recipe] = {
     "1": FIRST,

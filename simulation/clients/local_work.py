@@ -123,6 +123,7 @@ class ExampleScores:
 
     outcomes: NDArray[np.float64]  # from 0 to 1, in the order of the examples
     num_classes: int | None  # the number of classes among the examples; None if the task has no classes
+    losses: tuple[float, ...] = ()  # of a language model; their mean is the loss per token
 
 
 class LocalWork(Protocol):

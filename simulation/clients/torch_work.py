@@ -42,6 +42,7 @@ from raflora.worker.trainer.measuring.head_statistics import collect_statistics
 from raflora.worker.trainer.model.adapter import AdaptedModel, load_model, read_update, write_adapter
 from raflora.worker.trainer.optim.kept_momentum import KeptMomentum
 from raflora.worker.trainer.slice_training import SliceTask, train_slice
+from raflora.worker.trainer.tasks.record_scores import linearized
 from raflora.worker.trainer.tasks.task import Collator
 from raflora.worker.trainer.time_limit import StopInTime
 from raflora.worker.trainer.training import Diverged, Pruning, TrainerCache, WorkOutcome, evaluate, train
@@ -176,6 +177,11 @@ class TorchWork:
             return ExampleScores(self._text_scores(chosen), None)
         self._evaluate(chosen, look=seen.append)
         task = self._model.task
+        if task_spec(task.name).writes_answers:
+            found = np.asarray(seen[0].predictions, np.float64)
+            tokens = np.asarray(seen[0].label_ids, np.float64)
+            losses = linearized(found[:, :1], tokens[:, None])
+            return ExampleScores((found[:, 1] == tokens).astype(np.float64), None, tuple(losses.tolist()))
         return ExampleScores(np.asarray(task.outcomes(seen[0]), np.float64), task.num_classes(seen[0]))
 
     def put_base(self, change: BaseChange) -> None:

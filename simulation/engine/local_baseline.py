@@ -23,7 +23,7 @@ from raflora.simulation.engine.federation import Setup
 from raflora.simulation.engine.rows import DIVERGED
 from raflora.simulation.results import ALONE, POOLED, AccuracyRow, Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
-from raflora.worker.agent.personalization.recipe import WARM_UP
+from raflora.worker.agent.personalization.recipe import single_run
 
 MAX_PENDING_CLIENTS = 64  # the maximum number of trained adapters that wait in memory for evaluation
 
@@ -120,7 +120,7 @@ def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) ->
         client=client,
         adapter=initial.for_rank(client.rank).adapter,
         scaling=manifest.scaling(client.rank),
-        plan=replace(plan, local_steps=steps, local_epochs=0.0, warmup_steps=round(WARM_UP * steps)),
+        plan=single_run(plan, plan.learning_rate, steps).plan,
         method=manifest.aggregation.options,
         decays=run.key.decay != "constant",
     )

@@ -5,13 +5,14 @@ here affects the federation.
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import numpy as np
 
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
@@ -19,11 +20,14 @@ from raflora.simulation.clients.distribution import AdapterDistributor, Received
 from raflora.simulation.clients.local_work import ExampleScores, LocalTask, StatisticsTask, StatisticsWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.federation import Checkpoint, Setup
+from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.results import GainRow, RunKey
 from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.initialization import from_both
 from raflora.worker.agent.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
-from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_stage, local_only
+from raflora.worker.agent.personalization.local_pass.plan import Choice, SiteAdapter, has_local_pass, plan_for
+from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_stage, local_only, without_skew
+from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import (
     Outcomes,
     Personalization,
@@ -61,7 +65,14 @@ def gains_of(
     checkpoint = over.checkpoint
     # Sort by rank, so that the model changes rank as rarely as possible.
     clients = sorted(setup.population, key=lambda client: (client.rank, client.client_id))
+    last = AdapterDistributor(setup.manifest, checkpoint.adapter)
+    rows = []
     setup.work.put_base({})
+    if setup.has_builtin_training and has_local_pass(setup.manifest.model.task, setup.manifest.recipe):
+        for client in clients:
+            rows.append(_after_local_pass(key, over, client, last.for_rank(client.rank)))
+            told(len(rows))
+        return tuple(sorted(rows, key=lambda row: row.client))
     first = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
     baselines = []
     for done, client in enumerate(clients, start=1):
@@ -69,8 +80,6 @@ def gains_of(
         baselines.append((alone, _best_baseline(over, client, first.for_rank(client.rank), alone)))
         told(done)
     setup.work.put_base(checkpoint.base)
-    last = AdapterDistributor(setup.manifest, checkpoint.adapter)
-    rows = []
     for client, (alone, judged) in zip(clients, baselines, strict=True):
         received = last.for_rank(client.rank)
         shifted = _with_class_prior(over, client, received)
@@ -91,7 +100,7 @@ def _train_local_only(
     finished: FinishedFederation, client: SimulatedClient, initial: ReceivedAdapter
 ) -> ReceivedAdapter | None:
     """Train the local-only adapter for the same number of steps, decaying the learning rate; None if it diverges."""
-    rounds = _rounds(finished, client)
+    rounds = rounds_of(finished, client)
     if not rounds:
         return initial
     last = local_only(fine_tuning_stage(rounds))
@@ -109,7 +118,7 @@ def _best_baseline(
 
     Return None if there is no attempt, because training diverged.
     """
-    rounds = _rounds(finished, client)
+    rounds = rounds_of(finished, client)
     own = _with_own_head(finished, client, initial)
     # Later attempts win ties, which a small or empty validation split makes common.
     attempts = [each for each in (alone, own) if each is not None]
@@ -153,7 +162,7 @@ def _personalize(
     finished: FinishedFederation, client: SimulatedClient, received: ReceivedAdapter, alone: ReceivedAdapter | None
 ) -> ReceivedAdapter:
     """Fine-tune on the client's own records and return the result, or the received adapter if training diverges."""
-    rounds = _rounds(finished, client)
+    rounds = rounds_of(finished, client)
     start = received if alone is None else replace(received, adapter=from_both(alone.adapter, received.adapter))
     try:
         return _trained(finished, client, start, fine_tuning_stage(rounds)) if rounds else received
@@ -161,21 +170,42 @@ def _personalize(
         return received
 
 
-def _rounds(finished: FinishedFederation, client: SimulatedClient) -> list[TrainingPlan]:
-    """Return the client's training plan, with its steps and learning rate, for each round it contributed to."""
-    numbers = [
-        record.number
-        for record in finished.checkpoint.state.history
-        if any(each.client_id == client.client_id for each in record.contributions)
-    ]
-    plans = [finished.setup.manifest.plan(number, client.client_id) for number in numbers]
-    plans = [plan_for_site(plan, client.num_examples) for plan in plans]
-    frozen = finished.checkpoint.freezes_head
-    return [replace(plan, local_steps=_steps(plan, client), local_epochs=0.0, freezes_head=frozen) for plan in plans]
+def rounds_of(finished: FinishedFederation, client: SimulatedClient) -> list[TrainingPlan]:
+    """Return the plans of the rounds that the client contributed to, as a worker's history holds them."""
+    state = finished.checkpoint.state
+    name = client.client_id
+    position = 0.0
+    plans = []
+    for record in state.kept_history:
+        if not any(each.client_id == name for each in record.contributions):
+            continue
+        num_rounds = state.known_rules.num_rounds
+        plan = finished.setup.manifest.plan(record.number, name, num_rounds=num_rounds, training=record.training)
+        plan = plan_for_site(without_skew(plan), client.num_examples)
+        steps = steps_in(plan, examples_in_round(plan, client.num_examples))
+        if state.clients[name].profile.min_round_examples:
+            blocks = round_blocks(Cursor(position), plan, client.num_examples)
+            steps = blocks.stops[-1]
+            position = blocks.end
+        plans.append(replace(plan, local_steps=steps, local_epochs=0.0, freezes_head=state.freezes_head))
+    return plans
 
 
-def _steps(plan: TrainingPlan, client: SimulatedClient) -> int:
-    return steps_in(plan, examples_in_round(plan, client.num_examples))
+def _after_local_pass(
+    key: RunKey, finished: FinishedFederation, client: SimulatedClient, got: ReceivedAdapter
+) -> GainRow:
+    site = SimulatedSite(finished.setup.work, client, finished.setup.manifest.scaling(client.rank))
+    received = SiteAdapter(got.adapter, got.remainder)
+    choice = Choice(Kept.TOGETHER)
+    found: Mapping[Kept, SiteAdapter] = {Kept.TOGETHER: received}
+    if rounds := rounds_of(finished, client):
+        plan = plan_for(rounds, client.num_examples)
+        choice, found = site.personalize(received, plan.own, plan.alone)
+    scores = {kept: site.scores(each, client.test).outcomes.tolist() for kept, each in found.items()}
+    together = scores[Kept.TOGETHER]
+    return _gain_row(
+        key, client, Outcomes(scores.get(Kept.ALONE, ()), together, scores.get(Kept.HOME, together)), choice.kept
+    )
 
 
 def _trained(
@@ -215,6 +245,15 @@ def _row(key: RunKey, client: SimulatedClient, scores: _CandidateScores) -> Gain
     on_validation = with_better_personalization(on_validation, class_prior[:split])
     home = class_prior if on_validation.personalization is Personalization.CLASS_PRIOR else fine_tuned
     on_test = Outcomes(alone[split:], together[split:], home[split:])
+    return replace(
+        _gain_row(key, client, on_test, choose(on_validation)),
+        personalization=on_validation.personalization.value,
+        fine_tuned=_accuracy(fine_tuned[split:]),
+        class_prior=_accuracy(class_prior[split:]),
+    )
+
+
+def _gain_row(key: RunKey, client: SimulatedClient, on_test: Outcomes, kept: Kept) -> GainRow:
     return GainRow(
         key=key,
         client=client.client_id,
@@ -226,10 +265,8 @@ def _row(key: RunKey, client: SimulatedClient, scores: _CandidateScores) -> Gain
         home=_accuracy(on_test.home),
         together_give_or_take=_confidence_margin(on_test.together, on_test.alone),
         home_give_or_take=_confidence_margin(on_test.home, on_test.alone),
-        kept=choose(on_validation).value,
-        personalization=on_validation.personalization.value,
-        fine_tuned=_accuracy(fine_tuned[split:]),
-        class_prior=_accuracy(class_prior[split:]),
+        kept=kept.value,
+        fine_tuned=_accuracy(on_test.home),
     )
 
 

@@ -11,6 +11,7 @@ from pydantic import TypeAdapter, ValidationError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
+from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import EvaluationPlan, Load
 
@@ -131,9 +132,7 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
         # A custom script gets its original plan again, because it may count in epochs.
         length = 0.0 if task.continues_round is None else task.plan.local_epochs  # only `whole_rounds` reads it
         counted = task.plan if past.is_of_own_code else replace(task.plan, local_steps=steps, local_epochs=length)
-        if counted.skew_factor:  # it protects the mean over sites, and would hold back a site that trains alone
-            counted = replace(counted, learning_rate=counted.learning_rate / counted.skew_factor, skew_factor=0.0)
-        plans[task.round] = counted
+        plans[task.round] = without_skew(counted)
     took = {**past.seconds, task.round: seconds} if steps else past.seconds
     # A coordinator of an earlier release names the plan only in evaluation tasks.
     evaluation = task.evaluation if task.kind is TaskKind.EVALUATE or task.evaluation.metric else past.evaluation

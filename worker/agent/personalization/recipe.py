@@ -18,6 +18,24 @@ class Stage:
     round: int = 0  # the federation round whose plan this stage repeats
 
 
+def without_skew(plan: TrainingPlan) -> TrainingPlan:
+    """Undo the skew factor, which protects the mean over the sites, and would hold back a site that trains alone."""
+    return replace(plan, learning_rate=plan.learning_rate / (plan.skew_factor or 1.0), skew_factor=0.0)
+
+
+def single_run(task: TrainingPlan, learning_rate: float, steps: int) -> Stage:
+    """Return a run on all records with warmup and decay. Its result is not sent, so it also trains the token layers."""
+    plan = replace(
+        task,
+        learning_rate=learning_rate,
+        local_steps=steps,
+        local_epochs=0.0,
+        warmup_steps=round(WARM_UP * steps),
+        freezes_token_layers=False,
+    )
+    return Stage(plan, decays=True)
+
+
 def fine_tuning_stage(rounds: Sequence[TrainingPlan]) -> Stage:
     """Return the local fine-tuning stage that follows these rounds.
 
@@ -27,8 +45,7 @@ def fine_tuning_stage(rounds: Sequence[TrainingPlan]) -> Stage:
     count = FINE_TUNING_ROUNDS * max(1, rounds[-1].epoch_parts)
     steps = sum(plan.local_steps for plan in rounds[-count:])
     rate = max(plan.learning_rate for plan in rounds)
-    plan = replace(rounds[-1], learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
-    return Stage(replace(plan, uses_adapter_muon=False), decays=True)  # it needs a lora_A with rows of unit length
+    return single_run(replace(rounds[-1], uses_adapter_muon=False), rate, steps)  # Muon needs rows of unit length
 
 
 def fine_tuning_rounds(rounds: Mapping[int, TrainingPlan]) -> Sequence[Stage]:

@@ -17,7 +17,7 @@ from raflora.common.lora.ridge_head import with_ridge_head
 from raflora.common.lora.statistics_file import MAX_WIDTH
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.system.blas import single_threaded_blas
-from raflora.worker.agent.personalization.recipe import WARM_UP, Stage, local_only
+from raflora.worker.agent.personalization.recipe import Stage, local_only, single_run
 
 EXTRA_EPOCHS = 10
 MAX_EXTRA_STEPS = 300
@@ -39,8 +39,7 @@ def extra_stage(rounds: Sequence[TrainingPlan], num_examples: int, *, has_own_he
     steps = min(MAX_EXTRA_STEPS, EXTRA_EPOCHS * math.ceil(num_examples / last.batch_size))
     if not has_own_head:
         rate = max(rate, min(RATE_FACTOR * rate, MAX_RAISED_RATE))
-    plan = replace(last, learning_rate=rate, local_steps=steps, warmup_steps=round(WARM_UP * steps))
-    return local_only(Stage(plan, decays=True))
+    return local_only(single_run(last, rate, steps))
 
 
 def searched_stages(stage: Stage) -> dict[int, Stage]:

@@ -1,0 +1,142 @@
+"""The model that each site takes home, beside training alone and pooled: `python -m benchmarks.site_models DATA`.
+
+The real sites of a source train the testbed (testbed.py). The largest has ten times the records of the smallest, and
+every second one, including the smallest, has an eighth of the global rank. Every arm makes four passes in all:
+
+  pooled RATE       one machine with all records at the global rank, with AdamW
+  alone RATE        each site with its own records at its own rank, with AdamW
+  alone-muon RATE   the same with the default's slice, core and Muon, like a worker's local-only baseline
+  default           what `raflora init` writes, then each site's local pass and its choice, without the baseline
+  fedavg RATE       the mean of factors at the smallest rank, then the same local pass
+
+The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
+Results are appended to a file as they arrive, and a later run omits those that it finds there.
+"""
+
+import argparse
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import cycle
+from math import ceil
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+
+from benchmarks import testbed
+from benchmarks.common.resumable_arms import run_missing_arms
+from benchmarks.data_sizes import PASSES, federate, manifest_of, pairs_by_site, trained_alone
+from benchmarks.real_sources import SOURCES
+from benchmarks.site_model_tables import print_tables
+from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.core_matrix import with_remainder
+from raflora.common.telemetry.logs import set_up_logs
+from raflora.simulation.clients.distribution import AdapterDistributor
+from raflora.simulation.data.population import SimulatedClient, pooled_client
+from raflora.simulation.engine.local_pass import SimulatedSite
+from raflora.simulation.engine.personalization import rounds_of
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for, untrained
+from raflora.worker.trainer.quiet import silence_libraries
+
+_SIZE_RATIO = 10
+_HELD_OUT = (80, 150)  # the most validation and test records of a site
+_CHOOSING_SHARE = 1 / 30  # a site chooses by as few validation records as its default holdout would give it
+_MIN_CHOOSING = 4
+_FROM_EACH_OTHER = 20  # test records
+_SETTING = ("source", "records")
+
+
+def main(arguments: Sequence[str] | None = None) -> None:
+    """Run the arms, and print all results of the file."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("data", type=Path, help="the folder that holds the data sets")
+    parser.add_argument("--source", choices=SOURCES, default="multidogo")
+    parser.add_argument("--records", type=int, default=2000, help="at all sites together")
+    parser.add_argument("--arms", nargs="*", default=["pooled 5e-4", "alone 1e-3", "alone-muon 1e-3", "default"])
+    parser.add_argument("--results", type=Path, default=Path("runs/site-models.jsonl"))
+    given = parser.parse_args(arguments)
+    silence_libraries()
+    set_up_logs("text", "error")
+    setting = {"model": testbed.MODEL, **{name: getattr(given, name) for name in _SETTING}}
+    with TemporaryDirectory() as folder:
+        bed = _load(given, Path(folder))
+        print_tables(run_missing_arms(given.results, setting, given.arms, lambda arm: run(bed, arm)))
+
+
+def run(bed: Testbed, arm: str) -> dict[str, Any]:
+    """Return one arm's figures for each site."""
+    kind, *words = arm.split()
+    if kind in ("default", "fedavg"):
+        return _federated(bed, kind, words)
+    learners = [pooled_client(bed.sites)] if kind == "pooled" else bed.sites
+    core_rank = GLOBAL_RANK if kind == "alone-muon" else 0
+    models = [trained_alone(bed, each, float(words[0]), passes=PASSES + 1, core_rank=core_rank) for each in learners]
+    return {"sites": {site.client_id: _figures(bed, site, model) for site, model in zip(bed.sites, cycle(models))}}
+
+
+def site_sizes(available: Mapping[str, int], total: int) -> dict[str, int]:
+    """Return sizes that fall geometrically, as far as the sites have the records, with about this sum."""
+    names = sorted(available, key=lambda name: (-available[name], name))
+    most = np.array([available[name] for name in names])
+    most[-1] = min(most[-1], most[0] // _SIZE_RATIO)
+    shares = np.geomspace(1, 1 / _SIZE_RATIO, len(names))
+    for scale in range(_SIZE_RATIO * total):
+        if (sizes := np.minimum(most, scale * shares).astype(int)).sum() >= total:
+            return dict(zip(names, sizes.tolist(), strict=True))
+    raise SystemExit(f"with these sizes, the source has {most.sum()} short records, but {total} are needed")
+
+
+def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
+    finished = federate(bed, "recipe-5" if kind == "default" else kind, words, GLOBAL_RANK)
+    default = manifest_of(bed, "recipe-5", (), GLOBAL_RANK)
+    adapter = finished.checkpoint.adapter
+    handout = AdapterDistributor(default, adapter if kind == "default" else _widened(bed, adapter))
+    sites = {}
+    for site in bed.sites:
+        rounds = rounds_of(finished, site)
+        stage = plan_for(rounds if kind == "default" else [default.plan(1, "")], site.num_examples).own
+        got = handout.for_rank(site.rank)
+        received = SiteAdapter(got.adapter, got.remainder)
+        few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
+        choice, found = SimulatedSite(bed.work, replace(site, validation=few)).personalize(received, stage, None)
+        sites[site.client_id] = {
+            **_figures(bed, site, found[choice.kept]),
+            "global": _figures(bed, site, received),
+            "kept": choice.kept,
+            "fraction": choice.fraction,
+            "federated_steps": sum(plan.local_steps for plan in rounds),
+            "pass_steps": stage.plan.local_steps,
+        }
+    return {"rounds": finished.checkpoint.state.round, "sites": sites}
+
+
+def _widened(bed: Testbed, adapter: Adapter) -> Adapter:
+    """Return the same function with unit rows and the global rank, as the local pass expects it."""
+    unused = untrained(bed.work.spec, rank=adapter.rank, global_rank=GLOBAL_RANK).remainder
+    modules = {}
+    for name, factors in adapter.modules.items():
+        rows, triangle = np.linalg.qr(factors.lora_A.T)
+        modules[name] = with_remainder(Factors(rows.T, factors.lora_B @ triangle.T), unused[name])
+    return Adapter(modules, adapter.tensors)
+
+
+def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter) -> dict[str, float]:
+    others = np.concatenate([each.test[:_FROM_EACH_OTHER] for each in bed.sites if each is not site])
+    splits = {"validation": site.validation, "test": site.test, "others": others}
+    scores = {name: SimulatedSite(bed.work, site).scores(model, examples) for name, examples in splits.items()}
+    means = {name: np.mean(each.losses) for name, each in scores.items()} | {"right": scores["test"].outcomes.mean()}
+    return {"records": site.num_examples, "rank": site.rank, **{k: round(float(v), 4) for k, v in means.items()}}
+
+
+def _load(given: argparse.Namespace, folder: Path) -> Testbed:
+    train, *held_out = (pairs_by_site(testbed.MODEL, records) for records in SOURCES[given.source](given.data))
+    sizes = site_sizes({name: len(pairs) for name, pairs in train.items()}, given.records)
+    splits = [train[name][:size] for name, size in sizes.items()]
+    splits += [split[name][:most] for split, most in zip(held_out, _HELD_OUT, strict=True) for name in sizes]
+    return load_splits(splits, dict(zip(sizes, cycle((GLOBAL_RANK, GLOBAL_RANK // 8)))), folder)
+
+
+if __name__ == "__main__":
+    main()

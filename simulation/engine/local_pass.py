@@ -1,0 +1,73 @@
+"""A simulated client's execution of the worker's plan for a language model (personalization/local_pass/plan.py)."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from raflora.common.lora.adapter import Adapter
+from raflora.coordinator.aggregation.method import MethodOptions
+from raflora.simulation.clients.local_work import ExampleScores, LocalTask, LocalWork, WorkDiverged
+from raflora.simulation.data.partition import Indices
+from raflora.simulation.data.population import SimulatedClient
+from raflora.worker.agent.personalization.local_pass.plan import (
+    FRACTIONS,
+    Choice,
+    SiteAdapter,
+    choose_by_loss,
+    interpolated,
+    untrained,
+)
+from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+
+
+@dataclass(frozen=True)
+class SimulatedSite:
+    """A client with the model that trains for it."""
+
+    work: LocalWork
+    client: SimulatedClient
+    scaling: float = 1.0
+
+    def personalize(
+        self, received: SiteAdapter, own: Stage, alone: Stage | None
+    ) -> tuple[Choice, Mapping[Kept, SiteAdapter]]:
+        """Return the choice and the candidates. These lack an adapter whose training has diverged."""
+        try:
+            update = self._update(received, own)
+            losses = {each: self._losses(interpolated(received, update, each)) for each in FRACTIONS}
+        except WorkDiverged:
+            return Choice(Kept.TOGETHER), {Kept.TOGETHER: received}
+        choice = choose_by_loss(losses)
+        found = {Kept.TOGETHER: received, Kept.HOME: interpolated(received, update, choice.fraction)}
+        if alone is not None:
+            with suppress(WorkDiverged):
+                baseline = self.train_alone(alone, received.rank)
+                choice = choose_by_loss(losses, self._losses(baseline))
+                found[Kept.ALONE] = baseline
+        return choice, found
+
+    def train_alone(self, stage: Stage, global_rank: int) -> SiteAdapter:
+        """Train from the base model. Raises WorkDiverged."""
+        start = untrained(self.work.spec, rank=self.client.rank, global_rank=global_rank)
+        return interpolated(start, self._update(start, stage), 1.0)
+
+    def scores(self, candidate: SiteAdapter, examples: Indices) -> ExampleScores:
+        """Score each of these examples. Raises WorkDiverged."""
+        return self.work.judge(candidate.adapter, examples, scaling=self.scaling, remainder=candidate.remainder)
+
+    def _losses(self, candidate: SiteAdapter) -> Sequence[float]:
+        return self.scores(candidate, self.client.validation).losses
+
+    def _update(self, start: SiteAdapter, stage: Stage) -> Adapter:
+        task = LocalTask(
+            client=self.client,
+            adapter=start.adapter,
+            scaling=self.scaling,
+            plan=stage.plan,
+            method=MethodOptions("raflora"),
+            remainder=start.remainder,
+            extra_core_rank=start.core_rank,
+            decays=stage.decays,
+        )
+        return self.work.train(task).adapter

@@ -1,0 +1,129 @@
+"""What a site trains after the federation, and which adapter it keeps. Pure.
+
+The agent, the simulation and the benchmarks execute this plan. docs/decisions/0050 has the reasons.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from math import ceil, inf
+
+import numpy as np
+
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, initial_adapter, slice_adapter
+from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
+from raflora.common.lora.remainder import Remainder
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.versions import Recipe
+from raflora.common.system.blas import single_threaded_blas
+from raflora.common.tasks import task_spec
+from raflora.worker.agent.personalization.recipe import Stage, single_run
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import difference, share
+
+FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
+_PASS_RATE = 0.5  # of the federation's first learning rate
+_BASELINE_RATE = 1.0
+
+
+@dataclass(frozen=True)
+class SiteAdapter:
+    """An adapter as a site holds it: the trainable slice, and any number of frozen directions."""
+
+    adapter: Adapter
+    remainder: Remainder
+
+    @property
+    def rank(self) -> int:
+        """The number of all directions."""
+        return self.adapter.rank + next((factors.rank for factors in self.remainder.values()), 0)
+
+    @property
+    def core_rank(self) -> int:
+        """The rank of the core matrices that train the frozen directions, or 0 if there are none."""
+        return self.rank if self.remainder else 0
+
+
+@dataclass(frozen=True)
+class LocalPlan:
+    """The two runs of a site, in their order."""
+
+    own: Stage  # starts from the best global adapter
+    alone: Stage  # starts from `untrained`
+
+
+@dataclass(frozen=True)
+class Choice:
+    """The result of the selection."""
+
+    kept: Kept
+    fraction: float = 1.0  # that of the personalized adapter, even if another one is kept
+
+
+def has_local_pass(task: str, recipe: Recipe) -> bool:
+    """Return whether a site with the built-in trainer follows this plan."""
+    return task_spec(task).writes_answers and bool(recipe.ends_with_local_pass)
+
+
+def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: float = inf) -> LocalPlan:
+    """Return the plan after these rounds, which have their numbers of steps and no skew factor."""
+    rate = max(plan.learning_rate for plan in rounds)
+    task = replace(rounds[-1], seed=0, part_number=0)
+    one_pass = max(1, int(min(ceil(num_examples / task.batch_size), max_pass_steps)))
+    return LocalPlan(
+        own=single_run(task, _PASS_RATE * rate, one_pass),
+        alone=single_run(task, _BASELINE_RATE * rate, sum(plan.local_steps for plan in rounds)),
+    )
+
+
+def untrained(spec: AdapterSpec, *, rank: int, global_rank: int) -> SiteAdapter:
+    """Return the start of the local-only baseline, which gets as many directions as the site had in the federation."""
+    whole = initial_adapter(spec, global_rank, 0)
+    rest = {name: Factors(each.lora_A[rank:], each.lora_B[:, rank:]) for name, each in whole.modules.items()}
+    return SiteAdapter(slice_adapter(whole, rank, scaling=1.0), rest if rank < global_rank else {})
+
+
+def interpolated(start: SiteAdapter, update: Adapter, fraction: float) -> SiteAdapter:
+    """Return the adapter whose trained values have moved this fraction of the way from `start` to `update`.
+
+    A core matrix mixes all of the start's directions, so all of them stay beside the slice, and nothing is truncated.
+    """
+    if not fraction:
+        return start
+
+    def moved(first: Array, last: Array) -> Array:
+        return first + np.float32(fraction) * (last - first)
+
+    modules = {}
+    frozen = {}
+    for name, first in start.adapter.modules.items():
+        last = update.modules[name]
+        modules[name] = Factors(moved(first.lora_A, last.lora_A), moved(first.lora_B, last.lora_B))
+        if start.remainder:
+            core = np.float32(fraction) * update.tensors[name_of_core(name)]
+            frozen[name] = _with_core(name, first, start.remainder[name], core)
+    tensors = {name: moved(first, update.tensors[name]) for name, first in start.adapter.tensors.items()}
+    return SiteAdapter(Adapter(modules, tensors), frozen)
+
+
+def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[float] = ()) -> Choice:
+    """Choose by each validation record's loss at each of FRACTIONS. Without any, the site keeps the whole pass.
+
+    The local-only adapter knows nothing of the other sites' records, so it must be clearly better.
+    """
+    if not any(losses.values()):
+        return Choice(Kept.HOME)
+    ranked = sorted(losses, key=lambda fraction: share(losses[fraction]))
+    personalized = next(filter(None, ranked))
+    if alone and (lead := difference(losses[ranked[0]], than=alone)).mean > 0 and lead.is_clear:
+        return Choice(Kept.ALONE, personalized)
+    return Choice(Kept.HOME if ranked[0] else Kept.TOGETHER, personalized)
+
+
+def _with_core(name: str, own: Factors, rest: Factors, core: Array) -> Factors:
+    """Return the remainder plus U K V, as the trainer computes them (trainer/model/core_with_slice.py)."""
+    whole = with_remainder(own, rest)
+    bases = directions_of(name, whole)
+    strengths = strengths_of(whole)
+    strengths[: own.rank] = 0.0
+    with single_threaded_blas():  # the result can depend on the number of threads
+        return Factors(bases.lora_A, bases.lora_B @ (np.diag(strengths) + core))
