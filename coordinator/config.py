@@ -247,6 +247,10 @@ class RoundsConfig(Section):
     overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
     """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
     shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
+    skip_small_sites: bool = False
+    """With `passes`, let a small site train in only some rounds, with the same passes and share of the weight, so that
+    the rounds can be shorter. Under secure aggregation, sums then have fewer members, and all workers need 0.8.0.
+    `raflora init` sets it for language models."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
     you edit it here."""

@@ -84,6 +84,7 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "max_wait_seconds",
         "finish_in",
         "overhead_share",
+        "skip_small_sites",
     },
 }
 
@@ -506,6 +507,7 @@ class Manifest:
             part_number=max(0, round_number - 1) if self.epoch_parts > 1 else 0,
             omits_step_weights=self.omits_step_weights,
             uses_adapter_muon=uses_adapter_muon(self),
+            skips_rounds=training.skips_rounds,
         )
 
     @property
@@ -632,6 +634,7 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
         "evaluate_every" not in source.rounds.model_fields_set,
         min_blocks=int(recipe.min_round_blocks),
         overhead_share=source.rounds.overhead_share or recipe.overhead_share,
+        skips_small_sites=source.rounds.skip_small_sites,
     )
 
 

@@ -51,6 +51,8 @@ class TrainingPlan:
     uses_adapter_muon: bool = _since("0.7.0", False)
     # The layers whose input depends on the token alone are returned unchanged (trainer/model/token_layers.py).
     freezes_token_layers: bool = _since("0.8.0", False)
+    # Small sites train in only some rounds, and then have more weight (skipping.py).
+    skips_rounds: bool = _since("0.8.0", False)
 
     @property
     def has_parts(self) -> bool:

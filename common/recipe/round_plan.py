@@ -25,6 +25,7 @@ class SiteWork:
     name: str
     blocks: int  # see cursor.py
     seconds: float = 0.0  # 0: not known
+    may_skip: bool = False  # see skipping.py
 
 
 @dataclass(frozen=True)
@@ -46,9 +47,18 @@ class Workload:
         return max(site.seconds for site in self.sites)
 
     @property
+    def smallest(self) -> SiteWork:
+        """The smallest site that trains in every round."""
+        return min((site for site in self.sites if not site.may_skip), key=lambda site: site.blocks)
+
+    @property
     def least_work(self) -> float:
-        """The work of a round in which the smallest site trains one block."""
-        return 1 / min(site.blocks for site in self.sites)
+        """The work of a round in which that site trains one block."""
+        return 1 / self.smallest.blocks
+
+    def skipping(self, plan: "RoundPlan") -> list[SiteWork]:
+        """Return the sites that skip some of these rounds."""
+        return [site for site in self.sites if site.may_skip and site.blocks * plan.local_epochs < 1 - _TOLERANCE]
 
 
 @dataclass(frozen=True)
@@ -77,7 +87,7 @@ def plan_rounds(load: Workload) -> RoundPlan:
     work = load.work
     if load.is_masked and load.slowest_seconds:  # no site of a secure sum does much less than the others
         work = min(work, MAX_EPOCH_PARTS * usable_seconds / load.slowest_seconds)
-    smallest = min(load.sites, key=lambda site: site.blocks)
+    smallest = load.smallest
     seconds = min(work * load.slowest_seconds / (1 - load.overhead_share), load.seconds_left)
     overhead = f"transfers and aggregation may take only {load.overhead_share:.0%} of the time (rounds.overhead_share)"
     bounds = {

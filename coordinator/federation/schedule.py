@@ -27,6 +27,12 @@ class Training:
     start_fraction: float = 1.0  # of learning_rate, in that round
     # With `rounds.passes`, each site continues where it stopped. 0: the operator has fixed the rounds since.
     passes: float | None = None
+    is_below_block: bool = False  # when the rounds were planned, they were too short for the smallest site
+
+    @property
+    def skips_rounds(self) -> bool:
+        """Whether small sites train in only some rounds (common/recipe/skipping.py)."""
+        return self.is_below_block and not self.local_steps
 
     def fraction(self, number: int, num_rounds: int) -> float:
         """Return the fraction of `learning_rate` at which a round trains."""

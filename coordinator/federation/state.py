@@ -117,6 +117,7 @@ class Planning:
     spaces_evaluations: bool  # `rounds.evaluate_every` is not set
     min_blocks: int = int(FIRST.min_round_blocks)  # per round, at the largest site
     overhead_share: float = FIRST.overhead_share
+    skips_small_sites: bool = False
 
 
 @dataclass(frozen=True)

@@ -78,6 +78,7 @@ from raflora.coordinator.federation.rounds import (
     kind_of_upload,
 )
 from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.small_sites import rounds_covered
 from raflora.coordinator.federation.state import Membership, Phase, State, check_lease_was_issued
 from raflora.coordinator.federation.transitions import audits, changes, operating
 from raflora.coordinator.federation.transitions.deadlines import ProgressTimes, no_progress
@@ -250,7 +251,9 @@ def _submit_update(state: State, request: SubmitUpdate, _now: float) -> Decision
         raise InvalidRequest(
             f"client {request.client_id!r}: num_examples {request.update.num_examples}, but it joined with {declared}"
         )
-    return Outcome.ACCEPTED, (UpdateAccepted(request.client_id, request.update),)
+    training = state.open.training if state.open and state.open.kind is Kind.TRAIN else None
+    weight = round(request.update.num_examples * rounds_covered(state, training, request.client_id))
+    return Outcome.ACCEPTED, (UpdateAccepted(request.client_id, replace(request.update, num_examples=weight)),)
 
 
 def _submit_evaluation(state: State, request: SubmitEvaluation, _now: float) -> Decision:

@@ -5,8 +5,9 @@ from collections.abc import Mapping, Sequence
 from math import ceil, inf
 from statistics import median_low
 
-from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload, blocks_per_part
+from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload
 from raflora.coordinator.federation.rounds import Kind, OpenRound, RoundRecord
+from raflora.coordinator.federation.small_sites import blocks_of, may_skip, rounds_covered
 from raflora.coordinator.federation.state import State
 
 _MEASURED_ROUNDS = 5
@@ -21,13 +22,14 @@ def workload_of(state: State, now: float) -> Workload | None:
     if state.round >= rules.num_rounds:
         return None
     recent = state.history[-_MEASURED_ROUNDS:]
-    seconds = _seconds_per_unit(recent)
+    seconds = _seconds_per_unit(state, recent)
+    clients = [each for each in state.enrolled_to_train if each.is_active or each.client_id in seconds]
+    optional = may_skip(rules, training, clients)
     sites = []
-    for client in (each for each in state.enrolled_to_train if each.is_active or each.client_id in seconds):
-        examples = client.profile.examples_in_batches
-        fewest = client.profile.min_round_examples or examples
-        blocks = blocks_per_part(examples, rules.planning.epoch_parts, training.batch_size, fewest)
-        sites.append(SiteWork(client.client_id, blocks, seconds.get(client.client_id, 0.0)))
+    for client in clients:
+        name = client.client_id
+        blocks = blocks_of(client.profile, rules, training)
+        sites.append(SiteWork(name, blocks, seconds.get(name, 0.0), may_skip=name in optional))
     return Workload(
         work=_work_left(state, training.passes),
         sites=sites,
@@ -87,11 +89,12 @@ def _overhead_seconds(records: Sequence[RoundRecord], num_sites: int) -> float:
     return median_low([record.overhead_seconds for record in records] or [0.0])
 
 
-def _seconds_per_unit(records: Sequence[RoundRecord]) -> Mapping[str, float]:
+def _seconds_per_unit(state: State, records: Sequence[RoundRecord]) -> Mapping[str, float]:
     seconds: dict[str, float] = defaultdict(float)
     work: dict[str, float] = defaultdict(float)
     for record in records:
         for each in record.contributions:
             seconds[each.client_id] += each.update.training_seconds
-            work[each.client_id] += _work_in(record) * each.update.share_of_steps
+            covered = rounds_covered(state, record.training, each.client_id)
+            work[each.client_id] += covered * _work_in(record) * each.update.share_of_steps
     return {name: seconds[name] / work[name] for name in work}

@@ -82,6 +82,8 @@ _OMITTED_DEFAULTS = (
     ',"planning":null',
     ',"passes":null',
     ',"is_planned":false',
+    ',"is_below_block":false',
+    ',"skips_small_sites":false',
     ',"min_round_examples":null',
     ',"batched_examples":null',
     ',"finish_at":null',

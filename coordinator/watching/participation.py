@@ -17,6 +17,7 @@ from raflora.common.reports.protection import PrivacyRecord
 from raflora.coordinator.federation.provenance import privacy_record
 from raflora.coordinator.federation.rounds import Contribution, Kind, RoundRecord
 from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.small_sites import rounds_covered, skipped_rounds
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.workload import evaluation_seconds_left, rounds_left, workload_of
 from raflora.coordinator.manifest import Manifest, training_of
@@ -109,9 +110,9 @@ def missing_from_training(state: State, sites: Sequence[Participation], number: 
     if state.known_rules.fraction < 1:
         return {each.client_id: rounds for each in sites if rounds and not each.updates}
     expected = set(_expected_sites(state))
-    return {
-        each.client_id: rounds - each.updates for each in sites if each.updates < rounds and each.client_id in expected
-    }
+    skipped = skipped_rounds(state, [state.history[each - 1] for each in sorted(state.lineage_of(number))])
+    missed = {each.client_id: rounds - each.updates - skipped[each.client_id] * bool(each.updates) for each in sites}
+    return {name: count for name, count in missed.items() if count > 0 and name in expected}
 
 
 def missing_from_score(state: State, scored: Set[str]) -> list[str]:
@@ -179,9 +180,10 @@ def _passes_in(record: RoundRecord, state: State, manifest: Manifest) -> dict[st
     found = {}
     for each in record.contributions:
         profile = state.clients[each.client_id].profile
-        examples = profile.batched_examples or max(profile.num_examples, each.update.num_examples)
+        covered = rounds_covered(state, training, each.client_id)
+        examples = profile.batched_examples or max(profile.num_examples, round(each.update.num_examples / covered))
         whole = planned(examples, 1 if profile.privacy else parts)
-        found[each.client_id] = whole * each.update.share_of_steps
+        found[each.client_id] = covered * whole * each.update.share_of_steps
     return found
 
 

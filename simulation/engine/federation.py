@@ -58,6 +58,7 @@ from raflora.coordinator.federation.requests import (
     Tick,
 )
 from raflora.coordinator.federation.rounds import Assignment, Kind, OpenRound, ReplicaRecord, Update
+from raflora.coordinator.federation.small_sites import rounds_covered
 from raflora.coordinator.federation.state import Phase, Profile, State
 from raflora.coordinator.federation.step import Aggregate, SumStatistics, pending, step
 from raflora.coordinator.federation.transitions.deadlines import upload_by
@@ -594,6 +595,7 @@ class _FederationDriver:
         if task.blocks is not None:
             self._positions[client_id] = task.blocks.position_after(task.stops_after)
         scaling = task.scaling
+        examples = round(examples * rounds_covered(self.checkpoint.state, opened.training, client_id))
         steps = manifest.steps(examples, opened.training, cut)
         core_steps = manifest.core_steps(examples, opened.training)
         adapter, moments = split_moments(effective(received, scaling=scaling))

@@ -26,7 +26,9 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
     if fixed := [c.client_id for c in (*state.training_clients, *with_budget) if not c.profile.min_round_examples]:
         # A privacy budget is divided among the rounds that were announced, so these stay as they are.
         whole = RoundPlan(max(1, round(load.work)), 1.0, f"{min(fixed)} cannot take short rounds")
-        return _change_to(whole, state) if current.local_epochs != 1 else None
+        return _change_to(whole, load, state) if current.local_epochs != 1 else None
+    if load.skipping(current) and not (state.training and state.training.is_below_block):
+        return _change_to(plan_rounds(load), load, state)  # a small site has joined
     is_just_planned = state.changes and state.changes[-1].is_planned and state.changes[-1].after_round == state.round
     if is_just_planned and _SLACK * current.local_epochs >= load.least_work:
         return None  # a plan changes the number of evaluations, and thus the time left, so plans could alternate
@@ -39,7 +41,7 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
         or (has_drifted and max(current.rounds, wanted.rounds) > 2)
         or not _is_feasible(current, load)
     )
-    return _change_to(wanted, state) if is_due else None
+    return _change_to(wanted, load, state) if is_due else None
 
 
 def _has_new_facts(state: State) -> bool:
@@ -52,16 +54,19 @@ def _is_feasible(plan: RoundPlan, load: Workload) -> bool:
     return _SLACK * plan.local_epochs >= load.least_work and duration_of(load, plan) <= _SLACK * load.seconds_left
 
 
-def _change_to(plan: RoundPlan, state: State) -> TrainingChanged:
+def _change_to(plan: RoundPlan, load: Workload, state: State) -> TrainingChanged:
     rules = state.known_rules
     assert state.training is not None and rules.planning is not None, "there is a workload"  # noqa: S101, PT018
     number = state.round + 1
+    skipping = load.skipping(plan)
     training = state.training.continued(number, like=number, num_rounds=rules.num_rounds)
-    training = replace(training, local_epochs=plan.local_epochs)
+    training = replace(training, local_epochs=plan.local_epochs, is_below_block=bool(skipping))
     num_rounds = state.round + plan.rounds
     passes = plan.local_epochs / rules.planning.epoch_parts
     why = f"they are not shorter because {plan.reason}" if state.round else "round 1 measures the speeds and links"
     sentence = f"the coordinator planned rounds {number} to {num_rounds}, of {passes:.2g} passes each; {why}"
+    if skipping:
+        sentence += f"; {len(skipping)} of {len(load.sites)} sites have so few records that they skip some rounds"
     return TrainingChanged(
         Change(state.round, sentence, training, num_rounds, state.configured_rounds, is_planned=True)
     )

@@ -11,6 +11,7 @@ from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.coordinator.federation.events import RoundAbandoned
 from raflora.coordinator.federation.ranks import cohort_of, select_cohort
 from raflora.coordinator.federation.rounds import Cohort, Kind
+from raflora.coordinator.federation.small_sites import due_clients
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.transitions.divergence import has_divergent_site
 
@@ -23,7 +24,7 @@ def next_cohort(state: State) -> Cohort:
     cohort = cohort_of(state.known_rules, [c for c in state.training_clients if c.client_id in earlier])
     if earlier and len(cohort) >= min(len(earlier), state.known_rules.min_clients):
         return cohort
-    return select_cohort(state.known_rules, state.training_clients, state.round + 1, state.attempt + 1)
+    return select_cohort(state.known_rules, due_clients(state), state.round + 1, state.attempt + 1)
 
 
 def pause_for_other_members(state: State) -> RoundAbandoned | None:

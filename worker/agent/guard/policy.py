@@ -238,8 +238,13 @@ def check_summed(task: Task, min_organisations: int, what: str) -> None:
         )
 
 
-def check_masked_task(task: Task, min_organisations: int, num_examples: int, *, is_sketch: bool = False) -> None:
-    """Raise PolicyRefused if the task would reveal more than a secure sum over `min_organisations` organizations."""
+def check_masked_task(
+    task: Task, min_organisations: int, num_examples: int, *, is_sketch: bool = False, has_cursor: bool = False
+) -> None:
+    """Raise PolicyRefused if the task would reveal more than a secure sum over `min_organisations` organizations.
+
+    With a cursor, a site trains at least a whole block, however short the round is.
+    """
     found = 0 if task.masked is None else task.masked.min_organisations
     is_statistics = task.kind is TaskKind.STATISTICS
     exchanged = "basis sketches" if is_sketch else "head statistics"
@@ -255,7 +260,8 @@ def check_masked_task(task: Task, min_organisations: int, num_examples: int, *, 
         )
     if task.kind is TaskKind.TRAIN and task.masked is not None:
         check_batches(num_examples, task.plan.batch_size)
-        if (steps := steps_of(task.plan, examples_in_round(task.plan, num_examples))) < MIN_BATCHES:
+        steps = steps_of(task.plan, examples_in_round(task.plan, num_examples))
+        if steps < MIN_BATCHES and not (has_cursor and task.plan.skips_rounds):
             raise PolicyRefused(
                 f"secure aggregation: round {task.round} trains for {steps:g} of the {MIN_BATCHES} steps that are "
                 f"needed; {_TOO_SHORT}"

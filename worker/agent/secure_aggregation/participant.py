@@ -101,6 +101,7 @@ class Participant:
         received = {name: value for name, value in asdict(plan).items() if name not in left_out}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
         received |= {} if task.continues_round is None else {"continues": True, "discarded": task.discarded_rounds}
+        received |= {"skips": True} if task.kind is TaskKind.TRAIN and task.plan.skips_rounds else {}
         if task.kind is TaskKind.TRAIN and task.plan.uses_adapter_muon:  # no earlier release takes part
             received |= {name: value for name, value in asdict(plan).items() if name not in ("seed", *_MARKED_IN_OFFER)}
         if (request := task.sum_request) is not None and task.kind is not TaskKind.EVALUATE:

@@ -44,7 +44,13 @@ async def check_policy(site: TaskContext, protection: Protection) -> None:
     elif protection is Protection.SECURE and task.kind is TaskKind.EVALUATE:
         policy.check_summed(task, terms.min_organisations, "results")
     else:
-        policy.check_masked_task(task, terms.min_organisations, site.num_reported_examples, is_sketch=site.is_sketch)
+        policy.check_masked_task(
+            task,
+            terms.min_organisations,
+            site.num_reported_examples,
+            is_sketch=site.is_sketch,
+            has_cursor=site.has_cursor,
+        )
 
 
 def check_transfers(site: TaskContext, upload_bytes: int) -> None:

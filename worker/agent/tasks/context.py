@@ -16,6 +16,7 @@ from raflora.common.recipe.partial_training import TimeLimit
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.context import JoinTerms, WorkerContext
+from raflora.worker.agent.guard.policy import has_builtin_steps
 from raflora.worker.agent.lease import Lease
 from raflora.worker.agent.messages import Blob, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.disclosure import reported_examples, reported_metrics, reported_progress
@@ -62,6 +63,12 @@ class TaskContext:
         if (counts := self.terms.noised_counts) is None:
             return reported_examples(self.policy, num_evaluated)
         return reported_examples(self.policy, min(counts[1], self.task.evaluation.max_examples or counts[1]))
+
+    @property
+    def has_cursor(self) -> bool:
+        """Whether the round trains on whole blocks from the site's position (common/recipe/cursor.py)."""
+        task = self.task
+        return task.continues_round is not None and not task.plan.local_steps and has_builtin_steps(self.worker.config)
 
     @property
     def is_sketch(self) -> bool:

@@ -21,6 +21,7 @@ from raflora.common.recipe.cursor import Cursor
 from raflora.common.recipe.epoch_parts import plan_for_site
 from raflora.common.recipe.partial_training import TimeLimit, partial_weight, training_seconds
 from raflora.common.recipe.round_plan import min_batches_for
+from raflora.common.recipe.skipping import round_weight
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
@@ -115,7 +116,7 @@ class Training(UploadKind):
         except AdapterMismatch:  # the worker was restarted with another policy on input moments
             raise TaskFailed("update_lost", "the update for secure aggregation was trained under other terms") from None
         await self._keep_position(done)
-        steps = steps_in(plan, done.trained.num_examples)
+        steps = steps_in(plan, round_weight(plan, done.trained.num_examples))
         trained = KeptTraining(
             slice=Path((await site.fetch_slice()).slice_path),
             update=self._path,
@@ -196,7 +197,7 @@ class Training(UploadKind):
     def _cursor(self) -> Cursor | None:
         site = self._site
         task = site.task
-        if task.continues_round is None or task.plan.local_steps or not has_builtin_steps(site.worker.config):
+        if not site.has_cursor:
             return None
         min_batches = min_batches_for(site.policy.min_examples, task.plan.batch_size)
         return Cursor(start_position(site.state_dir, task), min_batches)

@@ -1,0 +1,94 @@
+"""Which sites may skip rounds (common/recipe/skipping.py), and which of them train in a round."""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from raflora.common.recipe.round_plan import blocks_per_part
+from raflora.common.recipe.skipping import is_due, rounds_per_update
+from raflora.coordinator.federation.ranks import shared_rank
+from raflora.coordinator.federation.rounds import RoundRecord
+from raflora.coordinator.federation.schedule import Training
+from raflora.coordinator.federation.state import Client, Profile, Rules, State
+
+_FEWEST = (
+    3  # organizations in a round; with two, each could derive the other's update, and no median limits a faulty one
+)
+
+
+def blocks_of(profile: Profile, rules: Rules, training: Training) -> int:
+    """Return a site's blocks per unit of work. Weights assume `_nominal_blocks`, so it never counts with more."""
+    examples = profile.examples_in_batches
+    blocks = blocks_per_part(examples, _parts(rules), training.batch_size, profile.min_round_examples or examples)
+    return min(blocks, _nominal_blocks(profile, rules, training))
+
+
+def may_skip(rules: Rules, training: Training, clients: Sequence[Client]) -> set[str]:
+    """Return the smallest clients, without which a round still has its quorum, enough organizations and all ranks."""
+    if not (rules.planning and rules.planning.skips_small_sites) or rules.fraction < 1:
+        return set()
+    fewest = max(_FEWEST, rules.min_organisations)
+    rank = shared_rank(rules, clients) if rules.masks_updates else 0
+    by_size = sorted(clients, key=lambda client: (-client.profile.num_examples, client.client_id))
+    organizations: set[str] = set()
+    found = set()
+    for place, client in enumerate(by_size):
+        profile = client.profile
+        hides_others = len(organizations) < fewest and client.rank >= rank
+        has_other_blocks = blocks_of(profile, rules, training) != _nominal_blocks(profile, rules, training)
+        if hides_others:
+            organizations.add(profile.organisation or client.client_id)
+        elif not has_other_blocks and place - len(found) >= rules.quorum:
+            found.add(client.client_id)
+    return found if len(organizations) >= fewest else set()
+
+
+def due_clients(state: State) -> tuple[Client, ...]:
+    """Return the training clients that do not skip the next round."""
+    training = state.training
+    if training is None or not training.skips_rounds:
+        return state.training_clients
+    rules = state.known_rules
+    done = sum(record.training.local_epochs for record in state.kept_history if record.training)
+    optional = may_skip(rules, training, state.training_clients)
+    return tuple(
+        client
+        for client in state.training_clients
+        if client.client_id not in optional or _is_due(client.profile, rules, training, done)
+    )
+
+
+def rounds_covered(state: State, training: Training | None, client_id: str) -> float:
+    """Return how many rounds with these settings one update of the client stands for."""
+    if training is None or not training.skips_rounds:
+        return 1.0
+    blocks = _nominal_blocks(state.clients[client_id].profile, state.known_rules, training)
+    return rounds_per_update(blocks, training.local_epochs)
+
+
+def skipped_rounds(state: State, records: Sequence[RoundRecord]) -> Counter[str]:
+    """Return how many of these consecutive rounds each client has skipped as planned."""
+    skipped = Counter[str]()
+    done = 0.0
+    for record in records:
+        if (training := record.training) is None:
+            continue
+        if training.skips_rounds:
+            absent = state.clients.keys() - {each.client_id for each in record.contributions}
+            skipped.update(
+                n for n in absent if not _is_due(state.clients[n].profile, state.known_rules, training, done)
+            )
+        done += training.local_epochs
+    return skipped
+
+
+def _is_due(profile: Profile, rules: Rules, training: Training, work_done: float) -> bool:
+    return is_due(_nominal_blocks(profile, rules, training), work_done=work_done, local_epochs=training.local_epochs)
+
+
+def _nominal_blocks(profile: Profile, rules: Rules, training: Training) -> int:
+    """Return the blocks that follow from the number of records, which is all that a secure sum's members know."""
+    return blocks_per_part(profile.num_examples, _parts(rules), training.batch_size)
+
+
+def _parts(rules: Rules) -> int:
+    return rules.planning.epoch_parts if rules.planning else 1
