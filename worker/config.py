@@ -485,10 +485,13 @@ class WorkerConfig(Section):
     """Personalization: when to train this site's personalized adapter and compare it with a local-only baseline.
     `meanwhile`: start while the device is idle between rounds. `afterwards`: after the last round. `off`: never.
     `auto`: `meanwhile` on a single GPU, `afterwards` on a CPU or with `[launch]`, and not automatically with a custom
-    training script."""
+    training script. A language model's local pass and baseline always follow the last round."""
+    max_personalization_seconds: float = Field(default=0.0, ge=0)
+    """Limit for a language model's training after the federation, estimated from the speed of its rounds. The
+    local-only baseline is left out first, and then the local pass is shortened. 0: no limit."""
     compared_prompts: int = Field(default=20, ge=0, le=1000)
     """Number of test prompts in `state_dir/comparison.html`, which shows a language model's answers without and with
-    the best adapter, for marking. 0: no page."""
+    the site's adapters, for marking. 0: no page."""
     threads: int = Field(default=0, ge=0)
     """Number of CPU threads for training. 0: one per CPU core."""
     checkpoint_seconds: float = Field(default=CHECKPOINT_SECONDS, ge=0)

@@ -19,6 +19,8 @@ from raflora.common.reports.sums import Sums
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
+VALIDATION, TEST = ("validation", "test")  # the parts of the held-out records in a local pass
+UNFINISHED = "unfinished_answers"  # among the metrics of the part TEST
 SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
 # In the state folder: an Evaluate line that locates DPO's reference, which personalization needs after the last task.
 REFERENCE_FILE = "reference/location.json"
@@ -90,6 +92,7 @@ class RemainderFile:
 
     path: str
     global_rank: int
+    is_exact: bool = False  # the site has written it as an ordinary float32 adapter, which is not quantized
 
 
 @dataclass(frozen=True)
@@ -118,7 +121,7 @@ class Train:
     privacy: Privacy | None = None  # None: train without DP-SGD
     decays: bool = False  # decay the learning rate to zero, for runs without the coordinator's schedule over rounds
     # For personalization. When stopped at step N, the trainer saves its progress to `update_path`.N. Not supported in
-    # a process group or with a custom training script.
+    # a process group or with a custom training script. With `checkpoint_dir`, only the checkpoints are kept.
     keeps_steps: bool = False
     drift_path: str = ""  # the file with this round's drift (common/lora/drift.py); empty: none
     sends_moments: bool = False  # the update also contains the cores' input moments (common/lora/moments.py)
@@ -144,6 +147,7 @@ class Evaluate:
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
     wants_sums: bool = False  # request Evaluated.sums
     quantities: tuple[str, ...] = ()  # the offered ones; those that are sums over examples take a pass of their own
+    part: str = ""  # VALIDATION or TEST: request a language model's `losses` and `outcomes` on that part of the split
 
 
 @dataclass(frozen=True)
@@ -171,11 +175,10 @@ class Sketch:
 
 @dataclass(frozen=True)
 class Compare:
-    """Request: write a page with the base model's and the adapter's answers. The answer is Collected."""
+    """Request: write a page with the base model's and the adapters' answers. The answer is Collected."""
 
-    given: Evaluate  # location of the adapter
+    adapters: Mapping[str, Evaluate]  # their locations, by title
     page_path: str
-    adapter_name: str = "the federation's last adapter"
 
 
 @dataclass(frozen=True)
@@ -315,6 +318,7 @@ class Evaluated:
     record_weight: float = 0.0  # how far one record can move the sum of `outcomes`; 0: not known
     sums: Sums = field(default_factory=dict)
     test_digest: str = ""  # identifies the evaluated records and their targets; it never leaves the site
+    losses: tuple[float, ...] = ()  # like `outcomes`; their mean is the loss per token
 
 
 @dataclass(frozen=True)
@@ -410,7 +414,7 @@ def _request(kind: object, content: dict[str, Any]) -> Request:  # noqa: C901 - 
             plan = TrainingPlan(**content.pop("plan"))
             return Sketch(given=_evaluate(content.pop("given")), plan=plan, time_limit=_time_limit(content), **content)
         case "Compare":
-            return Compare(given=_evaluate(content.pop("given")), **content)
+            return Compare({title: _evaluate(each) for title, each in content.pop("adapters").items()}, **content)
         case "ScoreAnswers":
             return ScoreAnswers(given=_evaluate(content.pop("given")), **content)
         case "End":
@@ -472,6 +476,7 @@ def _answer(kind: object, content: dict[str, Any]) -> Answer:
         case "Evaluated":
             outcomes, missed = (tuple(content.pop(name, ())) for name in ("outcomes", "missed_classes"))
             sums = {name: tuple(values) for name, values in content.pop("sums", {}).items()}
+            content["losses"] = tuple(content.get("losses", ()))
             return Evaluated(outcomes=outcomes, missed_classes=missed, sums=sums, **content)
         case "Collected":
             return Collected(**content)

@@ -46,6 +46,7 @@ from raflora.common.system.durable import write_durably
 from raflora.common.system.environment import current_environment
 from raflora.common.tasks import IMAGE_TEXT, IMAGE_TEXT_TOKENS, task_spec
 from raflora.common.telemetry.logs import set_up_logs
+from raflora.common.text import disclosure
 from raflora.common.text.text_files import read_text
 from raflora.common.transport import reachability
 from raflora.common.transport.channel import addresses_of, proxy_of
@@ -86,6 +87,7 @@ _ANSWER_SECONDS = 60.0
 _PROXY_SECONDS = 30.0
 _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
+_GAIN = "policy.may_send_gain"
 _MAX_LENGTH = "data.max_length"
 _FOLLOWING = {"data.train": ("data.one_hot", "data.group_by"), "model.path": ("model.revision",)}  # void after a change
 _CONVENTIONS = {
@@ -218,6 +220,7 @@ async def _confirmed(
         _print_section("uploads", upload_lines(effective, handshake))
         _print_section("privacy", privacy_lines(chosen, handshake))
         _confirm(joining)
+        settings |= _gain_consent(joining, chosen)
         adopt_pending(draft.state_dir)
     if _MAX_LENGTH in counted.settings:
         record_choice(chosen)
@@ -503,11 +506,28 @@ def _confirm(joining: JoinOptions) -> None:
         return
     if not sys.stdin.isatty():
         raise ConfigError("cannot ask for confirmation without a terminal; if the summary is correct, add --yes")
-    if _prompt("Join with these settings? [y/N] ").strip().casefold() not in ("y", "yes"):
+    if not _agrees("Join with these settings? [y/N] "):
         raise ConfigError(
             "not joining; to try again from this folder, use --set data.KEY=VALUE to choose other columns, or --model "
             "for another model folder. If you stay out, tell the operator, since round 1 waits for invited sites"
         )
+
+
+def _gain_consent(joining: JoinOptions, config: WorkerConfig) -> Settings:
+    """Ask whether the operator may see the site's comparison, unless that is settled. --yes does not consent to it."""
+    policy = config.policy
+    is_compared = config.home != "off" and not config.evaluator
+    if policy.may_send_gain is not None or not (is_compared and policy.may_send_metrics) or policy.privacy:
+        return {}
+    if joining.yes:
+        _print_section("your gain", [f"stays at this site (to show it to the operator: --set {_GAIN}=true)"])
+        return {}
+    _print_section("optional", [disclosure.GAIN])
+    return {_GAIN: str(_agrees("May the operator see this? [y/N] ")).lower()}
+
+
+def _agrees(question: str) -> bool:
+    return _prompt(question).strip().casefold() in ("y", "yes")
 
 
 def _prompt(question: str) -> str:

@@ -21,8 +21,9 @@ from raflora.cli.support.errors import Failed
 from raflora.common.errors import Unavailable
 from raflora.common.transport.connection import reach
 from raflora.v1 import status_pb2, status_pb2_grpc
+from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import read_history
-from raflora.worker.agent.personalization.pipeline import Gain, last_gain
+from raflora.worker.agent.personalization.pipeline import last_gain
 from raflora.worker.agent.supervision.supervisor import SCRIPT_ENDS_SECONDS
 from raflora.worker.config import CUSTOM
 

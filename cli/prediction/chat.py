@@ -16,6 +16,7 @@ from raflora.cli.prediction.loading import data_settings, inference_of, read_exp
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.support.formatting import counted, plain, plain_lines
 from raflora.cli.support.output import Format
+from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.tasks import IMAGE_TEXT, task_spec
 from raflora.common.telemetry.logs import set_up_logs
@@ -34,7 +35,7 @@ End a line with \\ to continue it. Write // for a message that starts with /."""
 
 
 def chat(
-    folder: Annotated[Path, Parameter(help="A folder from `raflora export`, or a site's own adapter.")],
+    folder: Annotated[Path, Parameter(help="A folder from `raflora export`, or a worker's state folder.")],
     /,
     *,
     system: Annotated[str, Parameter(help="The system message of the records, if any. A site's own goes first.")] = "",
@@ -56,6 +57,7 @@ def chat(
     Streams greedy answers to prompts in the format of training. /base and /adapter switch the adapter off and on, and
     /help lists the other commands. Messages can also be piped in, one per line.
     """
+    folder = adapter_in(folder)
     export = read_export(folder, data_settings(set_))
     if not task_spec(export.origin.task).is_language_model:
         raise ConfigError(f"{folder}: its task is {export.origin.task!r}, not causal-lm or dpo; use `raflora predict`")

@@ -17,6 +17,7 @@ from raflora.cli.results.card import is_hub_id
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.support.formatting import plain
+from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
 from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.agent.personalization.history import read_history
@@ -75,7 +76,7 @@ def load(
     """Load an exported model for predictions, with the preprocessing and the label names of its training.
 
     Args:
-        adapter: A folder from `raflora export`, merged or not, or a site's personalized adapter.
+        adapter: A folder from `raflora export`, merged or not, or a worker's state folder.
         model: The base model's folder or Hub ID. Default: the one that the export names.
         revision: The base model's Hub revision.
         device: "cpu", "cuda", "cuda:1" and so on. "auto" uses a GPU if there is one.
@@ -100,7 +101,7 @@ def load(
     """
     if batch_size < 1 or (max_new_tokens is not None and max_new_tokens < 1):
         raise ConfigError(f"batch_size {batch_size} and max_new_tokens {max_new_tokens}: each must be at least 1")
-    export = read_export(Path(adapter).expanduser(), data or {})
+    export = read_export(adapter_in(Path(adapter).expanduser()), data or {})
     given: Any = dtype  # validated with the other settings
     base = BaseModelOptions(None if model is None else fspath(model), revision, given, device, offline)
     inference = inference_of(export, base, batch_size=batch_size, max_new_tokens=max_new_tokens)

@@ -27,6 +27,7 @@ from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.support.formatting import counted, plain
 from raflora.cli.support.output import Format, print_screen, stderr_console, to_json
 from raflora.cli.support.roles import site_settings_of
+from raflora.cli.support.site_model import adapter_in
 from raflora.common.errors import ConfigError
 from raflora.common.reports.counts import class_names
 from raflora.common.reports.report import report_of
@@ -66,7 +67,7 @@ class PredictionOptions:
 
 
 def predict(
-    adapter: Annotated[Path, Parameter(help="A folder from `raflora export`, or a site's personalized adapter.")],
+    adapter: Annotated[Path, Parameter(help="A folder from `raflora export`, or a worker's state folder.")],
     file: Annotated[Path, Parameter(help="The records: any file that a worker reads, or a folder of images or audio.")],
     /,
     *,
@@ -89,6 +90,7 @@ def predict(
         raise ConfigError("raflora predict: --out with a value is required; `raflora predict --help`")
     if not file_of(file).exists() and not is_pattern(file):
         raise ConfigError(f"{file}: there is no such file or folder")
+    adapter = adapter_in(adapter)
     given = data_settings(options.set_)
     site_data = dict[str, Any]()
     if options.config is not None:

@@ -55,6 +55,7 @@ from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
 from raflora.cli.support.roles import settings_of
+from raflora.cli.support.site_model import adapter_in
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
@@ -162,7 +163,8 @@ async def export(
     form: ExportOptions = ExportOptions(),
     best: Annotated[bool, Parameter(help="Export the best adapter so far instead of the latest.")] = False,
     from_: Annotated[
-        Path | None, Parameter(name="--from", help="Read a previously exported folder instead of a coordinator.")
+        Path | None,
+        Parameter(name="--from", help="Read an export or a worker's state folder instead of a coordinator."),
     ] = None,
     base: BaseModelOptions = BaseModelOptions(),
     hub: HubOptions = HubOptions(),
@@ -178,7 +180,7 @@ async def export(
     _check_flags(form, best=best, from_=from_, base=base, hub=hub)
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
-        published = _from_folder(from_, form.rank)
+        published = _from_folder(adapter_in(from_), form.rank)
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)

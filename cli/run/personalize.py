@@ -16,6 +16,7 @@ from raflora.cli.support.roles import existing_folder, settings_beside, site_set
 from raflora.common.errors import ConfigError
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.agent.personalization.export import HOME
+from raflora.worker.agent.personalization.gain import table_lines
 from raflora.worker.agent.personalization.on_demand import apply_opt_outs, request_personalization
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, phase_name
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
@@ -36,9 +37,9 @@ async def personalize(
 ) -> None:
     """Train a personalized adapter and measure the site's gain.
 
-    Fine-tunes the latest global adapter for some steps on this site's data, which gives a first result. For a
-    classifier, also tries the global adapter with this site's class prior. Then trains a local-only baseline, and
-    compares them by the federation's metric. A running worker does this between rounds.
+    Fine-tunes the global adapter on this site's data: a language model for one pass. For a classifier, also tries the
+    global adapter with this site's class prior. Then trains a local-only baseline, and compares them by the
+    federation's metric. A running worker does this between rounds. A finished result is only printed.
     Nothing leaves the site. After Ctrl-C, run the same command to resume.
     """
     if (state is None) == (config is None):
@@ -50,13 +51,15 @@ async def personalize(
         apply_opt_outs(folder, beside.data)
     try:
         with _Screen() as screen:
-            gain = await request_personalization(folder, screen.wait, screen.show, settings.data if settings else None)
+            data, seconds = (settings.data, settings.max_personalization_seconds) if settings else (None, None)
+            gain = await request_personalization(folder, screen.wait, screen.show, data, seconds)
     except (TaskFailed, TrainerDied) as error:
         raise Failed(f"the trainer failed: {error}") from None
     if format == "json":
         print(json.dumps({**gain.as_json(), "folder": str(folder / HOME)}, indent=2, allow_nan=False))
     else:
-        print(f"{gain.sentence}\nPersonalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")
+        print(*table_lines(gain), gain.sentence, sep="\n")
+        print(f"Personalized adapter (PEFT format, stays at this site): {plain(str(folder / HOME))}")
 
 
 class _Screen(LiveScreen):

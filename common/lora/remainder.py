@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import AdapterMismatch, NotFinite, OutOfBounds
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, LazyFactors
-from raflora.common.lora.codec import MAX_MAGNITUDE, name_of_lora_A, name_of_lora_B
+from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, decode, name_of_lora_A, name_of_lora_B
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 
 Codes: TypeAlias = NDArray[np.uint8]
@@ -188,6 +188,12 @@ def decode_remainder(content: bytes | memoryview, layout: RemainderLayout, whose
     """
     view = memoryview(content)
     return dict(lazy_remainder(lambda start, length: view[start : start + length], view.nbytes, layout, whose))
+
+
+def decode_exact_remainder(content: bytes, layout: RemainderLayout) -> Remainder:
+    """Decode frozen directions that a site has stored as a float32 adapter. Raises the errors of `decode`."""
+    ordinary = Layout(AdapterSpec(layout.spec.modules, ()), layout.global_rank - layout.rank)
+    return decode(content, ordinary, "this site's frozen directions").modules
 
 
 def lazy_remainder(

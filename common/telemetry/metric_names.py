@@ -29,6 +29,8 @@ GAIN_METRICS = (
     SHARES | {"balanced_accuracy", "macro_f1", "micro_f1", CUSTOM_SCORE} | {spec.score for spec in TASKS.values()}
 )
 """Metrics in which a site can report its gain."""
+FURTHER_GAIN_FIGURES = ("base", "base_loss", "alone_loss", "together_loss", "home_loss", "loss_give_or_take")
+"""What a language model's site reports beside its gain."""
 LOSS = "eval_loss"
 # Reported with a noised score: the ends of its 95 % interval, and what chance gives.
 LOW = "score_low"

@@ -32,7 +32,11 @@ PARTIAL_UPDATES = (
     "if a round's time runs out, an update from fewer records, which reveals more of each, and its number of steps: "
     "never fewer than {batches} batches (for more: --set policy.min_examples=N)"
 )
-GAIN = "at the end, the gain over local-only training: three scores, their interval and the metric's name"
+GAIN = (
+    "at the end, the gain over local-only training: the site's own test scores alone, with the global adapter and with "
+    "its own, which one it keeps, an interval and the metric's name; for a language model, also the base model's score "
+    "and the four losses. The coordinator can read these even with secure aggregation"
+)
 TECHNICAL = (
     "the site's name, certificate and software version; its device, memory, rank and speed; digests of the base "
     "model and its preprocessing; layer shapes; any privacy budget; the reason for a failure"

@@ -1,8 +1,8 @@
 """The gains over local-only training that sites report, and their summary across sites."""
 
 from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from math import isfinite
 
 from raflora.common.errors import InvalidRequest
@@ -21,6 +21,7 @@ class Gain:
     give_or_take: float  # half-width of the 95% confidence interval of `difference`
     kept: str  # one of KEPT: the adapter that the site keeps
     metric_name: str = ""  # one of GAIN_METRICS; empty from an earlier release, which measures accuracy
+    further: Mapping[str, float] = field(default_factory=dict)  # some of FURTHER_GAIN_FIGURES
 
     @property
     def difference(self) -> float:
@@ -36,6 +37,15 @@ class Gain:
     def is_clear(self) -> bool:
         """Whether the confidence interval excludes 0."""
         return abs(self.difference) > self.give_or_take
+
+    @property
+    def has_lower_loss(self) -> bool | None:
+        """Whether the site's loss is clearly below its loss alone. None if it has not reported them."""
+        names = ("alone_loss", "home_loss" if self.is_personalized else "together_loss", "loss_give_or_take")
+        if not self.further.keys() >= set(names):
+            return None
+        alone, joined, margin = (self.further[name] for name in names)
+        return alone - joined > margin
 
 
 @dataclass(frozen=True)
@@ -65,6 +75,8 @@ def check_gain(gain: Gain, client_id: str) -> None:
     shares = (gain.alone, gain.together, gain.home, gain.give_or_take)
     if not all(isfinite(share) and 0 <= share <= 1 for share in shares):
         raise InvalidRequest(f"client {client_id!r}: a gain of {shares}; expected fractions from 0 to 1, not percent")
+    if not all(map(isfinite, gain.further.values())):
+        raise InvalidRequest(f"client {client_id!r}: a gain with {dict(gain.further)}; expected finite numbers")
     if gain.kept not in KEPT:
         raise InvalidRequest(f"client {client_id!r}: kept {gain.kept[:20]!r}; one of {', '.join(KEPT)} is expected")
     if gain.metric_name and gain.metric_name not in GAIN_METRICS:

@@ -27,6 +27,7 @@ from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.secure_aggregation.roster import MaskedStep
 from raflora.common.system.failpoints import reach
 from raflora.common.tasks import SEQ2SEQ
+from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
 from raflora.common.text.formatting import plain
 from raflora.common.transport.prefetch import one_ahead
 from raflora.common.transport.transfer import CHUNK_BYTES
@@ -344,7 +345,13 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         """Record a site's gain over local-only training."""
         await self._service.known_member(request.client_id, request.enrol_key)
         gain = Gain(
-            request.alone, request.together, request.home, request.give_or_take, request.kept, request.metric_name
+            request.alone,
+            request.together,
+            request.home,
+            request.give_or_take,
+            request.kept,
+            request.metric_name,
+            further={name: request.further[name] for name in FURTHER_GAIN_FIGURES if name in request.further},
         )
         await self._service.change(ReportGain(request.client_id, gain))
         return pb.ReportGainResponse()

@@ -51,6 +51,7 @@ _OMITTED_DEFAULTS = (
     ',"has_options":false',
     ',"fallback_metric":""',
     ',"metric_name":""',  # of a gain
+    ',"further":{}',
     ',"first_round_seconds":0.0,"continues_schedule":false',
     ',"is_warm":false',
     ',"recovery":null',

@@ -91,6 +91,13 @@ def _gain_sentences(state: State) -> Iterator[str]:
         silent = any(client.gain is None for client in state.clients.values() if client.rounds_contributed)
         others = " No other site has reported." if silent else ""
         yield f"Compared with local-only training when each site last finished: {'; '.join(parts)}.{others}"
+    by_loss = {
+        name: each.has_lower_loss for name, each in state.reported_gains.items() if each.has_lower_loss is not None
+    }
+    if by_loss:
+        without = frozenset(name for name, is_lower in by_loss.items() if not is_lower)
+        where = f", but not at {named_sites(state, without)}" if without else ""
+        yield f"Joining clearly lowered the test loss at {len(by_loss) - len(without)} of {len(by_loss)} reporting sites{where}."
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:

@@ -8,6 +8,7 @@ import numpy as np
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.modes import TrainedParts
 from raflora.common.recipe.adapter_steps import unclipped_change
+from raflora.common.recipe.skipping import round_weight
 from raflora.common.recipe.step_size import muon_reach
 from raflora.common.secure_aggregation.quantization import Words, usual_change
 from raflora.common.secure_aggregation.roster import Attempt, Member, Roster
@@ -73,7 +74,7 @@ def _member(manifest: Manifest, task: LocalTask, update: Adapter) -> Member:
 
 
 def _kept(manifest: Manifest, task: LocalTask, update: Adapter) -> KeptTraining:
-    steps = steps_in(task.plan, task.client.num_examples)
+    steps = steps_in(task.plan, round_weight(task.plan, task.client.num_examples))
     return KeptTraining(
         slice=task.adapter,
         update=update,

@@ -1,7 +1,9 @@
-"""The page with the base model's and the best adapter's answers, which a site gets when the federation ends.
+"""The page with the base model's and the adapters' answers, which a site gets when the federation ends.
 
 It stays in the state folder, so it spends no privacy budget. A failure is only logged.
 """
+
+from collections.abc import Mapping
 
 import structlog
 
@@ -10,7 +12,9 @@ from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.context import WorkerContext
 from raflora.worker.agent.personalization.data_digest import opt_out_stamp
-from raflora.worker.trainer_protocol import Compare, Evaluate
+from raflora.worker.agent.supervision.supervisor import TrainerProcess
+from raflora.worker.config import WorkerConfig
+from raflora.worker.trainer_protocol import Compare, Evaluate, Loaded
 
 PAGE_FILE = "comparison.html"
 _NO_PAGE = "no page of compared answers"
@@ -33,15 +37,29 @@ async def write_answer_page(context: WorkerContext, adapter: Evaluate, name: str
     load = context.trainer.order
     if load is None or not wants_answer_page(context):
         return
-    path = config.state_dir.absolute() / PAGE_FILE
     try:
         if opt_out_stamp(config.data) != opt_outs:
             await context.trainer.stop()
-        if not (await context.trainer.load(load)).num_test_examples:
-            log.info(_NO_PAGE, why="there is no test split; set data.test or data.holdout")
-            return
-        async with context.trainer.turn("home"):
-            await context.trainer.collect(Compare(adapter, str(path), name), lambda _: None)
+        loaded = await context.trainer.load(load)
+    except RafloraError as error:
+        log.warning(_NO_PAGE, why=str(error))
+    else:
+        await write_compared_answers(config, context.trainer, loaded, {name.capitalize(): adapter})
+
+
+async def write_compared_answers(
+    config: WorkerConfig, trainer: TrainerProcess, loaded: Loaded, adapters: Mapping[str, Evaluate]
+) -> None:
+    """Write the page for these adapters, by their titles, with the data that the trainer has loaded."""
+    if not config.compared_prompts:
+        return
+    if not loaded.num_test_examples:
+        log.info(_NO_PAGE, why="there is no test split; set data.test or data.holdout")
+        return
+    path = config.state_dir.absolute() / PAGE_FILE
+    try:
+        async with trainer.turn("home"):
+            await trainer.collect(Compare(adapters, str(path)), lambda _: None)
     except RafloraError as error:
         log.warning(_NO_PAGE, why=str(error))
     else:

@@ -9,7 +9,13 @@ from raflora.common.errors import AdapterMismatch, RafloraError, Unavailable
 from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype, decode
 from raflora.common.lora.core_matrix import core_spec
-from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, decode_remainder
+from raflora.common.lora.remainder import (
+    NO_REMAINDER,
+    Remainder,
+    RemainderLayout,
+    decode_exact_remainder,
+    decode_remainder,
+)
 from raflora.common.modes import TrainedParts
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.guard import validation
@@ -89,4 +95,6 @@ def read_result(given: Evaluate, spec: AdapterSpec) -> tuple[Adapter, Remainder]
     if given.remainder is None:
         return adapter, NO_REMAINDER
     rest = RemainderLayout(spec, rank, given.remainder.global_rank)
+    if given.remainder.is_exact:
+        return adapter, decode_exact_remainder(Path(given.remainder.path).read_bytes(), rest)
     return adapter, decode_remainder(Path(given.remainder.path).read_bytes(), rest, "the federation's remainder")

@@ -17,14 +17,25 @@ from raflora.worker.agent.answer_page import wants_answer_page, write_answer_pag
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result, read_result
 from raflora.worker.agent.messages import FinalAdapter, PollResult
-from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
-from raflora.worker.agent.personalization.history import Federation, TrainingHistory, read_history, record_result
-from raflora.worker.agent.personalization.pipeline import Gain
+from raflora.worker.agent.personalization.export import (
+    GLOBAL_COPY,
+    HOME,
+    ExportContents,
+    with_remainder,
+    write_personalized,
+)
+from raflora.worker.agent.personalization.gain import Gain
+from raflora.worker.agent.personalization.history import (
+    BEST,
+    Federation,
+    TrainingHistory,
+    read_history,
+    record_best,
+    record_result,
+)
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.trainer_protocol import Evaluate, Load, Loaded
 
-FOLDER = "adapter"  # in the state folder
-_DOWNLOAD = "best-download"  # stays until the copy is written, so that a restarted worker resumes the download
 _OWN_ADAPTERS = {Kept.HOME: "this site's personalized adapter", Kept.ALONE: "this site's local-only adapter"}
 _NO_COPY = "no copy of the federation's adapter; start the worker again while the coordinator runs"
 
@@ -53,7 +64,7 @@ class SiteCopy:
             if will_personalize and wants_answer_page(context) and polled.result and polled.result != result:
                 await self._fetch_last(polled.result)
             # In the caches, an earlier round would displace the last one, which personalization and audits read.
-            download = context.config.state_dir / _DOWNLOAD
+            download = context.config.state_dir / BEST
             is_last = result == polled.result
             log.info(f"fetching {name}")
             given = await fetch_result(context, self._terms, result, None if is_last else download)
@@ -61,8 +72,14 @@ class SiteCopy:
                 await asyncio.to_thread(record_result, context.config.state_dir, result)
             folder = await asyncio.to_thread(self._write, load, given, name, result.round)
             self._usage = _usage(name, self._task, folder)
-            await write_answer_page(context, given, name, opt_outs)
-            await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)
+            past = await asyncio.to_thread(read_history, context.config.state_dir)
+            has_pass = past is not None and past.has_local_pass
+            if has_pass:
+                await asyncio.to_thread(record_best, context.config.state_dir, None if is_last else result)
+            if not (has_pass and will_personalize):  # the pass comes first, and its page has all adapters
+                await write_answer_page(context, given, name, opt_outs)
+            if is_last or not has_pass:
+                await asyncio.to_thread(shutil.rmtree, download, ignore_errors=True)
         except (RafloraError, OSError) as error:
             log.warning(_NO_COPY, why=str(error))
         except Exception:
@@ -73,7 +90,13 @@ class SiteCopy:
         if self._usage:
             log.info(self._usage)
         if gain and gain.kept in _OWN_ADAPTERS:
-            log.info(_usage(_OWN_ADAPTERS[gain.kept], self._task, self._context.config.state_dir / HOME))
+            log.info(
+                _usage(
+                    _OWN_ADAPTERS[gain.kept],
+                    self._task,
+                    self._context.config.state_dir / (HOME if self._task == CUSTOM else ""),
+                )
+            )
 
     async def _fetch_last(self, last: FinalAdapter) -> None:
         """Cache the adapter for personalization, since the coordinator may stop while the page is written."""
@@ -104,12 +127,12 @@ class SiteCopy:
 def _claim_folder(state_dir: Path, manifest_digest: str) -> Path:
     """Return the first of `adapter`, `adapter-2`, ... that is empty or marked as this federation's, and mark it."""
     marker = f".copy-of-{manifest_digest[:12]}"
-    folder = state_dir / FOLDER
+    folder = state_dir / GLOBAL_COPY
     number = 1
     while not (folder / marker).exists() and (folder.is_file() or any(folder.glob("*"))):
         log.warning("left unchanged, because it is not the copy of this federation's adapter", path=str(folder))
         number += 1
-        folder = state_dir / f"{FOLDER}-{number}"
+        folder = state_dir / f"{GLOBAL_COPY}-{number}"
     folder.mkdir(exist_ok=True)
     (folder / marker).touch()
     return folder

@@ -48,17 +48,18 @@ def compare_answers(
 ) -> list[ComparedRecord]:
     """Answer each question twice. The adapter must not be merged. Raises ModelError if a loss is not finite."""
     with adapters_off(model.live, with_saved=True):
-        base = _answers(model, questions, options, batch, report)
-    adapted = _answers(model, questions, options, batch, report)
+        base = scored_answers(model, questions, options, batch, report)
+    adapted = scored_answers(model, questions, options, batch, report)
     return [
         ComparedRecord(question.text, question.reference, _num_scored(model, question), before, after)
         for question, before, after in zip(questions, base, adapted, strict=True)
     ]
 
 
-def _answers(
+def scored_answers(
     model: LanguageModel, questions: Sequence[Question], options: DecodingOptions, batch: int, report: Report
 ) -> list[ScoredAnswer]:
+    """Let the model answer as it is now. Raises ModelError if a loss is not finite."""
     cuts = CutTexts(is_deferred=True)
     texts = generate(model, [each.prompt for each in questions], writer=options, batch=batch, report=report, cuts=cuts)
     answers = []

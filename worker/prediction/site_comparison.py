@@ -1,6 +1,6 @@
 """The page on which a site sees the answers to a few of its test prompts. Nothing of it is sent or logged."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from raflora.worker.config import WorkerConfig
 from raflora.worker.data.records.conversations import TEXT, format_of
 from raflora.worker.data.records.turns import turns_in
 from raflora.worker.prediction.answers import AnswerRecords, decoding_options
-from raflora.worker.prediction.comparison import Question, compare_answers, question_in
+from raflora.worker.prediction.comparison import Question, compare_answers, question_in, scored_answers
 from raflora.worker.prediction.comparison_page import comparison_page
 from raflora.worker.prediction.image_answers import ImageAnswerRecords
 from raflora.worker.readers.rows import DataError, Row
@@ -32,9 +32,12 @@ def site_page(
     report: Report,
     *,
     preparation: Preparation | None = None,
-    adapter_name: str = "the adapter",
+    adapters: Mapping[str, Callable[[], None]],
 ) -> bytes:
-    """Return the page for evenly spaced test records. Raises DataError if none of them has a prompt."""
+    """Return the page for evenly spaced test records. Raises DataError if none of them has a prompt.
+
+    `adapters` has each adapter's title, and the function that loads it into the model.
+    """
     count = min(config.compared_prompts, len(rows))
     # Images must be read with the intensity range that the preparation has measured.
     own = preparation.tokens if isinstance(preparation, ImageTextPreparation) else None
@@ -51,17 +54,21 @@ def site_page(
     options = decoding_options(model, tokens, None)
     wanted = max(2 * len(each.target.answer) if each.target else options.max_new_tokens for each in questions)
     limit = min(max(wanted, _FEWEST_NEW_TOKENS), options.max_new_tokens, config.policy.max_new_tokens)
-    found = compare_answers(model, questions, replace(options, max_new_tokens=limit), batch=batch, report=report)
+    options = replace(options, max_new_tokens=limit)
+    *earlier, last = adapters
+    others = {}
+    for title in earlier:
+        adapters[title]()
+        others[title] = scored_answers(model, questions, options, batch, report)
+    adapters[last]()
+    found = compare_answers(model, questions, options, batch=batch, report=report)
     notes = [
-        f"The base model and {adapter_name} on {len(found)} of this site's {len(rows)} test records, with answers "
+        f"{len(adapters) + 1} models on {len(found)} of this site's {len(rows)} test records, with answers "
         f"of at most {limit} tokens. This page quotes the records, so protect it as you protect them.",
-        "Any personalized adapter (the folder `home`) is not shown. "
-        "For its page, run `raflora predict FOLDER FILE --compare --out PAGE.html`.",
-        "ROUGE-L covers all references here, but only long ones in the worker's log and in `raflora status`.",
     ]
     if num_left_out := count - len(found):
         notes.append(f"Left out for lack of a separate prompt within data.max_length: {num_left_out}.")
-    return comparison_page(found, notes)
+    return comparison_page(found, notes, title=last, others=others)
 
 
 def _question(row: Row, tokens: Tokens, config: WorkerConfig, task: str) -> Question:

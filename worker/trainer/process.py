@@ -382,7 +382,7 @@ class _Trainer:
                 device=str(session.model.device),
             )
         except Stopped:
-            if request.keeps_steps and self._group is None and progress.step:
+            if request.keeps_steps and self._group is None and progress.step and not request.checkpoint_dir:
                 made = codec.encode(read_adapter(session.model), codec.WireDtype(request.wire_dtype))
                 write_durably(Path(f"{request.update_path}.{progress.step}"), made)
             raise
@@ -412,7 +412,8 @@ class _Trainer:
             given = read_slice(request, session.model.spec)
             trained, _ = split_moments(update)
             warn_if_unchanged(given, trained, request.plan, round_number=request.round, advice=_WHAT_TO_CHECK)
-            Path(request.update_path).write_bytes(content)
+            write = write_durably if request.keeps_steps else Path.write_bytes  # a lost round is trained again
+            write(Path(request.update_path), content)
         reach("result.written")
 
     def _slice_task(self, request: Train, session: _Session) -> "SliceTask":
@@ -449,6 +450,7 @@ class _Trainer:
             example_sums,
             outcomes_by,
         )
+        from raflora.worker.trainer.measuring.held_out import held_out_scores  # noqa: PLC0415
 
         session = self._load_slice(request)
         tests = TestData(session.data, session.preparation, session.config.data, session.seed)
@@ -458,6 +460,8 @@ class _Trainer:
             # Until memory runs out, let each evaluation method choose its own batch size.
             limit = micro_batch if session.evaluating.at_most else session.config.batch_size
             pace = EvaluationOptions(limit, progress, self._group or SINGLE_PROCESS)
+            if request.part:
+                return held_out_scores(request, session.model, tests, pace)
             if request.by_record:
                 return outcomes_by(request.plan, session.model, tests, pace)
             if request.counting is not None or request.wants_sums:
@@ -594,11 +598,14 @@ class _Trainer:
         from raflora.worker.prediction.site_comparison import site_page  # noqa: PLC0415
         from raflora.worker.trainer.measuring.evaluation import EvaluationOptions  # noqa: PLC0415
 
-        session = self._load_slice(request.given)
+        def load(given: Evaluate) -> None:
+            self._load_slice(given)
+            # DPO's reference would take the base model's place. The next request adds it again.
+            for hook in session.reference.popitem()[1] if session.reference else ():
+                hook.remove()
+
+        session = self._session_for(request)
         model = session.model
-        # DPO's reference would take the base model's place. The next request adds it again.
-        for hook in session.reference.popitem()[1] if session.reference else ():
-            hook.remove()
         progress = Progress(self._say, "comparing answers", self._stopping, model.device)
         page, _ = session.evaluating.fit(
             self._synchronized(
@@ -609,7 +616,7 @@ class _Trainer:
                     batch,
                     progress,
                     preparation=session.preparation,
-                    adapter_name=request.adapter_name,
+                    adapters={title: partial(load, given) for title, given in request.adapters.items()},
                 )
             ),
             batch_size=EvaluationOptions(session.config.batch_size, progress).batch,
@@ -676,7 +683,7 @@ class _Trainer:
                 hook.remove()
             session.reference[found] = add_reference(model, own, scaling=found.scaling, remainder=remainder)
 
-    def _session_for(self, request: Train | Evaluate) -> _Session:
+    def _session_for(self, request: Train | Evaluate | Compare) -> _Session:
         if self._session is None:
             raise InvalidRequest(f"trainer: {type(request).__name__} before Load")
         return self._session

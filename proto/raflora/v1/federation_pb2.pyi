@@ -904,7 +904,14 @@ class FailTaskResponse(_message.Message):
     def __init__(self, will_retry: bool = ...) -> None: ...
 
 class ReportGainRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "alone", "together", "home", "give_or_take", "kept", "metric_name")
+    __slots__ = ("client_id", "enrol_key", "alone", "together", "home", "give_or_take", "kept", "metric_name", "further")
+    class FurtherEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ENROL_KEY_FIELD_NUMBER: _ClassVar[int]
     ALONE_FIELD_NUMBER: _ClassVar[int]
@@ -913,6 +920,7 @@ class ReportGainRequest(_message.Message):
     GIVE_OR_TAKE_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
     METRIC_NAME_FIELD_NUMBER: _ClassVar[int]
+    FURTHER_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     alone: float
@@ -921,7 +929,8 @@ class ReportGainRequest(_message.Message):
     give_or_take: float
     kept: str
     metric_name: str
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ...) -> None: ...
+    further: _containers.ScalarMap[str, float]
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ..., further: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class ReportGainResponse(_message.Message):
     __slots__ = ()

@@ -810,20 +810,29 @@ class ClientSummary(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., max_rank: _Optional[int] = ..., lora_rank: _Optional[int] = ..., device: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., num_examples: _Optional[int] = ..., membership: _Optional[str] = ..., silent_seconds: _Optional[float] = ..., rounds_contributed: _Optional[int] = ..., software_version: _Optional[str] = ..., last_failure: _Optional[str] = ..., slice_bytes: _Optional[int] = ..., organisation: _Optional[str] = ..., rank_reason: _Optional[str] = ..., evaluates_only: bool = ..., quantization: _Optional[str] = ..., examples_per_second: _Optional[float] = ..., micro_batch: _Optional[int] = ..., remainder_bytes: _Optional[int] = ..., claimed_epsilon: _Optional[float] = ..., claimed_delta: _Optional[float] = ..., claimed_unit: _Optional[str] = ..., gain: _Optional[_Union[Gain, _Mapping]] = ..., unheard: bool = ...) -> None: ...
 
 class Gain(_message.Message):
-    __slots__ = ("alone", "together", "home", "give_or_take", "kept", "metric_name")
+    __slots__ = ("alone", "together", "home", "give_or_take", "kept", "metric_name", "further")
+    class FurtherEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: float
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
     ALONE_FIELD_NUMBER: _ClassVar[int]
     TOGETHER_FIELD_NUMBER: _ClassVar[int]
     HOME_FIELD_NUMBER: _ClassVar[int]
     GIVE_OR_TAKE_FIELD_NUMBER: _ClassVar[int]
     KEPT_FIELD_NUMBER: _ClassVar[int]
     METRIC_NAME_FIELD_NUMBER: _ClassVar[int]
+    FURTHER_FIELD_NUMBER: _ClassVar[int]
     alone: float
     together: float
     home: float
     give_or_take: float
     kept: str
     metric_name: str
-    def __init__(self, alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ...) -> None: ...
+    further: _containers.ScalarMap[str, float]
+    def __init__(self, alone: _Optional[float] = ..., together: _Optional[float] = ..., home: _Optional[float] = ..., give_or_take: _Optional[float] = ..., kept: _Optional[str] = ..., metric_name: _Optional[str] = ..., further: _Optional[_Mapping[str, float]] = ...) -> None: ...
 
 class GainsSummary(_message.Message):
     __slots__ = ("sites", "better", "worse", "mean", "metric_name", "mean_sites", "personalized_sites", "global_mean")

@@ -12,7 +12,7 @@ from raflora.common.lora.core_matrix import core_spec, initial_cores
 from raflora.common.reports.counts import class_names
 from raflora.worker.agent.guard.policy import steps_of
 from raflora.worker.agent.personalization.data_digest import DataDigests, discard_stale_runs
-from raflora.worker.agent.personalization.history import WORK, TrainingHistory
+from raflora.worker.agent.personalization.history import BEST, WORK, ReceivedAdapter, TrainingHistory
 from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_rounds, fine_tuning_stage, local_only
 from raflora.worker.agent.personalization.resumable_run import DTYPE, AdapterShape, OnStep, ResumableRun, ignore_step
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
@@ -49,18 +49,25 @@ class PersonalizationContext:
     @property
     def newest(self) -> Evaluate:
         """The most recent global adapter that this site received. Raises ConfigError if there is none."""
-        received = self.past.newest
+        return self._located(self.past.newest, SLICES, REMAINDERS)
+
+    @property
+    def start(self) -> Evaluate:
+        """The global adapter to personalize. Raises ConfigError if there is none."""
+        return self._located(self.past.best, BEST, BEST) if self.past.best else self.newest
+
+    def _located(self, received: ReceivedAdapter | None, slices: str, remainders: str) -> Evaluate:
         folder = self.config.state_dir.absolute()
         if received is None or not self.past.plans:
             raise ConfigError(f"state_dir: {folder}: its worker has trained no round yet; retry after the first one")
-        if not file_of(folder / SLICES, received.adapter.digest).exists():
+        if not file_of(folder / slices, received.adapter.digest).exists():
             raise ConfigError(f"state_dir: {folder}: the federation's last adapter is missing; start the worker again")
         remainder = None
         if received.remainder is not None:
-            path = file_of(folder / REMAINDERS, received.remainder.digest)
+            path = file_of(folder / remainders, received.remainder.digest)
             remainder = RemainderFile(str(path), self.past.federation.global_rank)
         return Evaluate(
-            slice_path=str(file_of(folder / SLICES, received.adapter.digest)),
+            slice_path=str(file_of(folder / slices, received.adapter.digest)),
             lora_rank=received.lora_rank,
             scaling=received.scaling,
             wire_dtype=self.past.federation.wire_dtype,

@@ -23,6 +23,7 @@ from raflora.worker.agent.personalization.selection import Personalization
 from raflora.worker.peft_format import public_name, write_chat_template, write_peft_folder
 
 HOME = "home"  # the output folder, inside the state folder
+GLOBAL_COPY = "adapter"  # beside it: the federation's best adapter
 _RECORD = "raflora.json"  # the file name that `raflora export --from` reads
 _CARD = "README.md"
 _METHOD = {
@@ -52,7 +53,7 @@ class ExportContents:
     sentence: str  # summary of the site's gain
     personalization: Personalization = Personalization.FINE_TUNING
     preprocessing: Preprocessing | None = None
-    has_baseline: bool = True  # a local-only adapter was trained
+    has_baseline: bool = True  # fine-tuning started from a sum with the local-only adapter
     title: str = "Personalized adapter"
     round: int | None = None  # of the global adapter; None: the last one that this site trained
 

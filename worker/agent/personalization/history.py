@@ -11,11 +11,13 @@ from pydantic import TypeAdapter, ValidationError
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
+from raflora.worker.agent.personalization.local_pass.plan import has_local_pass
 from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import EvaluationPlan, Load
 
 WORK = "home-work"  # in the state folder: intermediate files, which can be deleted once the `home` folder exists
+BEST = "best-download"  # in the state folder
 _FILE = "past.json"
 _ASKED = "asked"
 
@@ -52,6 +54,14 @@ class TrainingHistory:
     seconds: Mapping[int, float] = field(default_factory=dict)  # training time by round
     spared: str | None = None  # the split that no round trained on, as `held_out` describes it; "" if none is known
     evaluation: EvaluationPlan = field(default_factory=EvaluationPlan)  # how the federation last evaluated
+    best: ReceivedAdapter | None = None  # in BEST, if the federation has finished and its best round is not the last
+
+    @property
+    def has_local_pass(self) -> bool:
+        """Whether the site personalizes by local_pass/plan.py."""
+        if not self.plans or self.settings.trainer.script:
+            return False
+        return has_local_pass(self.federation.load.order.task, self.plans[max(self.plans)].recipe)
 
     @property
     def is_of_own_code(self) -> bool:
@@ -115,6 +125,13 @@ def record_result(state_dir: Path, result: FinalAdapter) -> None:
         _write(state_dir, replace(past, newest=newest))
 
 
+def record_best(state_dir: Path, result: FinalAdapter | None) -> None:
+    """Record the adapter in BEST, from which a local pass starts, or that there is none."""
+    if (past := read_history(state_dir)) is not None:
+        best = result and ReceivedAdapter(result.adapter, result.remainder, result.lora_rank, result.scaling)
+        _write(state_dir, replace(past, best=best))
+
+
 def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.0) -> None:
     """Record the adapter of a task and, if the site trained it for `steps` steps, the plan and the duration."""
     past = read_history(state_dir)
@@ -137,6 +154,7 @@ def record_task(state_dir: Path, task: Task, steps: int = 0, seconds: float = 0.
     # A coordinator of an earlier release names the plan only in evaluation tasks.
     evaluation = task.evaluation if task.kind is TaskKind.EVALUATE or task.evaluation.metric else past.evaluation
     changed = replace(past, newest=newest, plans=plans, seconds=took, spared=spared, evaluation=evaluation)
+    changed = replace(changed, best=None) if steps else changed
     if changed != past:
         _write(state_dir, changed)
 

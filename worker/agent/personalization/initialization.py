@@ -1,9 +1,10 @@
-"""The starting point for local fine-tuning: a combination of the local-only and the global adapter. No I/O."""
+"""The SVDs of personalization: the sum from which fine-tuning starts, and the order of an export. No I/O."""
 
 import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.core_matrix import with_remainder
 
 # The weight of each update. At full weight their sum overshoots, because both have learned much the same things.
 _SHARE = 0.7
@@ -14,18 +15,32 @@ def from_both(alone: Adapter, together: Adapter) -> Adapter:
 
     This needs no training steps, and a site with non-IID data does not have to relearn what its own adapter knows.
     """
-    modules = {name: _nearest(alone.modules[name], factors) for name, factors in together.modules.items()}
+    modules = {
+        name: _truncated(with_remainder(alone.modules[name], factors), factors.rank, _SHARE)
+        for name, factors in together.modules.items()
+    }
     # Heads and core matrices are full tensors, so they are averaged.
     tensors = {name: (alone.tensors[name] + tensor) / np.float32(2) for name, tensor in together.tensors.items()}
     return Adapter(modules, tensors)
 
 
-def _nearest(one: Factors, other: Factors) -> Factors:
-    """Return the truncated SVD of the weighted sum of two products, without materializing the sum."""
-    left, left_part = np.linalg.qr(np.concatenate([one.lora_B, other.lora_B], axis=1).astype(np.float64))
-    right, right_part = np.linalg.qr(np.concatenate([one.lora_A, other.lora_A]).T.astype(np.float64))
-    u, singular_values, vh = np.linalg.svd(_SHARE * left_part @ right_part.T)
-    rank = one.lora_A.shape[0]
+def strongest_first(adapter: Adapter) -> Adapter:
+    """Return the same function with orthogonal directions in falling strength, so that it can be truncated."""
+    modules = {}
+    for name, factors in adapter.modules.items():
+        found = _truncated(factors, factors.rank, 1.0)
+        missing = factors.rank - found.rank  # a narrow layer has fewer directions
+        modules[name] = Factors(
+            np.pad(found.lora_A, ((0, missing), (0, 0))), np.pad(found.lora_B, ((0, 0), (0, missing)))
+        )
+    return Adapter(modules, adapter.tensors)
+
+
+def _truncated(factors: Factors, rank: int, weight: float) -> Factors:
+    """Return the truncated SVD of the weighted product, without materializing it."""
+    left, left_part = np.linalg.qr(factors.lora_B.astype(np.float64))
+    right, right_part = np.linalg.qr(factors.lora_A.T.astype(np.float64))
+    u, singular_values, vh = np.linalg.svd(weight * left_part @ right_part.T, full_matrices=False)
     roots = np.sqrt(singular_values[:rank])
     lora_A = roots[:, None] * (vh[:rank] @ right.T)
     lora_B = left @ u[:, :rank] * roots

@@ -14,18 +14,19 @@ from raflora.worker.agent.gpu_sharing.scheduler import DeviceScheduler
 from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, has_other_opt_outs
+from raflora.worker.agent.personalization.gain import Gain
 from raflora.worker.agent.personalization.history import held_out, with_test_of
 from raflora.worker.agent.personalization.pipeline import (
-    Gain,
     gain_for_data,
     last_gain,
+    needs_more_time,
     personalize_adapter,
     stored_gain_key,
 )
 from raflora.worker.agent.personalization.progress import PersonalizationProgress, read_progress
 from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
 from raflora.worker.agent.supervision.supervisor import TrainerProcess
-from raflora.worker.config import DataConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import End
 
 _POLL_SECONDS = 0.5
@@ -48,12 +49,14 @@ async def request_personalization(
     on_wait: Callable[[], None] = lambda: None,
     on_progress: Callable[[PersonalizationProgress], None] = lambda _: None,
     data: DataConfig | None = None,
+    max_seconds: float | None = None,
 ) -> Gain:
     """Create the personalized adapter in `state_dir/home` and return the site's gain.
 
     `on_wait` is called if a running worker does the work. `on_progress` receives the progress several times a second.
     `data` is the requester's data settings: if they name other test records than the last result used, the adapters
     are evaluated again. If `data` is None, the last result is accepted regardless of its test records.
+    `max_seconds` replaces the worker's `max_personalization_seconds`, unless the worker is running.
 
     Raises ConfigError if the site has trained no round, and TaskFailed or TrainerDied if training fails.
     """
@@ -64,10 +67,12 @@ async def request_personalization(
         raise ConfigError(f"state_dir: {state_dir}: no round has been trained here; try again after the first round")
     gain = last_gain(state_dir, known)
     settings = known.settings
+    if max_seconds is not None and not is_held(state_dir):
+        settings = settings.model_copy(update={"max_personalization_seconds": max_seconds})
     digests = await asyncio.to_thread(digests_of, with_test_of(settings.data, data))
     has_new_opt_outs = gain is not None and has_other_opt_outs(gain.train_digest, digests.train)
     cached = gain and (gain if data is None else gain_for_data(gain, data, known.spared, digests))
-    if cached is not None and not has_new_opt_outs:
+    if cached is not None and not has_new_opt_outs and not needs_more_time(cached, settings):
         return cached
     is_running = is_held(state_dir)
     can_personalize = settings.home != "auto" if is_running else known.federation.starts_script
@@ -94,7 +99,7 @@ async def request_personalization(
         return await _watched(_by_worker(state_dir), state_dir, on_progress)
     with lock_state_dir(state_dir):
         await asyncio.to_thread(delete_texts_before_opt_outs, state_dir, settings.data)
-        gain = await _watched(_in_this_process(state_dir, known, data, digests), state_dir, on_progress)
+        gain = await _watched(_in_this_process(state_dir, known, settings, data, digests), state_dir, on_progress)
     return gain if data is None else gain_for_data(gain, data, known.spared, digests) or gain
 
 
@@ -128,9 +133,12 @@ async def _by_worker(state_dir: Path) -> Gain:
 
 
 async def _in_this_process(
-    state_dir: Path, known: history.TrainingHistory, asked: DataConfig | None, digests: DataDigests
+    state_dir: Path,
+    known: history.TrainingHistory,
+    settings: WorkerConfig,
+    asked: DataConfig | None,
+    digests: DataDigests,
 ) -> Gain:
-    settings = known.settings
     config = settings.model_copy(update={"data": with_test_of(settings.data, asked), "state_dir": state_dir})
     load = replace(known.federation.load, config_json=config.model_dump_json(), keeps_holdout=not settings.data.test)
     limit_seconds = config.policy.max_task_seconds
@@ -140,7 +148,7 @@ async def _in_this_process(
         context = PersonalizationContext(config, trainer, await trainer.load(load), known, digests)
         if context.loaded.opt_outs:
             log.warning(context.loaded.opt_outs)
-        gain = await personalize_adapter(context, context.newest)
+        gain = await personalize_adapter(context, context.start)
         await trainer.conclude(End(result=context.newest))  # lets a custom script run to completion
         return gain
     finally:

@@ -7,9 +7,9 @@ import asyncio
 import json
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
+from math import inf
 from pathlib import Path
-from typing import Any
 
 import structlog
 
@@ -23,14 +23,15 @@ from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import (
     DataDigests,
-    differs,
     discard_stale_runs,
     has_other_opt_outs,
 )
 from raflora.worker.agent.personalization.evaluation import CandidateEvaluator
 from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
+from raflora.worker.agent.personalization.gain import Gain, ModelScore
 from raflora.worker.agent.personalization.history import TrainingHistory, held_out
 from raflora.worker.agent.personalization.local_only.baseline_search import best_baseline
+from raflora.worker.agent.personalization.local_pass.run import LocalPass
 from raflora.worker.agent.personalization.messages import (
     first_sentence,
     gain_sentence,
@@ -41,11 +42,10 @@ from raflora.worker.agent.personalization.progress import ProgressReporter
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import Outcomes, Personalization, choose, share
 from raflora.worker.agent.personalization.training import CandidateTraining
-from raflora.worker.config import DataConfig
+from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import Evaluate
 
 _GAIN = "gain.json"
-_SCORES = ("alone", "together", "home", "give_or_take")
 _CLASS_PRIOR = "class-prior.safetensors"
 _DIGEST_PREFIX_LENGTH = 12  # length of the digest prefix that identifies a global adapter
 _NOT_YET = "Not fine-tuned locally yet: wait for the worker to finish, or resume with `raflora personalize`."
@@ -57,33 +57,6 @@ _OTHER_RECORDS = (
 log = structlog.get_logger()
 
 
-@dataclass(frozen=True)
-class Gain:
-    """A site's gain: each candidate adapter's mean score on the site's test records."""
-
-    sentence: str
-    kept: Kept
-    num_records: int = 0  # 0 if there are no scores; `sentence` then gives the reason
-    alone: float = 0.0
-    together: float = 0.0
-    home: float = 0.0
-    give_or_take: float = 0.0  # 95% confidence half-width of the difference between federated and local-only
-    records: str = ""  # the test split, as `held_out` describes it
-    personalization: Personalization = Personalization.FINE_TUNING  # how the adapter behind `home` was made
-    metric: str = ""  # the name of the scores; empty if a custom script defines them, or if there are none
-    lacking_classes: tuple[str, ...] = ()  # the classes or entity types that the training records lack
-    train_digest: str = ""  # as in DataDigests
-    test_digest: str = ""
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the fields, with null for scores that were not measured."""
-        return asdict(self) | ({} if self.num_records else dict.fromkeys(_SCORES))
-
-    def is_of_other_content(self, digests: DataDigests) -> bool:
-        """Return whether the data files are known to differ from those behind this result."""
-        return differs(self.train_digest, digests.train) or differs(self.test_digest, digests.test)
-
-
 async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -> Gain:
     """Personalize this global adapter and write `state_dir/home`. Raises TaskFailed, TrainerDied and similar errors.
 
@@ -93,9 +66,28 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     run_dir = bench.work / Path(handed.slice_path).stem[:_DIGEST_PREFIX_LENGTH]
     known = await asyncio.to_thread(_read_gain, folder, run_dir.name)
     cached = known and gain_for_data(known, bench.config.data, bench.past.spared, bench.digests)
-    if cached is not None:
+    if cached is not None and not needs_more_time(cached, bench.config):
         return cached
     await asyncio.to_thread(discard_stale_runs, bench.work, bench.digests.train)
+    if bench.past.has_local_pass:
+        (folder / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
+        gain = await LocalPass(bench, handed, run_dir).run()
+    else:
+        gain = await _fine_tune(bench, handed, run_dir)
+    gain = replace(gain, records=held_out(bench.config.data))
+    gain = replace(gain, train_digest=bench.digests.train, test_digest=bench.digests.test)
+    await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
+    await asyncio.to_thread(_tidy, run_dir)
+    return gain
+
+
+def needs_more_time(gain: Gain, config: WorkerConfig) -> bool:
+    """Return whether a time limit has left this result incomplete, and these settings allow more."""
+    return not gain.num_records and 0 < gain.max_seconds < (config.max_personalization_seconds or inf)
+
+
+async def _fine_tune(bench: PersonalizationContext, handed: Evaluate, run_dir: Path) -> Gain:
+    """Personalize a model that has no local pass (training.py)."""
     together = run_dir / "together.safetensors"
     received, _ = await asyncio.to_thread(_read, bench, handed)
     await asyncio.to_thread(write_durably, together, encode(received))
@@ -109,12 +101,7 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
             paths = {**paths, Kept.ALONE: await best_baseline(personalization, paths[Kept.ALONE])}
     finally:
         progress.end()
-    gain = replace(_gain(evaluator.outcomes), records=held_out(bench.config.data))
-    gain = replace(gain, train_digest=bench.digests.train, test_digest=bench.digests.test)
-    gain = await asyncio.to_thread(_export, personalization, paths, gain)
-    await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
-    await asyncio.to_thread(_tidy, run_dir)
-    return gain
+    return await asyncio.to_thread(_export, personalization, paths, _gain(evaluator.outcomes))
 
 
 def _write_class_prior(context: PersonalizationContext, received: Adapter, path: Path) -> Path | None:
@@ -239,10 +226,11 @@ def _write_gain(folder: Path, of: str, gain: Gain) -> None:
 
 
 def last_gain(state_dir: Path, known: TrainingHistory | None = None) -> Gain | None:
-    """Return the stored gain, or None. If `known` is given, the gain must belong to its newest global adapter."""
+    """Return the stored gain, or None. If `known` is given, the gain must belong to the adapter to start from."""
     if known is None:
         return _read_gain(state_dir / HOME, "")
-    return _read_gain(state_dir / HOME, known.newest.adapter.digest[:_DIGEST_PREFIX_LENGTH]) if known.newest else None
+    start = known.best or known.newest
+    return _read_gain(state_dir / HOME, start.adapter.digest[:_DIGEST_PREFIX_LENGTH]) if start else None
 
 
 def stored_gain_key(state_dir: Path) -> str:
@@ -263,6 +251,7 @@ def _read_gain(folder: Path, of: str) -> Gain | None:
         personalization = Personalization(content.pop("personalization", Personalization.FINE_TUNING))
         content = {name: value for name, value in content.items() if value is not None}
         content["lacking_classes"] = tuple(content.get("lacking_classes", ()))
+        content["models"] = tuple(ModelScore(**each) for each in content.get("models", ()))
         return Gain(kept=kept, personalization=personalization, **content) if of in ("", made_of) else None
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None

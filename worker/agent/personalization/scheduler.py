@@ -22,8 +22,9 @@ from raflora.worker.agent.personalization import history
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.data_digest import DataDigests, digests_of, opt_out_stamp
 from raflora.worker.agent.personalization.export import HOME
+from raflora.worker.agent.personalization.gain import BASE, Gain, table_lines
 from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRIPT_HINT
-from raflora.worker.agent.personalization.pipeline import Gain, personalize_adapter
+from raflora.worker.agent.personalization.pipeline import personalize_adapter
 from raflora.worker.agent.personalization.selection import FEW_RECORDS
 from raflora.worker.agent.privacy.disclosure import reported_metrics
 from raflora.worker.agent.supervision.custom_script import JoinedScript
@@ -41,6 +42,15 @@ def gain_fractions(gain: Gain) -> dict[str, float]:
     if not all(-_ROUNDOFF <= score <= 1 + _ROUNDOFF for score in scores.values()):
         return {}
     return {name: min(1.0, max(0.0, value)) for name, value in {**scores, "give_or_take": gain.give_or_take}.items()}
+
+
+def _rest_of_table(gain: Gain) -> dict[str, float]:
+    """Return a language model's further figures, by their names in ReportGainRequest.further."""
+    if gain.loss_give_or_take is None:
+        return {}
+    losses = {f"{each.model}_loss": each.loss for each in gain.models}
+    base = next(each.score for each in gain.models if each.model == BASE)
+    return {BASE: base, **losses, "loss_give_or_take": gain.loss_give_or_take}
 
 
 class PersonalizationScheduler:
@@ -120,7 +130,9 @@ class PersonalizationScheduler:
                 return
             handed = await fetch_result(self._worker, self._terms, result)
             await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
-            gain = await personalize_adapter(context, handed)
+            gain = await personalize_adapter(context, context.start if context.past.best else handed)
+            for line in table_lines(gain):
+                log.info(line)
             log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
             self.final_gain = gain
             await self._report_gain(gain)
@@ -134,7 +146,7 @@ class PersonalizationScheduler:
     async def _report_gain(self, gain: Gain) -> None:
         """Report the gain to the coordinator if the policy allows it."""
         policy = self._worker.config.policy
-        shares = reported_metrics(policy, gain_fractions(gain))
+        shares = reported_metrics(policy, gain_fractions(gain) | _rest_of_table(gain))
         if not (policy.may_send_gain and shares and gain.num_records):
             return
         # Without a custom script, only a result stored by an earlier release has no metric.
@@ -158,7 +170,7 @@ class PersonalizationScheduler:
             context = await self._context(self._loaded)
             if context is not None and is_asked:
                 await self._while_free(self._serve_request(context))
-            elif context is not None and context.past.newest is not None:
+            elif context is not None and context.past.newest is not None and not context.past.has_local_pass:
                 newest = context.past.newest
                 baseline = context.train_alone(newest.lora_rank, newest.scaling)
                 await self._while_free(baseline, until=lambda: history.is_asked(state_dir))
@@ -168,7 +180,7 @@ class PersonalizationScheduler:
             history.answer(state_dir)
 
     async def _serve_request(self, context: PersonalizationContext) -> None:
-        gain = await personalize_adapter(context, context.newest)
+        gain = await personalize_adapter(context, context.start)
         log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
         history.answer(self._worker.config.state_dir)
 

@@ -11,9 +11,11 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from statistics import stdev
 
 FEW_RECORDS = 10  # with this many test records or fewer, no comparison is made
 _QUANTILE = 1.96  # normal quantile for a 95% confidence interval
+_LOST_DEGREES = 2.5  # widens the normal interval to within 1 % of Student's, from four values on
 
 
 class Adapter(StrEnum):
@@ -98,6 +100,15 @@ def difference(outcomes: Sequence[float], than: Sequence[float], record_weight: 
     squares = math.fsum(pair * pair for pair in pairs) + 2 * largest**2
     variance = squares / count - (total / count) ** 2
     return Difference(total / max(1, len(pairs)), _QUANTILE * math.sqrt(variance / count))
+
+
+def mean_difference(values: Sequence[float], than: Sequence[float]) -> Difference:
+    """Return the paired difference of values without bounds, such as losses, with about Student's interval."""
+    pairs = [one - other for one, other in zip(values, than, strict=True)]
+    count = len(pairs)
+    if count <= _LOST_DEGREES + 1:  # so few values show nothing
+        return Difference(share(pairs), max(map(abs, pairs)))
+    return Difference(share(pairs), _QUANTILE * stdev(pairs) / math.sqrt(count - _LOST_DEGREES))
 
 
 def difference_of_counts(right: Sequence[float], than: Sequence[float]) -> Difference:

@@ -11,6 +11,7 @@ from raflora.common.lora.codec import WireDtype
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.secure_aggregation.roster import MaskedStep
+from raflora.common.telemetry.metric_names import FURTHER_GAIN_FIGURES
 from raflora.common.text.formatting import plain
 from raflora.common.transport.chunk_message import Chunk, chunk_in
 from raflora.v1 import federation_pb2 as pb
@@ -280,6 +281,7 @@ def gain_request(shares: Mapping[str, float], kept: str, metric_name: str = "") 
         home=shares["home"],
         give_or_take=shares["give_or_take"],
         kept=kept,
+        further={name: shares[name] for name in FURTHER_GAIN_FIGURES if name in shares},
     )
 
 

@@ -215,6 +215,30 @@ def outcomes_by(plan: EvaluationPlan, model: AdaptedModel, tests: TestData, pace
     )
 
 
+def losses_by_record(
+    model: AdaptedModel, tests: TestData, records: Sequence[Sequence[int]], pace: EvaluationOptions
+) -> Evaluated:
+    """Return a language model's loss and token accuracy for each of these records, which list their test examples."""
+    seen: list[EvalPrediction] = []
+    evaluate(
+        model,
+        subset_of(tests.data.test, [number for record in records for number in record]),
+        collator=tests.preparation.collator,
+        memory_batch=pace.memory_batch,
+        report=pace.report,
+        group=pace.group,
+        look=seen.append,
+    )
+    losses, right = (tuple(_per_token(seen[0], column, records).tolist()) for column in (0, 1))
+    return Evaluated(len(records), outcomes=right, metric="token_accuracy", losses=losses)
+
+
+def _per_token(prediction: EvalPrediction, column: int, items: Sequence[Sequence[int]]) -> Numbers:
+    """Return a value for each record, whose mean is that of a column of the predictions over all tokens."""
+    by_example = np.asarray(prediction.predictions)[:, [column]], np.asarray(prediction.label_ids)[:, None]
+    return linearized(*(_by_record(each, items) for each in by_example))
+
+
 def _record_scores(work: "_Evaluation", prediction: EvalPrediction) -> RecordScores:
     model = work.model
     metric = work.plan.metric
@@ -320,8 +344,7 @@ def _with_loss_spread(work: _Evaluation) -> Evaluated:
     seen: list[EvalPrediction] = []
     metrics = work.losses(seen.append)
     items = work.items()
-    by_example = np.asarray(seen[0].predictions)[:, :1], np.asarray(seen[0].label_ids)[:, None]
-    losses = linearized(*(_by_record(each, items) for each in by_example))
+    losses = _per_token(seen[0], 0, items)
     return Evaluated(len(items), metrics, sums={LOSS_SPREAD.name: (len(items), len(items) * float(losses.var()))})
 
 

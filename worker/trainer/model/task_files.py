@@ -7,7 +7,13 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec
 from raflora.common.lora.codec import Layout, WireDtype, decode
 from raflora.common.lora.core_matrix import core_spec
 from raflora.common.lora.drift import NO_DRIFT, Drift
-from raflora.common.lora.remainder import NO_REMAINDER, Remainder, RemainderLayout, lazy_remainder
+from raflora.common.lora.remainder import (
+    NO_REMAINDER,
+    Remainder,
+    RemainderLayout,
+    decode_exact_remainder,
+    lazy_remainder,
+)
 from raflora.worker.trainer_protocol import REFERENCE_FILE, Evaluate, Train, request_from_line
 
 
@@ -25,6 +31,8 @@ def read_remainder(request: Train | Evaluate, spec: AdapterSpec) -> Remainder:
         return NO_REMAINDER
     layout = RemainderLayout(spec, request.lora_rank, request.remainder.global_rank)
     path = Path(request.remainder.path)
+    if request.remainder.is_exact:
+        return decode_exact_remainder(_content_of(path, "remainder"), layout)
     view = memoryview(_content_of(path, "remainder"))
     return lazy_remainder(lambda at, length: view[at : at + length], len(view), layout, f"the remainder {path.name}")
 

@@ -18,7 +18,7 @@ from raflora.common.system.blas import single_threaded_blas
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.personalization.recipe import Stage, single_run
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.selection import difference, share
+from raflora.worker.agent.personalization.selection import mean_difference, share
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
 _PASS_RATE = 0.5  # of the federation's first learning rate
@@ -113,8 +113,8 @@ def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[floa
     if not any(losses.values()):
         return Choice(Kept.HOME)
     ranked = sorted(losses, key=lambda fraction: share(losses[fraction]))
-    personalized = next(filter(None, ranked))
-    if alone and (lead := difference(losses[ranked[0]], than=alone)).mean > 0 and lead.is_clear:
+    personalized = next(filter(None, ranked), 1.0)
+    if alone and (lead := mean_difference(losses[ranked[0]], than=alone)).mean > 0 and lead.is_clear:
         return Choice(Kept.ALONE, personalized)
     return Choice(Kept.HOME if ranked[0] else Kept.TOGETHER, personalized)
 

@@ -1,0 +1,93 @@
+"""What a site is told about its local pass: the time beforehand, and the comparison afterwards. Pure."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from raflora.common.telemetry.metric_names import CHANCE
+from raflora.common.text.durations import approximate_duration
+from raflora.worker.agent.personalization.gain import TITLES, Gain, ModelScore, score_text, score_title
+from raflora.worker.agent.personalization.local_pass.plan import Choice
+from raflora.worker.agent.personalization.messages import gain_sentence
+from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import Difference, Outcomes, difference, mean_difference, share
+from raflora.worker.trainer_protocol import UNFINISHED, Evaluated
+
+_LIMIT = "max_personalization_seconds"
+SHORTENED = f"The local pass took only {{}} of its {{}} steps, because of {_LIMIT}."
+NO_TIME = f"The local-only baseline did not fit into {_LIMIT}, so the gain over training alone is not known."
+
+
+def time_sentence(own: Stage, alone: Stage | None, seconds_per_step: float) -> str:
+    """Say how long the training will take, at the speed of the federation's rounds."""
+    first = own.plan.local_steps * seconds_per_step
+    words = f"Your model takes about {approximate_duration(first)} of training"
+    if alone is not None:
+        total = first + alone.plan.local_steps * seconds_per_step
+        words += f", or {approximate_duration(total)} in all with the local-only baseline"
+    return f"{words}. Scoring takes extra time. To limit the training, set {_LIMIT}."
+
+
+def ready_sentence(choice: Choice) -> str:
+    """Say that the site has a model, before it is compared."""
+    return f"Your model is ready to use: the {TITLES[choice.kept].lower()}."
+
+
+def gain_of(choice: Choice, scores: Mapping[str, Evaluated], num_held_out: int, notes: Sequence[str]) -> Gain:
+    """Return the gain from each model's scores on the test records. There are none if too few are held out."""
+    kept = f"This site keeps the {TITLES[choice.kept].lower()}."
+    if not scores:
+        return Gain(" ".join([gain_sentence(Outcomes((), (), (0.0,) * num_held_out)), *notes, kept]), choice.kept)
+    home = scores.get(Kept.HOME, scores[Kept.TOGETHER])
+    joined = scores[Kept.TOGETHER] if choice.kept is Kept.TOGETHER else home
+    gain = Gain(
+        sentence=" ".join([_comparison(joined, scores.get(Kept.ALONE)), *_warnings(scores[choice.kept]), *notes, kept]),
+        kept=choice.kept,
+        metric=joined.metric,
+        models=tuple(_row(name, scores[name]) for name in TITLES if name in scores),
+        constant_answer=scores[choice.kept].metrics.get(CHANCE),
+    )
+    if (alone := scores.get(Kept.ALONE)) is None:
+        return gain
+    return replace(
+        gain,
+        num_records=len(joined.outcomes),
+        alone=share(alone.outcomes),
+        together=share(scores[Kept.TOGETHER].outcomes),
+        home=share(home.outcomes),
+        give_or_take=min(1.0, difference(joined.outcomes, than=alone.outcomes).give_or_take),
+        loss_give_or_take=mean_difference(joined.losses, than=alone.losses).give_or_take,
+    )
+
+
+def _row(name: str, found: Evaluated) -> ModelScore:
+    return ModelScore(str(name), share(found.outcomes), share(found.losses))
+
+
+def _comparison(joined: Evaluated, alone: Evaluated | None) -> str:
+    metric = joined.metric
+    records = f"On your {len(joined.outcomes)} test records"
+    score = score_text(metric, share(joined.outcomes))
+    if alone is None:
+        return f"{records}, your model has {score} {score_title(metric)} and a loss of {share(joined.losses):.3f}."
+    by_score = _verdict(difference(joined.outcomes, than=alone.outcomes))
+    by_loss = _verdict(mean_difference(alone.losses, than=joined.losses))
+    return (
+        f"{records}, joining gives {score} {score_title(metric)} against {score_text(metric, share(alone.outcomes))} "
+        f"alone ({by_score}), and a loss of {share(joined.losses):.3f} against {share(alone.losses):.3f} ({by_loss})."
+    )
+
+
+def _verdict(lead: Difference) -> str:
+    if not lead.is_clear:
+        return "too close to tell"
+    return "clearly better" if lead.mean > 0 else "clearly worse"
+
+
+def _warnings(kept: Evaluated) -> list[str]:
+    found = []
+    if CHANCE in kept.metrics and share(kept.outcomes) <= kept.metrics[CHANCE]:
+        found.append("Your model scores no higher than the best constant answer.")
+    if unfinished := kept.metrics.get(UNFINISHED):
+        found.append(f"Answers that reached the token limit count as wrong: {unfinished:.0f} of {len(kept.outcomes)}.")
+    return found

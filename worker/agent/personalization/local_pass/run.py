@@ -1,0 +1,160 @@
+"""The agent's execution of the plan: the pass, the choice, the local-only baseline, and the comparison.
+
+The output folder always holds the best adapter so far, so the site can use it while the baseline trains.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from math import inf
+from pathlib import Path
+
+from raflora.common.lora.adapter import Adapter
+from raflora.worker.agent.answer_page import write_compared_answers
+from raflora.worker.agent.final_adapter import read_result
+from raflora.worker.agent.personalization.context import PersonalizationContext
+from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
+from raflora.worker.agent.personalization.gain import BASE, TITLES, Gain
+from raflora.worker.agent.personalization.initialization import strongest_first
+from raflora.worker.agent.personalization.local_pass import report
+from raflora.worker.agent.personalization.local_pass.candidates import Candidates
+from raflora.worker.agent.personalization.local_pass.plan import (
+    FRACTIONS,
+    Choice,
+    SiteAdapter,
+    choose_by_loss,
+    interpolated,
+    plan_for,
+    untrained,
+)
+from raflora.worker.agent.personalization.progress import ProgressReporter
+from raflora.worker.agent.personalization.recipe import Stage
+from raflora.worker.agent.personalization.selection import FEW_RECORDS
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.supervision.process import TaskFailed
+from raflora.worker.trainer_protocol import TEST, VALIDATION, Evaluate
+
+
+class LocalPass:
+    """One personalization of one global adapter."""
+
+    def __init__(self, context: PersonalizationContext, received: Evaluate, folder: Path) -> None:
+        self._context = context
+        self._received = received
+        self._candidates = Candidates(context, folder, received.scaling)
+        self._progress = ProgressReporter(context.config.state_dir, context.seconds_per_step)
+        self._compares = context.loaded.num_test_examples > FEW_RECORDS
+        self._located: dict[str, Evaluate] = {Kept.TOGETHER: received}
+        self._losses: dict[float, Sequence[float]] = {}
+        self._notes: list[str] = []
+
+    async def run(self) -> Gain:
+        """Write the output folder and the page, and return the gain. Raises TaskFailed or TrainerDied."""
+        try:
+            return await self._run()
+        finally:
+            self._progress.end()
+            await asyncio.to_thread(self._candidates.delete_stored)
+
+    async def _run(self) -> Gain:
+        own, alone = self._stages()
+        self._progress.answer(report.time_sentence(own, alone, self._context.seconds_per_step))
+        choice = await self._personalize(own)
+        ready = report.ready_sentence(choice)
+        await asyncio.to_thread(self._export, choice.kept, ready)
+        self._progress.answer(ready)
+        choice = await self._add_baselines(alone, choice)
+        scores = {}
+        if self._compares:
+            self._progress.begin("scoring the models on the test records", [len(self._located)])
+            for name, located in self._located.items():
+                scores[name] = await self._candidates.score(located, TEST)
+                self._progress.at(0, len(scores))
+        gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
+        await asyncio.to_thread(self._export, choice.kept, gain.sentence)
+        shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
+        await write_compared_answers(self._context.config, self._context.trainer, self._context.loaded, shown)
+        return replace(gain, max_seconds=self._context.config.max_personalization_seconds)
+
+    def _stages(self) -> tuple[Stage, Stage | None]:
+        """Return the pass and any baseline within the time limit. A shortened baseline would flatter the federation."""
+        context = self._context
+        limit = context.config.max_personalization_seconds
+        max_steps = limit / context.seconds_per_step if limit and context.seconds_per_step else inf
+        examples = context.loaded.batched_examples or context.loaded.num_examples
+        plan = plan_for(context.past.rounds, examples)
+        own = plan.own
+        if own.plan.local_steps > max_steps and not self._candidates.is_trained(Kept.HOME, own):
+            own = plan_for(context.past.rounds, examples, max_steps).own
+            self._notes.append(report.SHORTENED.format(own.plan.local_steps, plan.own.plan.local_steps))
+        if not self._compares:
+            return own, None
+        fits = own.plan.local_steps + plan.alone.plan.local_steps <= max_steps
+        if fits or self._candidates.is_trained(Kept.ALONE, plan.alone):
+            return own, plan.alone
+        self._notes.append(report.NO_TIME)
+        return own, None
+
+    async def _personalize(self, stage: Stage) -> Choice:
+        start = SiteAdapter(*await asyncio.to_thread(read_result, self._received, self._context.spec))
+        update = await self._train(Kept.HOME, start, stage, "training on at home")
+        if update is None:
+            self._losses[0.0] = await self._validation_losses(self._received) if self._compares else ()
+            return Choice(Kept.TOGETHER)
+        for fraction in FRACTIONS if self._compares else ():
+            located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
+            self._losses[fraction] = await self._validation_losses(located)
+        choice = choose_by_loss(self._losses)
+        await self._store(Kept.HOME, start, update, choice.fraction)
+        return choice
+
+    async def _add_baselines(self, stage: Stage | None, choice: Choice) -> Choice:
+        """Add the base model and any local-only adapter to the candidates, and return the final choice."""
+        if not self._compares:
+            return choice
+        rank = self._received.lora_rank
+        whole = self._received.remainder.global_rank if self._received.remainder else rank
+        start = await asyncio.to_thread(untrained, self._context.spec, rank=rank, global_rank=whole)
+        self._located[BASE] = await self._candidates.store(BASE, replace(start, remainder={}))
+        update = await self._train(Kept.ALONE, start, stage, "training alone, to compare") if stage else None
+        if update is None:
+            return choice
+        located = await self._store(Kept.ALONE, start, update, 1.0)
+        return choose_by_loss(self._losses, await self._validation_losses(located))
+
+    async def _train(self, name: Kept, start: SiteAdapter, stage: Stage, phase: str) -> Adapter | None:
+        """Return the update, or None if training has diverged."""
+        if not self._candidates.is_trained(name, stage):
+            self._progress.begin(phase, [stage.plan.local_steps])
+        try:
+            return await self._candidates.train(name, start, stage, lambda step: self._progress.at(0, step))
+        except TaskFailed as error:
+            if error.word != "diverged":
+                raise
+        self._notes.append(f"The training of the {TITLES[name].lower()} diverged.")
+        return None
+
+    async def _store(self, name: Kept, start: SiteAdapter, update: Adapter, fraction: float) -> Evaluate:
+        candidate = await asyncio.to_thread(interpolated, start, update, fraction)
+        self._located[name] = await self._candidates.store(name, candidate)
+        return self._located[name]
+
+    async def _validation_losses(self, located: Evaluate) -> Sequence[float]:
+        return (await self._candidates.score(located, VALIDATION)).losses
+
+    def _export(self, kept: Kept, sentence: str) -> None:
+        context = self._context
+        scaling = self._received.scaling
+        adapter = with_remainder(*read_result(self._located[kept], context.spec), scaling=scaling)
+        contents = ExportContents(
+            adapter=adapter if kept is Kept.TOGETHER else strongest_first(adapter),
+            scaling=scaling,
+            kept=kept,
+            base_model=context.loaded.base_model or context.config.model.path,
+            base_model_digest=context.loaded.base_model_digest,
+            sentence=sentence,
+            preprocessing=context.loaded.preprocessing,
+            has_baseline=False,
+            title=TITLES[kept],
+        )
+        write_personalized(context.config.state_dir / HOME, contents, context.past)

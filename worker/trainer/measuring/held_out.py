@@ -1,0 +1,54 @@
+"""A language model's scores on each held-out record, by which a site chooses its adapter and reports on it."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from math import ceil
+from random import Random
+
+from raflora.worker.scoring.baseline import baseline_total
+from raflora.worker.scoring.grading import score, site_metric
+
+from raflora.common.telemetry.metric_names import CHANCE
+from raflora.worker.data.loading import LocalData
+from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
+from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
+from raflora.worker.trainer.model.adapter import AdaptedModel
+from raflora.worker.trainer_protocol import UNFINISHED, VALIDATION, Evaluate, Evaluated
+
+_VALIDATION_SHARE = 1 / 3
+_Record = list[int]  # the indices of its examples
+
+
+def held_out_scores(request: Evaluate, model: AdaptedModel, tests: TestData, pace: EvaluationOptions) -> Evaluated:
+    """Return the losses of the request's part. Test records are also answered, unless they are plain text."""
+    data = tests.data
+    validation, test = divided(data, tests.seed)
+    records = (validation if request.part == VALIDATION else test)[: request.plan.max_examples]
+    found = losses_by_record(model, tests, records, pace)
+    if request.part == VALIDATION:
+        return found
+    sources = data.test_units.records or range(len(data.test))
+    rows = [data.test_rows[sources[record[0]]] for record in records]
+    asked = Questionnaire(model, tests, rows, request.plan.max_new_tokens)
+    if not (accepted := [question.accepted for question in asked.questions]):
+        return found
+    references = data.references.train
+    metric = site_metric([*references, *(each[0] for each in accepted)], request.plan.answer_metric)
+    answers = asked.answers(pace.batch, pace.report)
+    scores = [0.0 if text is None else score(metric, each, text) for each, text in zip(accepted, answers, strict=True)]
+    written = [text for text in answers if text is not None]
+    constant = baseline_total(partial(score, metric), references, accepted, written) / len(accepted)
+    figures = {CHANCE: constant, UNFINISHED: float(answers.count(None))}
+    return replace(found, outcomes=tuple(scores), metric=metric, metrics=figures)
+
+
+def divided(data: LocalData, seed: int) -> tuple[Sequence[_Record], Sequence[_Record]]:
+    """Return the validation and the test records, shuffled. A person's records stay together if there are several."""
+    random = Random(seed)  # noqa: S311
+    records = data.test_units.of(len(data.test), per_person=False)
+    persons = data.test_units.of(len(data.test), per_person=True)
+    units = persons if len(persons) > 1 else records
+    chosen = {index for unit in random.sample(units, ceil(_VALIDATION_SHARE * len(units))) for index in unit}
+    random.shuffle(records)
+    return [each for each in records if each[0] in chosen], [each for each in records if each[0] not in chosen]
