@@ -8,6 +8,7 @@ This module does not train or read data.
 """
 
 from collections.abc import Mapping
+from math import ceil
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -212,8 +213,11 @@ class ClientsSection(Section):
 class RoundsSection(Section):
     """The number of rounds, the quorum and the evaluation interval."""
 
-    num_rounds: int = Field(ge=1, le=100_000)
-    """The number of federated rounds in every run."""
+    num_rounds: int | None = Field(default=None, ge=1, le=100_000)
+    """The number of federated rounds in every run, unless `passes` is set."""
+    passes: float | None = Field(default=None, gt=0, le=1000)
+    """The passes over each client's records, which are divided into rounds as by a coordinator whose transfers take no
+    time. Local-only and pooled arms make as many."""
     quorum: float = Field(default=0.5, gt=0, le=1)
     """The fraction of the sampled clients that must send an update. A round that misses this quorum is repeated."""
     evaluate_every: int = Field(default=5, ge=1)
@@ -222,6 +226,12 @@ class RoundsSection(Section):
     validates: bool = False
     """Evaluate on the clients' validation splits as well, from round 0. They select a classifier's temperature and the
     best epoch of a pooled arm."""
+
+    @model_validator(mode="after")
+    def _has_a_length(self) -> "RoundsSection":
+        if not (self.num_rounds or self.passes):
+            raise ValueError("give num_rounds or passes")
+        return self
 
 
 class PrivacySection(Section):
@@ -383,6 +393,12 @@ class ExperimentConfig(Section):
         if len(set(names)) != len(names):
             raise ValueError(f"two arms have the same name: {sorted(names)}")
         return self
+
+    @property
+    def fewest_rounds(self) -> int:
+        """The number of rounds. With `rounds.passes`, large clients get more."""
+        passes = self.rounds.passes
+        return ceil(passes * self.training.epoch_parts) if passes else self.rounds.num_rounds or 1
 
     @property
     def accuracy_is(self) -> str:

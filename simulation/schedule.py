@@ -203,8 +203,8 @@ def _plan(experiment: ExperimentConfig, arm: Arm, key: RunKey) -> RunPlan:
     settings = experiment.for_arm(arm)
     training = settings.training.model_copy(update={"learning_rate": key.learning_rate, "decay": key.decay})
     rounds = settings.rounds
-    if key.stage == TUNING and 0 < experiment.tuning.num_rounds < rounds.num_rounds:
-        rounds = rounds.model_copy(update={"num_rounds": experiment.tuning.num_rounds})
+    if key.stage == TUNING and 0 < experiment.tuning.num_rounds < settings.fewest_rounds:
+        rounds = rounds.model_copy(update={"num_rounds": experiment.tuning.num_rounds, "passes": None})
     return RunPlan(key, arm, settings.model_copy(update={"training": training, "rounds": rounds}))
 
 

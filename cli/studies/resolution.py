@@ -160,6 +160,6 @@ def rough_seconds(experiment: ExperimentConfig) -> float:
     examples = (data.max_train or _ASSUMED_EXAMPLES) / clients.count
     steps = training.local_steps or math.ceil(training.local_epochs * examples / training.batch_size)
     task_seconds = _SECONDS_PER_TASK + steps * _SECONDS_PER_STEP[kind]
-    first = [plan.experiment.rounds.num_rounds for plan in first_plans(experiment)]
-    rounds = sum(first) + (number_of_runs(experiment) - len(first)) * experiment.rounds.num_rounds
+    first = [plan.experiment.fewest_rounds for plan in first_plans(experiment)]
+    rounds = sum(first) + (number_of_runs(experiment) - len(first)) * experiment.fewest_rounds
     return rounds * clients.per_round * task_seconds

@@ -97,7 +97,8 @@ def _gain_sentences(state: State) -> Iterator[str]:
     if by_loss:
         without = frozenset(name for name, is_lower in by_loss.items() if not is_lower)
         where = f", but not at {named_sites(state, without)}" if without else ""
-        yield f"Joining clearly lowered the test loss at {len(by_loss) - len(without)} of {len(by_loss)} reporting sites{where}."
+        count = len(by_loss) - len(without)
+        yield f"Joining clearly lowered the test loss at {count} of {len(by_loss)} reporting sites{where}."
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:

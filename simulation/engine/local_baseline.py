@@ -14,7 +14,7 @@ from functools import partial
 from statistics import fmean
 
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
-from raflora.coordinator.manifest import num_rounds_of
+from raflora.coordinator.manifest import num_rounds_of, passes_of
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.clients.local_work import EvaluationSet, LocalEvaluation, LocalTask, ParallelWork, WorkDiverged
 from raflora.simulation.data.population import SimulatedClient, pooled_client
@@ -79,23 +79,23 @@ def _local_rows(run: RunPlan, setup: Setup, on_progress: Callable[[int], None]) 
                 found = work.evaluate(trained, examples, scaling=task.scaling)
                 measured.setdefault(clients[-1].rank if is_tuning else client.rank, []).append(found)
             on_progress(done)
-    return [_mean(run, rank, each) for rank, each in measured.items()]
+    return [_mean(run, num_rounds_of(setup.manifest), rank, each) for rank, each in measured.items()]
 
 
 def _pooled_rows(run: RunPlan, setup: Setup) -> tuple[list[AccuracyRow], float]:
     """Return the evaluations, with `rounds.validates` after each round's worth of steps, and training's CPU time."""
     work = setup.work
-    rounds = run.experiment.rounds
+    num_rounds = num_rounds_of(setup.manifest)
     task = _task(
         run, AdapterDistributor(setup.manifest, setup.manifest.first_adapter()), pooled_client(setup.population)
     )
-    numbers = range(1, rounds.num_rounds) if rounds.validates else ()
-    steps = {math.ceil(task.plan.local_steps * number / rounds.num_rounds): number for number in numbers}
+    numbers = range(1, num_rounds) if run.experiment.rounds.validates else ()
+    steps = {math.ceil(task.plan.local_steps * number / num_rounds): number for number in numbers}
     work.put_base({})
     started = time.process_time()
     trained = work.train(replace(task, checkpoint_steps=tuple(steps)))
     cpu_seconds = time.process_time() - started
-    adapters = {**dict(zip(steps.values(), trained.checkpoints, strict=True)), rounds.num_rounds: trained.adapter}
+    adapters = {**dict(zip(steps.values(), trained.checkpoints, strict=True)), num_rounds: trained.adapter}
     sets = evaluation_sets(run, setup.population)
     rank = task.client.rank
     return [
@@ -113,6 +113,8 @@ def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) ->
     clients = run.experiment.clients
     plan = plan_for_site(manifest.plan(1, client.client_id), client.num_examples)
     of_all_rounds = manifest.steps(examples_in_round(plan, client.num_examples)) * num_rounds_of(manifest)
+    if passes := passes_of(manifest):
+        of_all_rounds = math.ceil(passes * manifest.steps(client.num_examples))
     if run.arm.pooled and manifest.training.local_steps:
         of_all_rounds *= clients.count  # the steps of all clients; with epochs, its record count covers that
     steps = math.ceil(of_all_rounds * clients.per_round / clients.count)
@@ -126,12 +128,12 @@ def _task(run: RunPlan, initial: AdapterDistributor, client: SimulatedClient) ->
     )
 
 
-def _mean(run: RunPlan, rank: int, measured: Sequence[LocalEvaluation]) -> AccuracyRow:
+def _mean(run: RunPlan, num_rounds: int, rank: int, measured: Sequence[LocalEvaluation]) -> AccuracyRow:
     sizes = [each.num_examples for each in measured]
     is_tuning = run.key.stage == TUNING
     return AccuracyRow(
         key=run.key,
-        round=run.experiment.rounds.num_rounds,
+        round=num_rounds,
         split="validation" if is_tuning else "test",
         rank=rank,
         accuracy=fmean([each.accuracy for each in measured], sizes),

@@ -153,7 +153,8 @@ def coordinator_config(
             **adapter,
         ),
         rounds=RoundsConfig(
-            num_rounds=rounds.num_rounds,
+            num_rounds=None if rounds.passes else rounds.num_rounds,
+            passes=rounds.passes,
             min_clients=per_round,
             fraction=per_round / len(population),
             quorum=rounds.quorum,
@@ -195,9 +196,10 @@ def settings_of(
         "model": _model_settings(experiment.model),
         "data": experiment.data.model_dump(mode="json", exclude={"folder"} | experiment.data.unset),
         "clients": _dump(experiment.clients, newer={"size_ratio"}),
-        "rounds": _dump(experiment.rounds, newer={"validates"}),
+        "rounds": _dump(experiment.rounds, newer={"validates", "passes"}),
         "training": _dump(
-            experiment.training, newer={"optimizer", "core_optimizer", "drift_correction", "epoch_parts"}
+            experiment.training,
+            newer={"optimizer", "core_optimizer", "drift_correction", "epoch_parts", "freeze_token_layers"},
         ),
         **({"privacy": _dump(experiment.privacy, newer={"shared_noise"})} if experiment.privacy.epsilon else {}),
         **({"home": experiment.home.model_dump(mode="json")} if experiment.home.test else {}),
@@ -268,6 +270,7 @@ class _RunObserver:
         self._run = run
         self._on_progress = on_progress
         self._accuracy = math.nan
+        self._num_rounds = num_rounds_of(setup.manifest)  # as last planned
 
     def published(self, checkpoint: Checkpoint) -> None:
         opened = checkpoint.state.open
@@ -276,21 +279,20 @@ class _RunObserver:
 
     def personalized(self, clients: int) -> None:
         """Report how many clients have finished local-only training or personalization, as a heartbeat."""
-        num_rounds = num_rounds_of(self.setup.manifest)
-        self._report(num_rounds, clients, len(self.setup.population))
+        self._report(self._num_rounds, clients, len(self.setup.population))
 
     def trained_locally(self, clients: int) -> None:
         """Report how many clients of a local-only run are done, as the equivalent fraction of the rounds."""
         num_clients = len(self.setup.population)
-        number, rest = divmod(clients * num_rounds_of(self.setup.manifest), num_clients)
+        number, rest = divmod(clients * self._num_rounds, num_clients)
         self._report(number, rest, num_clients)
 
     def _trained(self, opened: OpenRound, done: int) -> None:
+        self._num_rounds = opened.num_rounds or self._num_rounds
         self._report(opened.number - 1, done, len(opened.assignments))
 
     def _report(self, number: int, done: int, invited: int) -> None:
-        num_rounds = num_rounds_of(self.setup.manifest)
-        self._on_progress(RunProgress(number, num_rounds, done, invited, self._accuracy))
+        self._on_progress(RunProgress(number, self._num_rounds, done, invited, self._accuracy))
 
     def _evaluate(self, candidate: Candidate) -> Evaluations:
         """Run the evaluations that are due in this round."""
@@ -322,9 +324,9 @@ class _RunObserver:
         rounds = self._run.experiment.rounds
         global_rank = self.setup.manifest.adapter.global_rank
         is_tuning = self._run.key.stage == TUNING
-        if number == rounds.num_rounds:
+        if number == self._num_rounds:
             is_one_rank = is_tuning or rounds.validates or self.setup.manifest.protection is Protection.PRIVATE
             others = () if is_one_rank else (client.rank for client in self.setup.population)
             return tuple(sorted({*others, global_rank}))
-        has_curve = not is_tuning and (number > 0 or (rounds.validates and rounds.evaluate_every < rounds.num_rounds))
+        has_curve = not is_tuning and (number > 0 or (rounds.validates and rounds.evaluate_every < self._num_rounds))
         return (global_rank,) if has_curve and number % rounds.evaluate_every == 0 else ()

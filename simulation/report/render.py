@@ -102,7 +102,7 @@ def _header(report: ExperimentReport, stages: Sequence[Stage]) -> str:
     facts = [
         f"{clients.count} clients: {ranks}",
         f"{clients.per_round} per round",
-        f"{experiment.rounds.num_rounds} rounds",
+        f"{experiment.rounds.passes:g} passes" if experiment.rounds.passes else f"{experiment.fewest_rounds} rounds",
         f"{len(experiment.arms)} arms",
         f"seeds {', '.join(map(str, experiment.seeds))}",
         f"{finished} finished runs" + (f", {lost} that did not finish" if lost else ""),

@@ -25,6 +25,8 @@ def test_the_models_stay_hidden_until_the_marks_are_counted(tmp_path):
         assert not any(word in text for text in first for word in ("Adapter", "Base", "loss"))
         for marks in (("Daily.", "right", 9), ("Daily.", "wrong", 2), ("Hourly.", "wrong", 5)):
             browser.run(MARK, *marks)
+        browser.open("about:blank")
+        browser.open(page.as_uri())  # the marks outlast the page
         browser.run("document.querySelector('button').click()")
         assert browser.text("table").splitlines()[1:] == ["Base model\t0\t5\t55", "Adapter\t7\t2\t51"]
         assert "Adapter" in browser.text("section")

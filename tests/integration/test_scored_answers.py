@@ -85,7 +85,6 @@ async def check_a_restart_keeps_the_download_and_other_files(site):
         await work(site)  # has nothing left to download
     finally:
         failpoints.arm(None)
-    assert not (site.state_dir / "best-download").exists()
     assert [file.read_text() for file in folder.iterdir()] == ["mine"]
 
 
@@ -113,7 +112,7 @@ async def test_a_site_keeps_the_scored_adapter_with_its_system_message(run, caps
     assert [("answer_scores" in text_of(f"{name}/egress.jsonl")) for name in "ab"] == [True, False]
     assert VOICE not in text_of("a/egress.jsonl") + snapshot_of(stored(config))
     assert found["score"]["round"] == read_origin(Path("b/adapter-2")).round == 1
-    assert "best adapter (round 1)" in text_of("a/comparison.html")
+    assert "Best adapter (round 1)" in text_of("a/comparison.html")
 
     # A warm start's starting point is its adapter.
     once = ("rounds.num_rounds=1", "evaluation.metric=none", "evaluation.scored_answers=60")

@@ -44,7 +44,9 @@ async def write_answer_page(context: WorkerContext, adapter: Evaluate, name: str
     except RafloraError as error:
         log.warning(_NO_PAGE, why=str(error))
     else:
-        await write_compared_answers(config, context.trainer, loaded, {name.capitalize(): adapter})
+        await write_compared_answers(
+            config, context.trainer, loaded, {name.removeprefix("the federation's ").capitalize(): adapter}
+        )
 
 
 async def write_compared_answers(
