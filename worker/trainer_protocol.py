@@ -19,7 +19,8 @@ from raflora.common.reports.sums import Sums
 
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
-VALIDATION, TEST = ("validation", "test")  # the parts of the held-out records in a local pass
+VALIDATION = "validation"  # the part of the held-out records by which a site chooses its adapter
+TEST = "test"  # the other part, on which it reports
 UNFINISHED = "unfinished_answers"  # among the metrics of the part TEST
 SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
 # In the state folder: an Evaluate line that locates DPO's reference, which personalization needs after the last task.

@@ -34,7 +34,7 @@ class SimulatedSite:
     ) -> tuple[Choice, Mapping[Kept, SiteAdapter]]:
         """Return the choice and the candidates. These lack an adapter whose training has diverged."""
         try:
-            update = self._update(received, own)
+            update = self.train(received, own)
             losses = {each: self._losses(interpolated(received, update, each)) for each in FRACTIONS}
         except WorkDiverged:
             return Choice(Kept.TOGETHER), {Kept.TOGETHER: received}
@@ -50,7 +50,7 @@ class SimulatedSite:
     def train_alone(self, stage: Stage, global_rank: int) -> SiteAdapter:
         """Train from the base model. Raises WorkDiverged."""
         start = untrained(self.work.spec, rank=self.client.rank, global_rank=global_rank)
-        return interpolated(start, self._update(start, stage), 1.0)
+        return interpolated(start, self.train(start, stage), 1.0)
 
     def scores(self, candidate: SiteAdapter, examples: Indices) -> ExampleScores:
         """Score each of these examples. Raises WorkDiverged."""
@@ -59,7 +59,8 @@ class SimulatedSite:
     def _losses(self, candidate: SiteAdapter) -> Sequence[float]:
         return self.scores(candidate, self.client.validation).losses
 
-    def _update(self, start: SiteAdapter, stage: Stage) -> Adapter:
+    def train(self, start: SiteAdapter, stage: Stage) -> Adapter:
+        """Run a stage, and return its update. Raises WorkDiverged."""
         task = LocalTask(
             client=self.client,
             adapter=start.adapter,

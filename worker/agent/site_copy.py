@@ -13,10 +13,10 @@ import structlog
 from raflora.common.errors import RafloraError
 from raflora.common.system.file_stamp import FileStamp
 from raflora.common.tasks import CUSTOM, task_spec
-from raflora.worker.agent.answer_page import wants_answer_page, write_answer_page
 from raflora.worker.agent.context import JoinTerms, WorkerContext
 from raflora.worker.agent.final_adapter import fetch_result, read_result
 from raflora.worker.agent.messages import FinalAdapter, PollResult
+from raflora.worker.agent.personalization.answer_page import wants_answer_page, write_answer_page
 from raflora.worker.agent.personalization.export import (
     GLOBAL_COPY,
     HOME,

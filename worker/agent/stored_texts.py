@@ -7,12 +7,12 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import ConfigError
-from raflora.worker.agent.answer_page import PAGE_FILE
-from raflora.worker.agent.tasks.leakage import MEASUREMENTS_FILE
 from raflora.worker.config import DataConfig
 from raflora.worker.readers.reading import file_of
 from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 
+PAGE_FILE = "comparison.html"
+MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
 _COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE)
 
 log = structlog.get_logger()

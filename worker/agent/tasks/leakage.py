@@ -10,12 +10,11 @@ from raflora.common.reports.sums import LEAKAGE
 from raflora.worker.agent.guard.counts_release import sums_to_send
 from raflora.worker.agent.guard.policy import PolicyRefused
 from raflora.worker.agent.guard.report_offer import limits_of
+from raflora.worker.agent.stored_texts import MEASUREMENTS_FILE
 from raflora.worker.agent.tasks.context import TaskContext
 from raflora.worker.agent.tasks.kinds import Report, ReportKind
 from raflora.worker.leakage_scores import take_measurements
 from raflora.worker.trainer_protocol import Collect
-
-MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
 
 log = structlog.get_logger()
 

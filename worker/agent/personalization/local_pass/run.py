@@ -10,8 +10,8 @@ from math import inf
 from pathlib import Path
 
 from raflora.common.lora.adapter import Adapter
-from raflora.worker.agent.answer_page import write_compared_answers
 from raflora.worker.agent.final_adapter import read_result
+from raflora.worker.agent.personalization.answer_page import write_compared_answers
 from raflora.worker.agent.personalization.context import PersonalizationContext
 from raflora.worker.agent.personalization.export import HOME, ExportContents, with_remainder, write_personalized
 from raflora.worker.agent.personalization.gain import BASE, TITLES, Gain

@@ -1,0 +1,128 @@
+"""A real chat federation from `init` to each site's one model."""
+
+import asyncio
+import json
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+from coordinators import serving
+from gguf_servers import free_port
+from masking_sites import stored
+from tiny_models import tiny_llama
+from trainer_fork_server import with_torch
+
+from raflora.cli.joining.join import JoinOptions, ensure_settings
+from raflora.cli.main import main
+from raflora.cli.support.roles import settings_of
+from raflora.common.lora.codec import encode
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.simulation.clients.torch_work import Examples, TorchWork
+from raflora.simulation.data.population import SimulatedClient
+from raflora.simulation.engine.local_pass import SimulatedSite
+from raflora.worker.agent.personalization.history import read_history
+from raflora.worker.agent.personalization.local_pass.plan import plan_for, untrained
+from raflora.worker.agent.run import work
+from raflora.worker.config import WorkerConfig
+from raflora.worker.trainer.data_loading import load_site_data
+from raflora.worker.trainer.measuring.held_out import divided
+from raflora.worker.trainer.model.adapter import load_model
+from raflora.worker.trainer.model.preprocessing import with_chat_default
+
+pytestmark = [pytest.mark.search, pytest.mark.torch]
+OPERATOR = ("--identity", "fed/operator")
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    tiny_llama(Path("model"), layers=1, longest=256)
+
+    async def command(*arguments):
+        capsys.readouterr()
+        assert await asyncio.to_thread(main, list(arguments)) == 0, capsys.readouterr()
+        return capsys.readouterr()
+
+    return command
+
+
+async def initialized(run, flags, *settings):
+    await run("init", "fed", "--model", "model", "--name=localhost", f"--port={free_port()}", *flags)
+    return settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=settings)
+
+
+async def joined(run, name, records, *settings):
+    for split, count in (("train", records), ("test", 30)):
+        rows = [{"prompt": f"{split} {n}?", "response": name * (1 + (n % 9 == 0))} for n in range(count)]
+        await asyncio.to_thread(Path(f"{name}-{split}.jsonl").write_text, "\n".join(map(json.dumps, rows)))
+    token = (await run("site", "add", name, "--folder", "fed")).out.strip()
+    joining = JoinOptions(token, Path(f"{name}-train.jsonl"), "model", rank=2, yes=True)
+    return settings_of(WorkerConfig, await ensure_settings(joining, (f"data.test={name}-test.jsonl", *settings)))
+
+
+def update_of(site, name):
+    (path,) = site.state_dir.glob(f"home-work/*/{name}-*.safetensors")
+    return path.read_bytes()
+
+
+async def check_a_killed_pass_resumes(site):
+    """A trainer that started again would be killed at its seventh step forever."""
+    expected = update_of(site, "home")
+    shutil.rmtree(site.state_dir / "home")
+    next(site.state_dir.glob("home-work/*/home-*.safetensors")).unlink()
+    for is_done in (False, True):
+        await work(
+            site.model_copy(update={"checkpoint_seconds": 0}),
+            with_torch("tests.armed_trainer", "kill@checkpoint.saved:7"),
+        )
+        assert (site.state_dir / "home/gain.json").exists() == is_done
+    assert update_of(site, "home") == expected
+
+
+def check_the_simulation_trains_the_same_baseline(site):
+    past = read_history(site.state_dir)
+    load = past.federation.load
+    model = load_model(site.model, load.order)
+    preparation, data, _ = load_site_data(with_chat_default(site, load.order, model.folder), model, load, is_first=True)
+    validation, test = divided(data, 0)
+    assert sorted(validation + test) == [[n] for n in range(30)]
+    client = SimulatedClient("a", 2, np.arange(len(data.train)), np.arange(0))
+    simulated = SimulatedSite(TorchWork(model, Examples(data.train, (), preparation.collator)), client)
+    start = untrained(model.spec, rank=2, global_rank=past.federation.global_rank)
+    assert encode(simulated.train(start, plan_for(past.rounds, len(data.train)).alone)) == update_of(site, "alone")
+
+
+async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
+    # No later round can beat the first by this margin.
+    config = await initialized(run, (), "rounds.num_rounds=2", "evaluation.min_delta=99", "evaluation.scored_answers=0")
+    async with serving(config):
+        first = await joined(run, "a", 96, "policy.may_send_gain=true", "compared_prompts=2")
+        hurried = await joined(run, "b", 96, "max_personalization_seconds=1e-6", "compared_prompts=0")
+        await asyncio.gather(work(first), work(hurried))
+        await check_a_killed_pass_resumes(first)
+        summary = (await run("status", *OPERATOR, "--format=json")).out
+    check_the_simulation_trains_the_same_baseline(first)
+    assert (first.state_dir / "home-work" / read_history(first.state_dir).best.adapter.digest[:12]).is_dir()
+
+    gain = json.loads((await run("personalize", "a", "--format=json")).out)
+    losses = {each["model"]: each["loss"] for each in gain["models"]}
+    assert list(losses) == ["base", "alone", "together", "home"]
+    assert losses["home"] < losses["together"] < losses["base"]
+    assert (gain["num_records"], gain["metric"]) == (20, "exact_match")
+    assert {name: each.further["home_loss"] for name, each in stored(config).reported_gains.items()} == {
+        "a": losses["home"]
+    }
+    assert "of 1 reporting sites" in summary
+    assert (first.state_dir / "comparison.html").read_text().count("<tr data-model=") == 4
+
+    predicted = await run("predict", "a", "a-test.jsonl", "--compare", "--format=json", "--max-new-tokens=4")
+    assert "using a/home" in predicted.err
+    assert json.loads(predicted.out)["comparison"]["adapter"]["loss"] == pytest.approx(losses[gain["kept"]], rel=0.03)
+    assert "using a/home" in (await run("export", "--from", "a", "served", "--for", "vllm")).err
+
+    limited = (await run("personalize", "b")).out
+    assert "only 1 of its 12 steps" in limited
+    assert "Local-only adapter" not in limited
+    unlimited = (await run("personalize", "--config", "b.toml", "--set", "max_personalization_seconds=0")).out
+    assert "Local-only adapter" in unlimited

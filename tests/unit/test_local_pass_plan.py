@@ -1,0 +1,90 @@
+"""What a language model's site trains after the federation, which adapter it keeps, and what it is told."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from raflora.common.lora.adapter import Adapter, Factors
+from raflora.common.lora.core_matrix import name_of_core
+from raflora.common.lora.training_plan import TrainingPlan
+from raflora.worker.agent.personalization.export import with_remainder
+from raflora.worker.agent.personalization.gain import table_lines
+from raflora.worker.agent.personalization.initialization import strongest_first
+from raflora.worker.agent.personalization.local_pass.plan import (
+    Choice,
+    SiteAdapter,
+    choose_by_loss,
+    interpolated,
+    plan_for,
+)
+from raflora.worker.agent.personalization.local_pass.report import gain_of
+from raflora.worker.agent.personalization.selection import Adapter as Kept
+from raflora.worker.agent.personalization.selection import mean_difference
+from raflora.worker.trainer_protocol import Evaluated
+
+ROUND = TrainingPlan(1e-3, 0, 1.0, 8, 0.0, 1.0, 0, 7, recipe_name="5", freezes_token_layers=True)
+
+
+def three_passes_in(count):
+    return [replace(ROUND, local_steps=270 // count, learning_rate=1e-3 / n, seed=n) for n in range(1, count + 1)]
+
+
+def test_the_plan_does_not_depend_on_the_rounds():
+    plan = plan_for(three_passes_in(9), 720)
+    assert plan == plan_for(three_passes_in(90), 720)
+    assert (plan.own.plan.local_steps, plan.alone.plan.local_steps) == (90, 270)
+    assert not plan.own.plan.freezes_token_layers
+
+
+def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():
+    def drawn(*shape):
+        return random.standard_normal(shape).astype(np.float32)
+
+    random = np.random.default_rng(0)
+    inputs, outputs, core = drawn(4, 9), drawn(5, 4), drawn(4, 4)
+    trained = Factors(drawn(2, 9), drawn(5, 2))
+    start = SiteAdapter(
+        Adapter({"q": Factors(inputs[:2], outputs[:, :2])}, {}), {"q": Factors(inputs[2:], outputs[:, 2:])}
+    )
+    own = interpolated(start, Adapter({"q": trained}, {name_of_core("q"): core}), 1.0)
+    found = strongest_first(with_remainder(own.adapter, own.remainder, scaling=2.0)).modules["q"]
+
+    mixed = outputs / np.linalg.norm(outputs, axis=0) @ core @ (inputs / np.linalg.norm(inputs, axis=1)[:, None])
+    expected = 2 * trained.lora_B @ trained.lora_A + outputs[:, 2:] @ inputs[2:] + mixed
+    np.testing.assert_allclose(2 * found.lora_B @ found.lora_A, expected, atol=1e-4)
+    assert found.rank == 6
+    assert (np.diff(np.linalg.norm(found.lora_B, axis=0)) <= 0).all()
+
+
+@pytest.mark.parametrize(
+    ("losses", "alone", "expected"),
+    [
+        ((3, 2, 1), [], Choice(Kept.HOME, 1.0)),
+        ((3, 1, 2), [], Choice(Kept.HOME, 0.5)),
+        ((1, 2, 3), [], Choice(Kept.TOGETHER, 0.5)),
+        ((3, 2, 1), [0.1, 1.7] * 3, Choice(Kept.HOME, 1.0)),
+        ((3, 2, 1), [0.8, 0.9] * 3, Choice(Kept.ALONE, 1.0)),
+    ],
+)
+def test_the_lowest_loss_wins_but_the_baseline_only_with_a_clear_lead(losses, alone, expected):
+    by_fraction = {fraction: [loss] * 6 for fraction, loss in zip((0.0, 0.5, 1.0), losses, strict=True)}
+    assert choose_by_loss(by_fraction, alone) == expected
+
+
+@pytest.mark.parametrize("count", [4, 7, 30, 200])
+def test_the_interval_of_losses_is_students(count):
+    values = np.random.default_rng(0).standard_normal(count)
+    expected = stats.t.ppf(0.975, count - 1) * stats.sem(values)
+    assert mean_difference(values.tolist(), [0.0] * count).give_or_take == pytest.approx(expected, rel=0.01)
+
+
+def test_a_missing_baseline_is_no_zero_and_word_overlap_no_percentage():
+    found = Evaluated(12, {"score_by_chance": 0.5}, (0.4,) * 12, metric="rouge_l", losses=(2.0,) * 12)
+    gain = gain_of(Choice(Kept.HOME), {Kept.TOGETHER: found, Kept.HOME: found}, 18, ())
+    shown = "\n".join([*table_lines(gain), gain.sentence])
+    assert gain.as_json()["alone"] is None
+    assert "%" not in shown
+    assert "Local-only" not in shown
+    assert "no higher than the best constant answer" in shown
