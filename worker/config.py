@@ -142,6 +142,14 @@ class DataConfig(Section):
     """Name of the split to train on, if `train` is a Hub dataset or a folder with splits."""
     test_split: str = "test"
     """Name of the split to evaluate on, if `test` is a Hub dataset or a folder with splits."""
+    split_column: str | None = None
+    """Column with each record's split. Only the records whose value is in `train_split` are trained on. Unset: a
+    column with a usual name, such as `split`, holds out the records that it marks as test or validation data."""
+    include: tuple[str, ...] = ()
+    """Files or subfolders of `train` that are training data whatever their names suggest. Each entry is a path below
+    the folder, and may have wildcards."""
+    exclude: tuple[str, ...] = ()
+    """Files or subfolders of `train` that are not trained on, in the form of `include`, which they override."""
     text_column: str = "text"
     """Column with the input text, for sequence classification, NER with spans and plain-text language modeling."""
     text_pair_column: str | None = None

@@ -51,6 +51,7 @@ class SplitRule:
     key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)  # of the used records' digests
     reads_documents: bool = True  # the default of data.documents; releases up to 0.6.0 read a .txt file by line
     has_topics: bool = True  # "training" in a part's name may be a topic; at an older site it always names the split
+    reads_marks: bool = True  # worker/readers/split_marks.py; an older site keeps its records, and is warned instead
 
     @property
     def is_legacy(self) -> bool:
@@ -59,7 +60,7 @@ class SplitRule:
 
 
 _RULE = TypeAdapter(SplitRule)
-_OLDER_SITE = {"reads_documents": False, "has_topics": False}
+_OLDER_SITE = {"reads_documents": False, "has_topics": False, "reads_marks": False}
 
 
 def read_rule(state_dir: Path) -> SplitRule:

@@ -13,6 +13,7 @@ from raflora.worker.data.records.labels import LabelColumn
 from raflora.worker.data.source import Source
 from raflora.worker.readers.review_status import is_rejected
 from raflora.worker.readers.rows import DataError
+from raflora.worker.split_rule import read_rule
 from raflora.worker.trainer.legacy_labels import read_with_legacy_labels
 
 _TASKS = ("sequence-classification", "image-classification", "feature-classification")
@@ -34,10 +35,10 @@ def check_classes(config: WorkerConfig, task: str, labels: Sequence[str]) -> Ite
     if task not in _TASKS or config.trainer.script:
         return
     data = config.data
-    sources = list(filter(None, sources_of(data, task)[config.evaluator :]))
 
     def read(names: Sequence[str]) -> None:
         column = LabelColumn(data.label_column, names, one_hot=data.one_hot)
+        sources = filter(None, sources_of(data, task, read_rule(config.state_dir))[config.evaluator :])
         for source in filter(_has_tables, sources):
             rows = islice(source.rows(columns_of(data)), _MOST_ROWS)
             table = Table(task, names, [r for r in rows if not is_rejected(r, label_column=data.label_column)], data)

@@ -23,6 +23,7 @@ from raflora.common.system.environment import current_environment
 from raflora.common.text.formatting import human_bytes
 from raflora.common.version import software_version
 from raflora.worker.config import HUB_IDS, DataConfig, ModelConfig, WorkerConfig, not_found_hint
+from raflora.worker.data.columns.alignment import aligned
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.source import Layout, Source
 from raflora.worker.distributed.accelerate_file import apply_launch_options
@@ -249,7 +250,7 @@ def check_data(config: DataConfig, state_dir: Path | None = None) -> Iterator[Ch
 def _data_folder(name: str, source: Source, config: DataConfig) -> Iterator[Check]:
     try:
         yield ok(name, f"{source.path}: {source.description}")
-        yield from (warning(name, note) for note in source.notes)
+        yield from (warning(name, note) for note in (*source.notes, *source.warnings))
         if source.files and next(source.rows(columns_of(config)), None) is None:
             yield failed(name, f"{source.path} contains no records", f"set {name} to files with records")
         elif source.layout is Layout.PARTS:
@@ -291,6 +292,11 @@ def _columns(name: str, path: Path, config: DataConfig) -> Check:
         return failed(name, str(error), "fix the file")
     if first is None:
         return failed(name, f"{path} contains no records", f"set {name} to a file with records")
+    may_differ = path != Path(config.train).expanduser()  # a part or a test file may have a layout of its own
+    if may_differ and config.label_column not in first.values:
+        first = aligned(first, config)
+        if config.messages_column in first.values:
+            return ok(name, f"{path}: {human_bytes(size)}, conversations")
     columns = first.values.keys()
     if not columns:
         return ok(name, f"{path}: {human_bytes(size)}")

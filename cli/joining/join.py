@@ -26,6 +26,7 @@ from raflora.cli.joining.preview import (
     NOT_COUNTED,
     consent_settings,
     data_lines,
+    folder_lines,
     length_and_data_lines,
     privacy_lines,
     record_lines,
@@ -78,7 +79,6 @@ from raflora.worker.split_rule import (
 )
 
 RANK_WITHOUT_GPU = 8  # profiling takes minutes on a CPU, where memory is rarely the limit
-_SAMPLE_ROWS = 1000  # records that are read to detect the columns
 _SHOWN = 3
 _INDENT = 12  # the width of the summary's headings
 _SHOWN_CHARACTERS = 60
@@ -89,7 +89,10 @@ _TOKEN_FILE = "coordinator.join_token_file"  # noqa: S105
 _EPSILON = "policy.privacy.epsilon"
 _GAIN = "policy.may_send_gain"
 _MAX_LENGTH = "data.max_length"
-_FOLLOWING = {"data.train": ("data.one_hot", "data.group_by"), "model.path": ("model.revision",)}  # void after a change
+_FOLLOWING = {
+    "data.train": ("data.one_hot", "data.group_by", "data.include"),
+    "model.path": ("model.revision",),
+}  # void after a change
 _CONVENTIONS = {
     "option_columns": "the options follow the question",
     "json_columns": "these cells are read as lists or objects",
@@ -275,6 +278,7 @@ def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
     try:
         found = detect_columns(task, labels, rows, _explicit_columns(draft), draft.data, has_trained=has_trained)
     except ConfigError as error:
+        _print_section("files", folder_lines(draft, task))
         _print_section("not read", map(plain, getattr(error, "__notes__", ())))
         raise
     advice = []
@@ -298,11 +302,12 @@ def _detected(draft: WorkerConfig, handshake: HandshakeResult) -> _Findings:
 async def _counted(
     settings: Settings, rules: SitePolicy, handshake: HandshakeResult, *, may_group: bool, again: bool = False
 ) -> _Findings:
-    """Prepare all records, and return the groups and the length that they suggest, with their counts.
+    """List the files, prepare all records, and return the groups and the length that they suggest, with their counts.
 
     With `again`, the length is chosen although the settings have one.
     """
     model = handshake.model
+    _print_section("files", folder_lines(_settings_of(settings), model.task))
     grouping, lines = record_lines(_settings_of(settings), model.task, model.labels, may_group=may_group)
     added = {f"data.{grouping.key}": _toml_string(grouping.value)} if grouping else {}
     config = _settings_of(settings | added).model_copy(update={"policy": rules})
@@ -404,8 +409,9 @@ def _sample_rows(config: WorkerConfig, task: str = "") -> list[Row]:
     try:
         if source is None or (config.trainer.script and kind_of(data) not in FILE_KINDS) or not source.files:
             return []
-        rows = list(islice(source.rows(columns_of(config.data)), _SAMPLE_ROWS))
+        rows = source.sample(columns_of(config.data))
     except DataError as error:
+        _print_section("files", folder_lines(config, task))
         raise ConfigError(str(error)) from None
     if not rows:
         raise ConfigError(f"{data}: contains no records")
@@ -481,7 +487,7 @@ def _examples(
         if reader is not None:
             rows = mapped_table(Table(task, labels, rows, found.applied_to(config))).rows
             reader.look_at(rows)
-        for row in rows[:_SHOWN]:
+        for row in islice((row for row in rows if {found.given, found.target or found.given} <= {*row.values}), _SHOWN):
             texts = (plain(str(row.values.get(column) or "")) for column in inputs)
             shortened = (f"{text[:_SHOWN_CHARACTERS]}..." if text[_SHOWN_CHARACTERS:] else text for text in texts)
             yield f"            {' + '.join(shortened)}  ->  {plain(_target_of(row, found, reader))}"

@@ -38,6 +38,7 @@ from raflora.worker.config import PrivacyPolicy, WorkerConfig
 from raflora.worker.data.columns.checks import Table, known_records, mapped_table, setting
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.groups import Grouping, likely_grouping
+from raflora.worker.data.inventory import inventory_lines
 from raflora.worker.data.loading import columns_of, sources_of
 from raflora.worker.data.progress import progress_log, with_progress
 from raflora.worker.data.source import Layout, Source
@@ -128,6 +129,18 @@ def _system_message_lines(config: WorkerConfig, found: Previewed) -> Iterator[st
         )
 
 
+def folder_lines(site: WorkerConfig, task: str) -> list[str]:
+    """List the training folder as the worker understands it. A file has no list."""
+    train, test = sources_of(site.data, task, read_rule(site.state_dir))
+    if train is None or site.trainer.script:
+        return []
+    progress_log.setLevel("INFO")
+    try:
+        return [plain(line) for line in inventory_lines(train, test, columns_of(site.data))]
+    except DataError:  # reading the records reports it
+        return []
+
+
 def record_lines(
     site: WorkerConfig, task: str, labels: Sequence[str], *, may_group: bool
 ) -> tuple[Grouping | None, list[str]]:
@@ -147,7 +160,7 @@ def record_lines(
             return None, []
         raise ConfigError(str(error)) from None
     lines = [] if source.layout is Layout.FILE else [f"read: {source.description}"]
-    lines += [plain(f"! {note}") for note in source.notes]
+    lines += [plain(f"! {note}") for note in (*source.reading_notes, *source.warnings)]
     with suppress(DataError):  # `data_lines` reports it
         table = mapped_table(Table(task, labels, rows, config))
         known, unknown = known_records(table)

@@ -6,7 +6,6 @@ import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import islice
 from os import PathLike, fspath
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,7 +24,7 @@ from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.data.columns.checks import CAUSAL_LM, Table, setting
 from raflora.worker.data.columns.contents import column_names, holds_text
 from raflora.worker.data.columns.conventions import named_options
-from raflora.worker.data.columns.detection import usual_conventions, usual_settings, with_answer_column
+from raflora.worker.data.columns.detection import in_one_layout, usual_conventions, usual_settings, with_answer_column
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.loading import columns_of
 from raflora.worker.data.records.accepted_answers import ACCEPTED_OR_JSON
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
     from raflora.worker.prediction.predictor import Inference, Predictor
 
 DEFAULT_BATCH_SIZE = 32
-_SAMPLE_ROWS = 1000
 _PLACEHOLDERS = {"text_pair_column": "text_pair", "context_column": "context"}  # for inputs without a default column
 # The settings that an export of an earlier release does not record, by task.
 _UNRECORDED = {
@@ -169,10 +167,11 @@ def with_columns_of(file: Path, export: Export) -> Export:
     origin = export.origin
     spec = task_spec(export.origin.task)
     has_text = spec.input is Input.TEXT and spec.target is not Target.TAGS
-    source = source_to_predict(file, config)
+    source = source_to_predict(file, config, origin.task)
     if (spec.reads_files and kind_of(file) not in FILE_KINDS) or not source.files:
         return export
-    rows = list(islice(source.rows(columns_of(config)), _SAMPLE_ROWS))
+    rows = source.sample(columns_of(config))
+    config = config.model_copy(update=_site_columns(export, column_names(rows)))
     found = usual_settings(Table(origin.task, origin.labels, rows, config))
     # The map extends the given one, and the export records only a placeholder for the name of a second text.
     placeholders = {key for key, name in config if (key, name) in _PLACEHOLDERS.items()}
@@ -187,9 +186,22 @@ def with_columns_of(file: Path, export: Export) -> Export:
     if spec.target is Target.CLASS and "label_column" in unset:
         notes.append(f"the labels are read from column {unset['label_column']!r}; if it holds none, pass --no-metrics")
     if spec.input is Input.PROMPT and rows:  # an image or a context under an unusual name would not be missed
-        notes += _unread_notes(Table(origin.task, (), rows, config.model_copy(update=unset)))
+        notes += _unread_notes(
+            in_one_layout(Table(origin.task, (), rows, config.model_copy(update=unset)), needs_answer=False)
+        )
     export = replace(export, config=config.model_copy(update=unset), notes=(*export.notes, *filter(None, notes)))
     return _with_only_text(rows, export) if has_text else export
+
+
+def _site_columns(export: Export, names: Sequence[str]) -> dict[str, Any]:
+    """Return the site's own columns that the file has, if the export is a personalized adapter in its state folder."""
+    if (past := read_history(export.folder.absolute().parent)) is None:
+        return {}
+    trained = past.settings.data.model_dump(exclude_defaults=True)
+    given = {key for key in export.config.model_fields_set if getattr(export.config, key) != _PLACEHOLDERS.get(key)}
+    found = {key: name for key, name in trained.items() if key.endswith("_column") and name in names}
+    found |= {key: trained[key] for key in trained.keys() & {"answer_form", "ignore_columns"}}
+    return {key: value for key, value in found.items() if key not in given}
 
 
 def _unread_notes(table: Table) -> list[str]:

@@ -13,13 +13,18 @@ from openpyxl import Workbook
 from pyarrow import parquet
 from task_cases import CASES
 
+from raflora.cli.prediction.loading import Export, with_columns_of
+from raflora.cli.results.origin import Origin
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig, ModelConfig
 from raflora.worker.data.columns.checks import Table
 from raflora.worker.data.columns.detection import detect_columns
 from raflora.worker.data.hold_out import text_fingerprint
-from raflora.worker.data.loading import load_data
+from raflora.worker.data.loading import columns_of, load_data, sources_of
+from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.site.record_keys import keyed_rows
+from raflora.worker.prediction.answers import AnswerRecords
+from raflora.worker.prediction.records import rows_in
 from raflora.worker.readers.reading import read_rows
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.trainer.model.adapter import load_model
@@ -66,6 +71,19 @@ KINDS = {
     "Label Studio": lambda w, _: ({"answer": {"text": [w]}}, w),
     "nested calls": lambda w, _: (chat(turn("assistant", "", more={"tool_calls": [call("labs", w)]})), called(w)),
 }
+# For a question and an answer: a record in each layout that trains without a setting.
+LAYOUTS = {
+    "completion": lambda q, a: {"prompt": q, "completion": a},
+    "response": lambda q, a: {"prompt": q, "response": a},
+    "capitals": lambda q, a: {"Question": q, "Answer": a},
+    "input": lambda q, a: {"input": q, "output": a},
+    "summary": lambda q, a: {"article": q, "summary": a},
+    "Alpaca": lambda q, a: {"instruction": "Say why.", "input": q, "output": a},
+    "Dolly": lambda q, a: {"instruction": "Say why.", "context": q, "response": a},
+    "passage": lambda q, a: {"prompt": "Say why.", "passage": q, "target": a},
+    "messages": lambda q, a: {"messages": [turn("user", q), turn("assistant", a)]},
+    "ShareGPT": lambda q, a: {"conversations": [{"from": "human", "value": q}, {"from": "gpt", "value": a}]},
+}
 
 
 def write_all(folder, records):
@@ -95,9 +113,36 @@ def examples_in(file, prepare, task="causal-lm", labels=(), **settings):
 
 
 @pytest.fixture(scope="module")
-def read():
+def tokens():
+    return Tokens(FAMILIES["Qwen2.5"].tokenizer(), Path("no-weights"))
+
+
+def trained(path, tokens):
+    """Return each record's prompt and reference at a site that joins with this path."""
+    given = DataConfig(train=str(path), test=str(path), test_split="train", chat=True)
+    sample = sources_of(given, "causal-lm")[0].sample(columns_of(given))
+    config = detect_columns("causal-lm", (), sample, config=given).applied_to(given)
+    preparation = LanguagePreparation(tokens, config, Limits(999, 999))
+    data = load_data(config, preparation, seed=0, offline=True, task="causal-lm")
+    return [(preparation.prompt(one.row), preparation.response(one.row)) for one in data.split.train]
+
+
+def export_for(path, **recorded):
+    origin = Origin("f", "m", "", "causal-lm", (), (), (), "", "", "", 1, 1, 4, 4, "")
+    return with_columns_of(path, Export(path / "adapter", origin, DataConfig(chat=True, **recorded), ()))
+
+
+def predicted(path, tokens, **recorded):
+    """Return each record's prompt and reference in `raflora predict`."""
+    config = export_for(path, **recorded).config
+    records = AnswerRecords(tokens, config, continues_text=False)
+    rows = rows_in(path, config, has_images=False, task="causal-lm")
+    return [(records.prompt(row), records.reference(row)) for row in rows]
+
+
+@pytest.fixture(scope="module")
+def read(tokens):
     """A function that returns a file's examples, and their trained texts."""
-    tokens = Tokens(FAMILIES["Qwen2.5"].tokenizer(), Path("no-weights"))
 
     def read(file, **settings):
         found = examples_in(
@@ -109,13 +154,61 @@ def read():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_format_trains_the_right_answer(kind, read, tmp_path):
+def test_every_format_trains_the_right_answer_and_predict_finds_it(kind, read, tokens, tmp_path):
     chance = Random(kind)  # noqa: S311
     cells, answers = zip(*(KINDS[kind](word, n % 4) for n, word in enumerate(chance.sample(WORDS, 6))), strict=True)
     records = [each if "messages" in each else {"prompt": chance.choice(WORDS), **each} for each in cells]
     first, *others = map(read, write_all(tmp_path, records))
     assert first[1] == list(answers)
     assert others == [first] * 4
+    recorded = {"option_columns": ("options",)} if "options" in kind else {}
+    for file in tmp_path.iterdir():
+        assert predicted(file, tokens, **recorded) == trained(file, tokens)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_predict_finds_the_prompts_and_references_of_every_layout(layout, tokens, tmp_path):
+    for file in write_all(tmp_path, [LAYOUTS[layout](f"Why {word}?", word) for word in WORDS]):
+        found = trained(file, tokens)
+        assert [reference for _, reference in found] == list(WORDS)
+        assert predicted(file, tokens) == predicted(file, tokens, context_column="context") == found
+        assert not export_for(file).notes
+
+
+@pytest.mark.parametrize("first", LAYOUTS)
+def test_a_part_is_read_beside_any_other_as_it_is_read_alone(first, tokens, tmp_path):
+    chance = Random(first)  # noqa: S311
+    for second in LAYOUTS:
+        (folder := tmp_path / second).mkdir()
+        files = folder / "a.jsonl", folder / chance.choice(("b.jsonl", "b.json"))
+        for file, layout in zip(files, (first, second), strict=True):
+            records = (LAYOUTS[layout](f"Why {word}?", word) for word in chance.sample(WORDS, chance.choice((1, 4))))
+            file.write_text("\n".join(map(json.dumps, records)))
+        alone = [each for file in files for each in trained(file, tokens)]
+        assert trained(folder, tokens) == predicted(folder, tokens) == alone, second
+
+
+def test_no_advice_drops_a_part_with_unknown_columns(tokens, tmp_path):
+    (tmp_path / "a.csv").write_text("prompt,response\nWhy?,cough\n")
+    (tmp_path / "b.csv").write_text("Frage,Antwort\nWarum?,Husten\n")
+    with pytest.raises(ConfigError, match=r"b.csv: has the columns Frage, Antwort.*give them the same names"):
+        trained(tmp_path, tokens)
+
+
+@pytest.mark.parametrize("name", ["gold_answer", "Antwort"])
+def test_no_advice_puts_an_answer_into_the_prompt(name, tmp_path):
+    (tmp_path / "a.csv").write_text(f"prompt,{name}\nWhy?,It is a dry cough.\n")
+    (note,) = export_for(tmp_path / "a.csv").notes
+    assert f"data.response_column={name}" in note
+    assert "context_column" not in note
+
+
+@pytest.mark.parametrize(("settings", "others"), [({}, ("b", '["a", "b"]')), ({"answer_form": "accepted"}, ("b",))])
+def test_predict_reads_a_list_of_accepted_answers(settings, others, tokens, tmp_path):
+    for file in write_all(tmp_path, [{"question": "Why?", "answers": ["a", "b"]}] * 2):
+        config = export_for(file, **settings).config
+        assert predicted(file, tokens, **settings)[0][1] == "a"
+        assert other_answers(next(read_rows(file)), config) == others
 
 
 @pytest.mark.search

@@ -29,7 +29,7 @@ _NEWER_SETTINGS = frozenset(
     | {"groups_are_persons", "opt_out_may_match_nobody"}
 )
 _NEWER_COLUMNS = frozenset({"audio_column", "chosen_column", "rejected_column", "decimal_separator"})  # likewise
-_NEWER_COLUMNS |= {"documents", "batch_by_length", "system_message"}
+_NEWER_COLUMNS |= {"documents", "batch_by_length", "system_message", "split_column", "include", "exclude"}
 _NEWER_COLUMNS |= {"reasoning_column", "option_columns", "json_columns", "answer_form", "enable_thinking"}
 # Task fields that do not affect the update: with the same seed, every assignment of a task yields the same bytes.
 _VOLATILE_FIELDS = (

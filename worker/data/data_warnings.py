@@ -93,6 +93,12 @@ def warn_unread_parts(source: str, notes: Iterable[str]) -> None:
         log.warning("files are not read", data=source, why=note)
 
 
+def warn_trained_on(source: str, warnings: Iterable[str]) -> None:
+    """Warn about files and records that are trained on although they look like no training data."""
+    for warning in warnings:
+        log.warning("test records may be trained on", data=source, why=warning)
+
+
 def warn_unread_input(source: str, problem: str) -> None:
     """Warn about columns that look like model input but are not read. `problem` is empty if there are none."""
     if problem:

@@ -19,6 +19,7 @@ from raflora.common.reports.data_summary import DataSummary
 from raflora.common.reports.preprocessing import Preprocessing
 from raflora.common.tasks import IMAGE_TEXT
 from raflora.worker.config import DataConfig
+from raflora.worker.data.columns.alignment import aligned
 from raflora.worker.data.columns.checks import (
     CAUSAL_LM,
     Table,
@@ -34,6 +35,7 @@ from raflora.worker.data.columns.detection import suggested_settings
 from raflora.worker.data.columns.unread import unread_input
 from raflora.worker.data.data_warnings import (
     warn_empty_records,
+    warn_trained_on,
     warn_unknown_values,
     warn_unread_input,
     warn_unread_parts,
@@ -54,9 +56,8 @@ from raflora.worker.data.site.privacy_units import Units, split_independently, u
 from raflora.worker.data.site.shared_answers import warn_shared_answers
 from raflora.worker.data.site.splitting import SiteHistory, SiteSplit, split_records
 from raflora.worker.data.site.summary import Split, TextLengths, summary_of
-from raflora.worker.data.source import Source
+from raflora.worker.data.source import Role, Source
 from raflora.worker.egress import has_sent_results
-from raflora.worker.readers.reading import file_of
 from raflora.worker.readers.review_status import drop_rejected
 from raflora.worker.readers.rows import ClassName as ClassName  # noqa: PLC0414 # earlier releases offered it here
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
@@ -283,6 +284,7 @@ def load_data(
         reading = with_progress(found.rows(columns_of(config), offline=offline), "reading")
         rows = _some(found, spooled(reading, store.folder if store else None))
         warn_unread_parts(source, found.notes)
+        warn_trained_on(source, found.warnings)
         content_columns = _columns_with_content(config, column_names(rows))
         table = replace(nothing, rows=drop_rejected(rows, content_columns))
         if source == config.train or is_independent or config.opt_out:  # a public test set may have no IDs
@@ -296,8 +298,8 @@ def load_data(
         _legacy_split, given=_fingerprinter(preparation), seed=seed, is_independent=is_independent
     )
     sources = sources_of(config, task, history.rule)
-    _check_splits(*sources)
     train, test = map(read, sources)
+    _check_splits(*sources)
     split = split_records(train, test, history, split_as_before, has_budget=is_independent)
     data = _prepared(split, nothing, preparation, has_budget=is_independent)
     if is_independent and data.preprocessing and data.preprocessing.image_range and config.image_range is None:
@@ -413,19 +415,20 @@ def _split(rows: Sequence[Row], prepared: PreparedExamples, given: Fingerprinter
 
 def read_first(config: DataConfig, *, offline: bool) -> Row:
     """Return the first training record, or an evaluator's first test record. Raises DataError."""
-    source = next(filter(None, sources_of(config)))
-    return _some(source, list(islice(source.rows(columns_of(config), offline=offline), 1)))[0]
+    # An older site's rule refuses no name and no column, so it finds a record at any site.
+    source = next(filter(None, sources_of(config, rule=SplitRule(reads_marks=False))))
+    first = _some(source, list(islice(source.rows(columns_of(config), offline=offline), 1)))[0]
+    return aligned(first, config) if source.listing else first
 
 
 def sources_of(config: DataConfig, task: str = "", rule: SplitRule | None = None) -> list[Source | None]:
     """Return the training and the test data, or None for one that is not set."""
-    by_line = not (rule is None or rule.reads_documents if config.documents is None else config.documents)
-    has_topics = rule is None or rule.has_topics
-    named = (config.train, config.train_split), (config.test, config.test_split)
-    others = tuple(file_of(Path(name).expanduser()).resolve() for name in (config.test, config.opt_out) if name)
+    rule = rule or SplitRule()
+    by_line = not (rule.reads_documents if config.documents is None else config.documents)
+    named = (config.train, config.train_split, Role.TRAINING), (config.test, config.test_split, Role.TEST)
     return [
-        Source(name, config.subset, split, task, by_line, others, config.json_columns, has_topics) if name else None
-        for name, split in named
+        Source(name, config.subset, split, task, by_line, role, config, rule) if name else None
+        for name, split, role in named
     ]
 
 
@@ -433,7 +436,7 @@ def _check_splits(train: Source | None, test: Source | None) -> None:
     """Raise DataError if two splits of a folder are the same files, because it has no splits."""
     if not (train and test and train.path.is_dir()) or train.split == test.split or "[" in train.split + test.split:
         return
-    if train.files and train.files == test.files:
+    if train.files and train.files == test.files and not train.has_marked_records:
         raise DataError(
             f"{test.name}: has no split {test.split!r}, so the training records would be tested; set data.test to the "
             "test file itself, or remove it to hold out a part"

@@ -135,7 +135,8 @@ class Inference:
         """Yield the records of a file or a folder of images or recordings. Raises DataError."""
         if self.spec.input is Input.AUDIO and (recordings := recordings_in(path, self.config)):
             return iter(recordings)
-        return rows_in(path, self.config, has_images=self.spec.input is Input.IMAGE or self.spec.is_vision_language)
+        has_images = self.spec.input is Input.IMAGE or self.spec.is_vision_language
+        return rows_in(path, self.config, has_images=has_images, task=self.task)
 
     def new_tally(self, match: str) -> Tally:
         """Return an empty tally of the task's metrics."""

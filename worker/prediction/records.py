@@ -53,14 +53,14 @@ class Survey:
     num_skipped: int  # records without input, if `data.skip_empty` is set
 
 
-def rows_in(path: Path, config: DataConfig, *, has_images: bool) -> Iterator[Row]:
+def rows_in(path: Path, config: DataConfig, *, has_images: bool, task: str = "") -> Iterator[Row]:
     """Yield the records of a `Source` or, for an image model, of an image or a folder of images. Raises DataError."""
     if not file_of(path).exists() and not is_pattern(path):
         raise DataError(f"{path}: {not_found_hint(str(path))}")
     if has_images and any(map(is_image, files_in(path) if path.is_dir() else [path])):
         yield from _image_rows(path, config)
     else:
-        yield from source_to_predict(path, config).rows(columns_of(config))
+        yield from source_to_predict(path, config, task).rows(columns_of(config))
 
 
 def recordings_in(path: Path, config: DataConfig) -> list[Row]:

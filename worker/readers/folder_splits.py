@@ -1,7 +1,6 @@
 """The splits of a dataset folder: as a saved dataset or a dataset card declares them, or else by the files' names.
 
-The names are those of the Hub. Unlike there, a word such as "test" or "training" within one part's name does
-not make it a split.
+The Hub's conventions for names apply at every site. split_marks.py finds the held-out files that these miss.
 """
 
 import glob
@@ -14,6 +13,7 @@ from typing import Any
 from raflora.worker.readers.documents import DOCUMENT_KINDS
 from raflora.worker.readers.reading import kind_of
 from raflora.worker.readers.rows import DataError
+from raflora.worker.readers.split_marks import DOUBTFUL, TEST, TRAIN, marked_splits, words_of
 
 _SPLITS = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -44,13 +44,30 @@ def declared_files(root: Path, subset: str | None, split: str) -> list[Path] | N
         ) from None
 
 
-def files_of_split(root: Path, files: Sequence[Path], split: str, *, has_topics: bool = True) -> list[Path]:
-    """Return the files that are named after the split, or else those named after none. Raises DataError."""
+def splits_by_name(files: Sequence[Path], *, has_topics: bool, reads_marks: bool) -> list[str]:
+    """Return for each relative path its split, DOUBTFUL, or "" if it has none. The flags are those of SplitRule."""
+    names = _split_names(files, has_topics=has_topics)
+    if not reads_marks:
+        return names
+    are_documents = kind_of(files[0]) in DOCUMENT_KINDS
+    marks = marked_splits(files, are_documents=are_documents)
+    may_be_topics = {TRAIN, TEST, ""} <= {*names} and all(TRAIN not in words_of(str(file)) for file in files)
+    if not any(marks) and (are_documents or may_be_topics):
+        return marks  # only topics, such as "strength-training" beside "blood-test"
+    if are_documents and not (all(names) or (TRAIN in names and TRAIN in marks)):
+        return ["" if mark == TRAIN else mark for mark in marks]  # no document is left out for the lack of a mark
+    pairs = zip(names, marks, strict=True)
+    return [mark if not name or (name == TRAIN and mark not in ("", DOUBTFUL)) else name for name, mark in pairs]
+
+
+def files_of_split(root: Path, files: Sequence[Path], names: Sequence[str], split: str) -> list[Path]:
+    """Return the files whose entry in `names` is the split, or else those that have none. Raises DataError."""
     if split == ALL_SPLITS:
         return list(files)
-    names = _split_names([file.relative_to(root) for file in files], has_topics=has_topics)
     if split not in (*names, *_SPLITS) and (root / split).is_dir():
         return [file for file in files if file.is_relative_to(root / split)]
+    if split not in _SPLITS and (own := [file for file in files if f"split={split}" in file.relative_to(root).parts]):
+        return own
     wanted = split if split in names else _SPLITS.get(split, split)
     if wanted not in names and wanted in _SPLITS and "" in names and "train" not in names:
         wanted = ""
@@ -76,7 +93,9 @@ def _files_in_card(root: Path, subset: str | None, split: str) -> list[Path] | N
         )
     folder = root / config.get("data_dir", "")
     if "data_files" not in config:
-        return files_of_split(folder, _matches(folder, "**"), split, has_topics=False)
+        files = _matches(folder, "**")
+        names = _split_names([file.relative_to(folder) for file in files], has_topics=False)
+        return files_of_split(folder, files, names, split)
     entries = _listed(config["data_files"])
     pairs = [(each["split"], each["path"]) if isinstance(each, dict) else ("train", each) for each in entries]
     _check_split(root, split, [ALL_SPLITS, *(name for name, _ in pairs)])
@@ -160,5 +179,5 @@ def _check_split(root: Path, split: str, known: Collection[str]) -> None:
     if split not in known:
         raise DataError(
             f"{root}: has no split {split!r}, only {', '.join(sorted({name or 'train' for name in known}))}; select "
-            f"one with data.train_split or data.test_split, or read all files with the pattern '{root}/*'"
+            f"one with data.train_split or data.test_split, or read all files with --set data.train_split={ALL_SPLITS}"
         )

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from raflora.common.text.text_files import open_text
+from raflora.worker.readers.layouts import layout_of
 from raflora.worker.readers.names import Columns
 from raflora.worker.readers.rows import DataError, Line, Row
 
@@ -113,9 +114,9 @@ def _records_in(path: Path, value: dict[str, Any], columns: Columns) -> dict[str
     Published datasets nest their records under a key, or store them by column as pandas' to_json does.
     """
     inside = list(value.values())
-    if columns.among(value):
+    if columns.among(value) or layout_of(tuple(value)).is_pair:
         return _by_columns(value, inside) or value
-    if not columns.asked or not value:
+    if not columns.asked or not value or _is_conversation(value):
         return value
     match value:
         case {"columns": list(names), "data": [[*_], *_] as rows}:  # to_json's orient="split"
@@ -136,6 +137,14 @@ def _records_in(path: Path, value: dict[str, Any], columns: Columns) -> dict[str
             "each an object with columns as keys"
         )
     return value[record_keys[0]] if record_keys else value
+
+
+def _is_conversation(value: dict[str, Any]) -> bool:
+    """Return whether the list in the object holds the turns of one record, and not records."""
+    match value.get(layout_of(tuple(value)).messages):
+        case [{"role": _} | {"from": _}, *_]:
+            return True
+    return False
 
 
 def _by_columns(value: dict[str, Any], inside: Sequence[Any]) -> list[Any]:

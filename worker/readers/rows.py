@@ -1,8 +1,9 @@
 """The record type of all readers, and functions that interpret a cell as a value, a text, a file path or null."""
 
 import json
+import re
 from ast import literal_eval
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +18,7 @@ from raflora.common.errors import RafloraError
 from raflora.worker.readers.names import normalize_name, numbered
 
 _SHOWN = 60  # characters of a cell shown in a message
+_PLACE = re.compile(r"(.*), (?:line|row|record) [0-9]+", re.DOTALL)
 _NULLS = frozenset({"", "NULL", r"\N"})  # how people and databases write a missing value
 # Optional columns accept more spellings. In a required text column, these could be the text itself.
 _OPTIONAL_NULLS = _NULLS | {"null", "[NULL]", "(null)", "nan", "NaN", "None", "NA", "N/A", "#N/A", "n/a", "<NA>"}
@@ -71,6 +73,11 @@ class Row:
             raise DataError(f"{self.where}: column {column!r} {self.why_missing(column)}")
         return value
 
+    @property
+    def origin(self) -> str:
+        """The file of which this is one record, or "" for a document or a caller's record."""
+        return found[1] if (found := _PLACE.match(self.where)) else ""
+
     def text(self, column: str) -> str:
         """Return the text in a column. Raises DataError if the value is missing or is not a text."""
         value = unwrapped(self[column])
@@ -114,6 +121,14 @@ class Line:
 
     where: str
     cells: Sequence[Any]
+
+
+def by_file(rows: Iterable[Row]) -> list[list[Row]]:
+    """Return the records of each file."""
+    parts = defaultdict[str, list[Row]](list)
+    for row in rows:
+        parts[row.origin].append(row)
+    return list(parts.values())
 
 
 def is_null(value: object, *, may_lack: bool = False) -> bool:

@@ -120,7 +120,7 @@ def _key_of_copy(
     of_model = [*model_folder.glob("*"), *model_folder.glob("additional_chat_templates/*")]
     keeps_holdout = history.keeps_holdout and data.test is not None
     of_split = history.rule.method, history.rule.reads_documents, history.has_test_budget, keeps_holdout
-    settings = data.model_dump(), reading, of_split, files
+    settings = data.model_dump(), reading, of_split, history.rule.reads_marks, files
     with suppress(OSError):  # reading the file reports it
         return key_of(settings, [*files, *sorted(filter(isfile, of_model))])
     return ""

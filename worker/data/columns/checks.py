@@ -19,6 +19,7 @@ from raflora.worker.data.columns.contents import (
     holds_input,
     lists_option,
     name_words,
+    names_answer,
     names_reasoning,
     strings_in,
 )
@@ -42,7 +43,8 @@ from raflora.worker.data.records.one_hot import (
 )
 from raflora.worker.data.records.targets import LabelSetReader
 from raflora.worker.readers.decoding import decoded
-from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.readers.layouts import CONTEXT_NAMES, layout_of
+from raflora.worker.readers.rows import DataError, Row, by_file, is_null
 
 TEXTS = "sequence-classification"
 IMAGES = "image-classification"
@@ -81,6 +83,15 @@ class Table:
             with suppress(DataError):
                 found[format_of(row, self.config)] += 1
         return found.most_common(1)[0][0] if found else ""
+
+    @cached_property
+    def parts(self) -> tuple["Table", ...]:
+        """A table for each format, if the files of a language model differ in it. Otherwise it is empty."""
+        files = by_file(self.rows) if self.task == CAUSAL_LM else []
+        formats: dict[str, list[Row]] = {}
+        for rows in files if files[1:] else ():
+            formats.setdefault(replace(self, rows=rows).format, []).extend(rows)
+        return tuple(replace(self, rows=rows) for rows in formats.values()) if len(formats) > 1 else ()
 
     @property
     def has_classes(self) -> bool:
@@ -132,8 +143,10 @@ class Table:
     @cached_property
     def unread(self) -> tuple[str, ...]:
         """The columns that neither reach the model nor group the records."""
+        if self.parts:
+            return tuple(dict.fromkeys(name for part in self.parts for name in part.unread))
         config = self.config
-        read = {*self.required, config.group_column}
+        read = {*self.required, config.group_column, config.split_column}
         if self.spec.is_vision_language:
             read |= {*image_columns(config)}
         if self.format:
@@ -217,6 +230,15 @@ def filled_records(table: Table) -> list[Row]:
 
     A column that no record has is a wrong setting rather than an empty cell, and is reported when it is read.
     """
+    if not table.parts:
+        return _filled_records(table)
+    kept = {id(row) for part in table.parts if part.format for row in _filled_records(part)}
+    if (unknown := next((part for part in table.parts if not part.format), None)) and not table.config.skip_empty:
+        raise DataError(_other_columns(unknown.rows, table.required))
+    return [row for row in table.rows if id(row) in kept]
+
+
+def _filled_records(table: Table) -> list[Row]:
     config = table.config
     classes = Labels(table.labels)
     required = [name for name in table.required if name in table.names]
@@ -241,10 +263,25 @@ def filled_records(table: Table) -> list[Row]:
     row, name = next(((row, name) for row in table.rows if (name := empty_column(row))), (table.rows[0], ""))
     if not name:
         raise DataError(f"{row.where} and all following records: no column that is named after a class is marked")
+    own = [each for each in rows if each.origin == row.origin]
+    if name not in column_names(own):
+        raise DataError(_other_columns(own, required))
+    if table.task == CAUSAL_LM and name not in row.values and layout_of(tuple(row.values)).is_known:
+        raise DataError(
+            f"{row.where}: the records of this file differ in layout; give each layout a file in one folder"
+        )
     why = row.why_missing(name) if name in row.values else "is missing from this record; add it or remove the record"
     count = f"{len(table.rows) - len(kept)} of {len(table.rows)}"
     skip = f", or skip and count such records ({count}): {setting('skip_empty', True)}" if kept else ""
     raise DataError(f"{row.where}: column {name!r} {why}{skip}")
+
+
+def _other_columns(rows: Sequence[Row], required: Sequence[str]) -> str:
+    own = by_file(rows)[0]
+    return (
+        f"{own[0].origin or own[0].where}: has the columns {', '.join(column_names(own))}, but other files have "
+        f"{', '.join(required)}; give them the same names, or leave out all records of this file with data.exclude"
+    )
 
 
 def setting(key: str, value: str | bool | Sequence[str]) -> str:
@@ -289,11 +326,20 @@ def advice_to_read(table: Table, name: str) -> str:
     as_answer = f"to train it as the answer: {setting('response_column', name)}; " if len(table.answers) == 1 else ""
     if is_reasoning(table, name):
         return as_reasoning * may_reason + as_answer
+    if table.answers and (names_answer(name) or _may_be_missing_answer(table, name)):
+        return f"to read {name!r} as the answer: {setting('response_column', name)}; " if as_answer else ""
     if may_reason and _concludes_with_answer(table, name):
-        return as_reasoning + as_answer + _advice_as_input(table, name)
+        return as_reasoning + as_answer
     return _advice_as_input(table, name) + as_reasoning * (
         may_reason and holds_input(table.rows, name, has_classes=False)
     )
+
+
+def _may_be_missing_answer(table: Table, name: str) -> bool:
+    """Return whether records to predict have a prompt but no answer, and the column is not named as a context."""
+    config = table.config
+    is_open = config.prompt_column in table.names and config.choices_column not in table.names
+    return is_open and not filled_rows(table.rows, table.answers[0]) and name_words(name).isdisjoint(CONTEXT_NAMES)
 
 
 def _advice_as_input(table: Table, first: str) -> str:

@@ -6,16 +6,13 @@ from itertools import islice
 from typing import Any
 
 from raflora.worker.readers.decoding import decoded
+from raflora.worker.readers.layouts import CONTEXT_NAMES, PROMPT_NAMES, RESPONSE_NAMES
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.person_ids import subject_of
 from raflora.worker.readers.review_status import is_review_status
 from raflora.worker.readers.rows import Row, is_null, unwrapped
 
-PROMPT_NAMES = ("prompt", "instruction", "question", "input", "query", "problem")
-CONTEXT_NAMES = ("input", "context", "passage", "document", "article", "dialogue")
-RESPONSE_NAMES = ("response", "output", "answer", "completion", "target", "solution", "summary", "highlights")
 DESCRIPTION_NAMES = ("caption", "report", "findings", "impression", "description", "label", "text")  # of an image
-MESSAGES_NAMES = ("messages", "conversations", "conversation")
 TEXT_PAIRS = (
     *(("text", "text_pair"), ("premise", "hypothesis"), ("text_a", "text_b"), ("question", "sentence")),
     *((f"{word}1", f"{word}2") for word in ("sentence", "question", "text")),
@@ -42,6 +39,10 @@ _DATE_URL_OR_BROWSER = re.compile(
 )
 _REASONING_WORDS = frozenset(
     {"reasoning", "rationale", "explanation", "solution", "cot", "thought", "thoughts", "thinking", "think", "exp"}
+)
+_ANSWER_WORDS = frozenset(
+    {*RESPONSE_NAMES, "answers", "responses", "outputs", "reply", "assistant", "chosen", "rejected"}
+    | {"gold", "expected", "ideal", "truth", "prediction"}
 )
 _MIN_WORDS = 3  # the mean per cell from which a column is free text
 _SAMPLE = 200  # filled cells per column
@@ -131,6 +132,11 @@ def lists_option(question: str, option: str) -> bool:
 def names_reasoning(name: str) -> bool:
     """Return whether a column's name says that it leads to the answer, so that it belongs in no prompt."""
     return not name_words(name).isdisjoint(_REASONING_WORDS)
+
+
+def names_answer(name: str) -> bool:
+    """Return whether a column's name says that it holds an answer, so that it belongs in no prompt."""
+    return not name_words(name).isdisjoint(_ANSWER_WORDS) or normalize_name(name) == "reference"
 
 
 def holds_strings(rows: Sequence[Row], name: str) -> bool:

@@ -3,7 +3,7 @@
 All functions are pure. An ambiguous table raises an error that asks the user to choose; nothing is guessed.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from types import MappingProxyType
@@ -15,6 +15,7 @@ from raflora.common.tasks import SEQ2SEQ, Input, Target
 from raflora.common.text.languages import spelling_among
 from raflora.worker.config import DataConfig
 from raflora.worker.data.columns import checks, contents
+from raflora.worker.data.columns.alignment import aligned, leading_rows
 from raflora.worker.data.columns.checks import (
     CAUSAL_LM,
     Table,
@@ -34,9 +35,18 @@ from raflora.worker.data.records.image_records import image_columns
 from raflora.worker.data.records.labels import LabelColumn, Labels
 from raflora.worker.data.records.one_hot import are_exclusive, class_columns, indicator_columns
 from raflora.worker.data.records.targets import LabelSetReader, number_texts, readings_of, separator_in, target_reader
+from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.documents import is_document
+from raflora.worker.readers.layouts import (
+    CONTEXT_NAMES,
+    MESSAGES_NAMES,
+    PROMPT_NAMES,
+    RESPONSE_NAMES,
+    first_named,
+    layout_of,
+)
 from raflora.worker.readers.names import normalize_name, numbered
-from raflora.worker.readers.rows import DataError, Row, is_null, parse_literal, unsaved_formulas
+from raflora.worker.readers.rows import DataError, Row, by_file, is_null, parse_literal, unsaved_formulas, unwrapped
 
 # Earlier releases offered these names here.
 TEXTS = checks.TEXTS
@@ -83,12 +93,9 @@ def detect_columns(
     try:
         found = _detect(table, chosen)
         _check_same_names(rows, found)
+        table = in_one_layout(replace(table, config=found.applied_to(table.config)))
         if not has_trained:
-            detected = replace(table, config=found.applied_to(table.config))
-            check_null_fields(detected)
-            if problem := ambiguous_list(detected):
-                raise DataError(problem)
-            found = replace(found, conventions=conventions_of(detected))
+            found = replace(found, conventions=_checked_conventions(table))
         table = mapped_table(replace(table, config=found.applied_to(table.config)))
         if len(rows) < _SAMPLE:  # in a longer file, later records may have known labels
             known_records(table)
@@ -110,6 +117,27 @@ def detect_columns(
     grouped = (table.config.group_column or "").partition(".")[0]
     unread = tuple(name for name in table.unread if name != grouped)
     return replace(found, unread=unread if table.required and not is_document(rows[0]) else ())
+
+
+def in_one_layout(table: Table, *, needs_answer: bool = True) -> Table:
+    """Return the records of a language model's files under the columns of the settings, as a `Source` yields them."""
+    if table.task != CAUSAL_LM or len(by_file(table.rows)) < 2:
+        return table
+    return replace(table, rows=[aligned(row, table.config, needs_answer=needs_answer) for row in table.rows])
+
+
+def _with_pairs_only(table: Table) -> Table:
+    """Return the part that has a column of answers, if the files differ in that."""
+    return next((part for part in table.parts if part.answers and part.format), table)
+
+
+def _checked_conventions(table: Table) -> dict[str, Any]:
+    """Return the conventions of a new site. Raises DataError for an answer whose form only the site can tell."""
+    pairs = _with_pairs_only(table)
+    check_null_fields(pairs)
+    if problem := ambiguous_list(pairs):
+        raise DataError(problem)
+    return conventions_of(pairs)
 
 
 def _check_unread(table: Table) -> None:
@@ -181,17 +209,21 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
 def usual_conventions(table: Table) -> dict[str, Any]:
     """Return the conventions of records to predict. The export decides whether prompts have options and reasoning."""
     config = table.config
-    table = with_answer_column(table)
+    table = with_answer_column(_with_pairs_only(in_one_layout(table, needs_answer=False)))
     found = {key: value for key, value in conventions_of(table).items() if key in ("json_columns", "answer_form")}
     if ambiguous_list(table):
         found["answer_form"] = ACCEPTED_OR_JSON
     if "json_columns" in found:  # objects in JSON are read alike either way, and the output copies the cells
         first = {name: contents.filled_rows(table.rows, name)[:1] for name in table.answers}
-        plain = {name for name, rows in first.items() for row in rows if str(row[name]).startswith(('{"', '[{"'))}
+        plain = {name for name, rows in first.items() for row in rows if _is_json_object(row[name])}
         found["json_columns"] = tuple(name for name in found["json_columns"] if name not in plain)
     if config.option_columns and {*config.option_columns}.isdisjoint(table.names):
         found["option_columns"] = named_options(table) or config.option_columns
     return found
+
+
+def _is_json_object(cell: Any) -> bool:
+    return str(cell).startswith(('{"', '[{"')) and not isinstance(unwrapped(decoded(cell)), str)
 
 
 def with_answer_column(table: Table) -> Table:
@@ -214,19 +246,29 @@ def _usual_inputs(table: Table, free: Sequence[str]) -> Mapping[str, str]:
     if table.spec.input is Input.IMAGE and config.image_column not in names:
         return {"image_column": next((name for name in free if contents.holds_media(table.rows, name)), "")}
     if table.spec.input is Input.TEXT and config.text_pair_column not in (None, *names):
-        pairs = ([_first_named((word,), free) for word in pair] for pair in contents.TEXT_PAIRS)
+        pairs = ([first_named((word,), free) for word in pair] for pair in contents.TEXT_PAIRS)
         return dict(zip(("text_column", "text_pair_column"), next(filter(all, pairs), ()), strict=False))
-    if table.task == CAUSAL_LM and {config.prompt_column, config.messages_column}.isdisjoint(names):
-        with suppress(ConfigError):
-            if "text_column" not in (found := _language_columns(table, {}, free).columns):
-                return found
-        return _open_questions(table, free)
-    return {}
+    return _language_inputs(table) if table.task == CAUSAL_LM else {}
 
 
-def _open_questions(table: Table, free: Sequence[str]) -> Mapping[str, str]:
+def _language_inputs(table: Table) -> Mapping[str, str]:
+    """Return the columns that training finds, or else those of records that it refuses for their lack of answers."""
+    config = table.config
+    given = (_NEEDED | {"messages_column"}) & config.model_fields_set
+    chosen = {key: name for key, name in config if key in given and name in table.names}
+    if chosen.get("context_column") == "context":  # the placeholder of an export, which detection finds by itself
+        del chosen["context_column"]
+    with suppress(ConfigError):
+        found = _detect(table, chosen).columns
+        if "text_column" not in found:
+            return found
+    return _open_questions(table, chosen)
+
+
+def _open_questions(table: Table, chosen: Mapping[str, str]) -> Mapping[str, str]:
     """Return the columns of questions without answers, or else the only column of text."""
-    found = _prompt_and_response(table, {"response_column": table.config.response_column}, free).columns
+    free = _free_columns(table, chosen)
+    found = _prompt_and_response(table, {"response_column": table.config.response_column, **chosen}, free).columns
     texts = [name for name in free if contents.holds_text(table.rows, name, has_classes=False)]
     return found or ({"text_column": texts[0]} if len(texts) == len(free) == 1 else {})
 
@@ -245,6 +287,8 @@ def _free_columns(table: Table, chosen: Mapping[str, str]) -> list[str]:
 
 
 def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
+    if table.task == CAUSAL_LM:
+        table = _leading_part(table, chosen)
     free = _free_columns(table, chosen)
     if table.spec.is_vision_language:
         return _image_text_columns(table, chosen, free, needs_answer=True)
@@ -269,6 +313,13 @@ def _detect(table: Table, chosen: Mapping[str, str]) -> DetectedColumns:
     return DetectedColumns(texts | columns, texts["text_column"], target, one_hot=not target)
 
 
+def _leading_part(table: Table, chosen: Mapping[str, str]) -> Table:
+    """Return the files whose columns the settings will name."""
+    needed = {name for key, name in chosen.items() if key in _NEEDED}
+    rows = [row for part in by_file(table.rows) if needed <= {*contents.column_names(part)} for row in part]
+    return replace(table, rows=leading_rows(rows or table.rows, table.config))
+
+
 def _target_column(table: Table, names: Sequence[str]) -> str:
     """Return the column with the target, or "" if each label has its own. Raises ConfigError or DataError."""
     label_map = label_map_for(table.task, table.labels, table.rows, table.config)
@@ -276,11 +327,6 @@ def _target_column(table: Table, names: Sequence[str]) -> str:
     table = replace(table, rows=[with_mapped_labels(row, table.labels, config, names) for row in table.rows])
     find = {Target.CLASS: _class_column, Target.LABEL_SET: _label_set_column, Target.NUMBER: _number_column}
     return find[table.spec.target](table, names)
-
-
-def _first_named(words: Iterable[str], names: Iterable[str]) -> str:
-    by_name = {normalize_name(name): name for name in names}
-    return next((by_name[word] for word in words if word in by_name), "")
 
 
 def _only_named(key: str, usual: Sequence[str], names: Sequence[str]) -> str:
@@ -293,7 +339,7 @@ def _only_named(key: str, usual: Sequence[str], names: Sequence[str]) -> str:
 
 
 def _named_as_target(table: Table, names: Sequence[str]) -> str:
-    return _first_named((normalize_name(target_range(table.labels).name), "label", "target"), names)
+    return first_named((normalize_name(target_range(table.labels).name), "label", "target"), names)
 
 
 def _standard_layout(table: Table, chosen: Mapping[str, str]) -> dict[str, str]:
@@ -366,7 +412,7 @@ def _language_columns(table: Table, chosen: Mapping[str, str], free: Sequence[st
     is_pair = config.format == "prompt-response" or bool({"prompt_column", "response_column"} & chosen.keys())
     if not is_pair and (config.format == "text" or {"text_column", "messages_column"} & chosen.keys()):
         return DetectedColumns()
-    if not is_pair and (messages := _first_named(contents.MESSAGES_NAMES, free)):
+    if not is_pair and (messages := first_named(MESSAGES_NAMES, free)):
         return DetectedColumns({} if messages == config.messages_column else {"messages_column": messages})
     if (found := _prompt_and_response(table, chosen, free)).columns or table.format:
         return found
@@ -387,19 +433,19 @@ def _image_text_columns(
     config = table.config
     is_table = config.format == "prompt-response" or bool({"prompt_column", "response_column"} & chosen.keys())
     lists = [name for name in free if table.rows and isinstance(parse_literal(table.rows[0].values.get(name)), list)]
-    usual = _first_named(contents.MESSAGES_NAMES, free) or _first_named(("texts",), lists)
+    usual = first_named(MESSAGES_NAMES, free) or first_named(("texts",), lists)
     messages = "" if is_table else config.messages_column if config.messages_column in table.names else usual
     columns = {"messages_column": messages} if messages else dict(_prompt_and_response(table, chosen, free).columns)
     if not columns:
-        prompt = chosen.get("prompt_column") or _first_named(contents.PROMPT_NAMES, free)
-        answers = (*contents.RESPONSE_NAMES, *contents.DESCRIPTION_NAMES)
-        response = chosen.get("response_column") or _first_named(answers, free)
+        prompt = chosen.get("prompt_column") or first_named(PROMPT_NAMES, free)
+        answers = (*RESPONSE_NAMES, *contents.DESCRIPTION_NAMES)
+        response = chosen.get("response_column") or first_named(answers, free)
         if needs_answer and not response:
             raise ConfigError(
                 f"data: the columns are {', '.join(table.names)}; name the answer with "
                 f"{setting('response_column', 'NAME')}, and any question with {setting('prompt_column', 'NAME')}"
             )
-        context = chosen.get("context_column") or _first_named(contents.CONTEXT_NAMES, set(free) - {prompt})
+        context = chosen.get("context_column") or first_named(CONTEXT_NAMES, set(free) - {prompt})
         is_choice = config.choices_column in table.names and normalize_name(response) in ("answer", "label")
         key = "answer_column" if is_choice and "response_column" not in chosen else "response_column"
         columns = {"prompt_column": prompt, "context_column": context, key: response}
@@ -413,16 +459,13 @@ def _image_text_columns(
 
 
 def _prompt_and_response(table: Table, chosen: Mapping[str, str], free: Sequence[str]) -> DetectedColumns:
-    response = chosen.get("response_column") or _first_named(contents.RESPONSE_NAMES, free)
-    inputs = [*dict.fromkeys((*contents.PROMPT_NAMES, *contents.CONTEXT_NAMES))]
-    # Prodigy writes its review status into "answer", beside "text".
-    plain = () if normalize_name(response) == "answer" else ("text",)
-    prompt = chosen.get("prompt_column") or _first_named((*inputs, *plain), free)
+    layout = layout_of(tuple(free), prompt=chosen.get("prompt_column", ""), response=chosen.get("response_column", ""))
+    prompt = layout.prompt
+    response = layout.response
     if not (prompt and response):
         return DetectedColumns()
     columns = {"prompt_column": prompt}
-    others = [name for name in free if name != prompt and normalize_name(name) in inputs]
-    others = [name for name in others if contents.holds_strings(table.rows, name) or _is_empty(table, name)]
+    others = [name for name in layout.contexts if contents.holds_strings(table.rows, name) or _is_empty(table, name)]
     if context := chosen.get("context_column") or (others[0] if len(others) == 1 else ""):
         columns["context_column"] = context
     is_choice = table.config.choices_column in table.names and normalize_name(response) == "answer"
@@ -438,7 +481,7 @@ def _class_column(table: Table, names: Sequence[str]) -> str:
     """Return the column with the classes, or "" if each class has its own. Class names take precedence over indices."""
     classes = Labels(table.labels)
     by_name, by_index = (_class_candidates(table, names, by_index=by_index) for by_index in (False, True))
-    label = _first_named(("label",), by_index)
+    label = first_named(("label",), by_index)
     indicators = indicator_columns(table.rows, names, table.labels)
     if label and (label in by_name or not by_name):
         return label
@@ -510,16 +553,16 @@ def _text_columns(table: Table, chosen: Mapping[str, str], names: Sequence[str])
     if "text_column" in chosen:
         return {"text_column": chosen["text_column"]}
     for pair in contents.TEXT_PAIRS if "text_pair_column" not in chosen else ():
-        first, second = (_first_named((word,), names) for word in pair)
+        first, second = (first_named((word,), names) for word in pair)
         if first and second:
             return {"text_column": first, "text_pair_column": second}
     strings = [name for name in names if contents.holds_strings(table.rows, name)]
     strings = [name for name in strings if contents.has_letters(table.rows, name)]
     texts = [name for name in strings if contents.holds_text(table.rows, name)] or strings
-    if not (texts or _first_named(("text",), names)):
+    if not (texts or first_named(("text",), names)):
         raise ConfigError(f"data: no column contains text; the columns are {', '.join(names)}")
 
     def length(name: str) -> int:
         return sum(len(str(row.values.get(name) or "")) for row in table.rows)
 
-    return {"text_column": _first_named(("text",), names) or max(texts, key=length)}
+    return {"text_column": first_named(("text",), names) or max(texts, key=length)}

@@ -41,6 +41,7 @@ from raflora.worker.readers.documents import is_document
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.review_status import is_review_status
 from raflora.worker.readers.rows import Row, unwrapped
+from raflora.worker.readers.split_marks import split_in_cell
 
 _SAMPLE = 200  # cells per field
 _REVIEWED = 1000  # records when a worker starts; joining reviews all
@@ -67,6 +68,8 @@ class _Field:
 
 def review(table: Table) -> list[Finding]:
     """Return the findings about a table, after one pass over its records."""
+    if table.parts:
+        return [finding for part in table.parts for finding in review(part)]
     if not table.rows or not table.has_known_columns or is_document(table.rows[0]):
         return []
     fields, counts, tags = _survey(table)
@@ -165,6 +168,8 @@ def _is_explained(table: Table, field: _Field) -> bool:
     name = field.name
     if name == table.config.group_column or (name in table.names and name not in table.unread):
         return True
+    if all(split_in_cell(name.rpartition(".")[2], str(cell)) for cell in field.cells):
+        return True  # the advice to ignore this column would train on the test records
     rows = [replace(row, values={**row.values, name: cell}) for row, cell in zip(field.rows, field.cells, strict=True)]
     is_status = all(is_review_status(row, name) for row in rows)
     return is_status or is_metadata(name, field.cells) or (not field.roles and repeats(table, name, rows))

@@ -13,7 +13,7 @@ from raflora.worker.data.hold_out import row_fingerprints
 from raflora.worker.data.records.conversations import format_of
 from raflora.worker.data.records.targets import number_texts, readings_of
 from raflora.worker.readers.review_status import is_rejected_in
-from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row, by_file
 
 _WHY = "With a privacy budget, no record may decide how others are read"
 
@@ -30,9 +30,10 @@ def check_independent(table: Table, content_columns: Collection[str]) -> None:
     elif table.spec.target is Target.NUMBER:
         _check_decimal_separator(table)
     elif table.task == CAUSAL_LM:
-        _check_one_form(table, row_fingerprints(table.rows, lambda row: format_of(row, table.config)), "data.format")
+        for rows in by_file(table.rows):
+            _check_one_form(rows, row_fingerprints(rows, lambda row: format_of(row, table.config)), "data.format")
     elif table.spec.target is Target.PREFERENCE:
-        _check_one_form(table, [_form_of_pair(row, table) for row in table.rows], "")
+        _check_one_form(table.rows, [_form_of_pair(row, table) for row in table.rows], "")
 
 
 def _check_review_status(rows: Sequence[Row], content_columns: Collection[str]) -> None:
@@ -80,9 +81,9 @@ def _form_of_pair(row: Row, table: Table) -> str:
     return "two conversations"
 
 
-def _check_one_form(table: Table, forms: Sequence[str | None], key: str) -> None:
-    """A split is read in the form of its first record."""
-    for row, form in zip(table.rows, forms, strict=True):
+def _check_one_form(rows: Sequence[Row], forms: Sequence[str | None], key: str) -> None:
+    """Records are read in the form of the first one."""
+    for row, form in zip(rows, forms, strict=True):
         if form and forms[0] and form != forms[0]:
             advice = f"set {key}" if key else "write all records in one form"
             raise DataError(f"{row.where}: holds {form}, but the first record holds {forms[0]}. {_WHY}; {advice}")

@@ -31,6 +31,7 @@ from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
 from raflora.worker.data.progress import with_progress
 from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.conversations import (
+    FORMATS,
     PROMPT_RESPONSE,
     TEXT,
     Conversation,
@@ -49,7 +50,7 @@ from raflora.worker.data.records.turns import THINKING
 from raflora.worker.data.site.record_keys import text_digests
 from raflora.worker.data.site.summary import TextLengths
 from raflora.worker.readers.documents import is_document
-from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.readers.rows import DataError, Row, by_file
 from raflora.worker.trainer.modes import evaluation_mode
 from raflora.worker.trainer.out_of_memory import is_out_of_memory
 from raflora.worker.trainer.tasks.language.chat_templates import printed_date
@@ -144,7 +145,7 @@ class LanguagePreparation:
         self._config = config
         self._limits = limits
         self._kind = ""  # the format of the training records, or of an evaluator's test records
-        self._has_turns = False  # whether the first of them is a conversation, as a prompt of messages makes it
+        self._has_turns = False  # whether some are conversations, as a prompt of messages makes them
 
     def without_chat(self) -> "LanguagePreparation":
         """Return a preparation that takes prompts as they are."""
@@ -179,13 +180,13 @@ class LanguagePreparation:
         tally = Tally()
         sources: list[int] = []
         first: list[Example] = []
-        split = _DIVIDED if format_of(rows[0], self._config) == TEXT else _SEPARATE
 
         def kept() -> Iterator[Example]:
             for number, own in enumerate(self.fit_each(rows, tally, is_training=is_training)):
                 sources.extend([number] * len(own))
                 first[:] = first or own[:1]
-                tally.notes[number] += (split,) if own[1:] else ()
+                if own[1:]:
+                    tally.notes[number] += (_DIVIDED if format_of(rows[number], self._config) == TEXT else _SEPARATE,)
                 yield from own
 
         is_packed = is_training and self._config.packing
@@ -215,21 +216,10 @@ class LanguagePreparation:
 
     def fit_each(self, rows: Sequence[Row], tally: Tally, *, is_training: bool) -> Iterator[list[Example]]:
         """Yield each record's examples, once it is counted."""
-        kind = format_of(rows[0], self._config)
-        if not self._kind:
-            self._kind = kind
-            self._has_turns = isinstance(read_record(rows[0], self._config, kind), Conversation)
-        if is_training or not self._config.train:  # every record of a held-out split may lack an optional column
-            check_columns(rows, self._config, kind)
-        log.info(
-            "data format",
-            format=kind,
-            first=rows[0].where,
-            is_chat=is_chat(kind, self._config),
-            not_read=columns_not_read(rows[0], self._config, kind),
-        )
+        kinds = self._formats_by_file(rows, is_training=is_training)
         longest = self._limits.max_length
         for row in with_progress(rows, f"tokenizing the {'training' if is_training else 'test'} split"):
+            kind = kinds[row.origin]
             full = self._tokenize(row, kind)
             is_divided = kind == TEXT and self._is_document(row)
             kept = self._divide(full) if is_divided else self._truncate(full)
@@ -249,6 +239,24 @@ class LanguagePreparation:
                 f"{rows[0].where} and all {len(rows) - 1} after it: every example is longer than {limit} "
                 f"({longest} tokens) before its answer begins, so there is nothing to learn; {advice}"
             )
+
+    def _formats_by_file(self, rows: Sequence[Row], *, is_training: bool) -> dict[str, str]:
+        """Return the format of each file's first record, and log the formats. Raises DataError."""
+        config = self._config
+        firsts = [part[0] for part in by_file(rows)]
+        kinds = {row.origin: format_of(row, config) for row in firsts}
+        samples = {kinds[row.origin]: row for row in reversed(firsts)}
+        if not self._kind:
+            self._kind = min(samples, key=FORMATS.index)
+            self._has_turns = any(
+                isinstance(read_record(row, config, kind), Conversation) for kind, row in samples.items()
+            )
+        for kind, row in samples.items():
+            if is_training or not config.train:  # every record of a held-out split may lack an optional column
+                check_columns(rows, config, kind)
+            not_read = columns_not_read(row, config, kind)
+            log.info("data format", format=kind, first=row.where, is_chat=is_chat(kind, config), not_read=not_read)
+        return kinds
 
     def preprocessing(self) -> Preprocessing:
         """See DescribesPreprocessing."""

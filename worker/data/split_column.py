@@ -1,0 +1,99 @@
+"""Selection of a split's records by a column such as `split`. A record's own cells decide, and no other record."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from raflora.worker.config import DataConfig
+from raflora.worker.data.columns.checks import setting
+from raflora.worker.readers.decoding import decoded
+from raflora.worker.readers.names import normalize_name
+from raflora.worker.readers.rows import DataError, Row, is_null
+from raflora.worker.readers.split_marks import TRAIN, is_split_key, mark_of, split_in_cell, words_of
+
+_MAX_VALUES = 12  # that are remembered of a column
+_MAX_COLUMNS = 1000  # an object's keys may be data
+_MAX_CHARACTERS = 40  # of a split's name
+
+
+class SplitColumn:
+    """One pass over records, which counts those of other splits and notes what is doubtful."""
+
+    def __init__(self, config: DataConfig, splits: Sequence[str]) -> None:
+        self.left_out = Counter[str]()  # records by the column and the split that it marks
+        self._num_records = 0
+        self._config = config
+        self._wanted = {_split_named(name) for name in splits}
+        if config.split_column is None:
+            self._wanted = {mark_of(name).split or TRAIN for name in splits}
+        content = (name for key, name in config if key.endswith("_column") and name)
+        self._taken = set(map(normalize_name, (*content, *config.ignore_columns, *config.option_columns)))
+        self._values = defaultdict[str, set[str]](set)
+
+    def keeps(self, row: Row) -> bool:
+        """Return whether the record belongs to the splits, or has no mark. Raises DataError."""
+        self._num_records += 1
+        if column := self._config.split_column:
+            marks = [(column, _split_named(str(row[column])))]
+        else:
+            cells = list(self._short_cells(row.values))
+            self._remember(cells)
+            marks = [(name, split_in_cell(name.rpartition(".")[2], value)) for name, value in cells]
+        if not (marks := [mark for mark in marks if mark[1]]):
+            return True
+        column, split = min(marks, key=lambda mark: mark[1] == TRAIN)
+        if split in self._wanted:
+            return True
+        self.left_out[f"marked as {split!r:.{_MAX_CHARACTERS}} in column {column!r}"] += 1
+        return False
+
+    def check(self, source: str) -> None:
+        """Raise DataError if a column of the records so far may or may not mark their split."""
+        for name, values in self._values.items():
+            if _is_doubtful(name.rpartition(".")[2], values):
+                ignore = setting("ignore_columns", [*self._config.ignore_columns, name])
+                raise DataError(
+                    f"{source}: column {name!r} may mark test records ({', '.join(sorted(values))}); to train only on "
+                    f"those whose value is in data.train_split, such as train or 0+1: {setting('split_column', name)}; "
+                    f"to train on all: {ignore}"
+                )
+
+    def check_some_kept(self, source: str, key: str) -> None:
+        """Raise DataError if all records belong to other splits than the one in this key of [data]."""
+        if self._num_records == self.left_out.total() > 0:
+            found = "; ".join(f"{count:,} are {why}" for why, count in self.left_out.most_common(_MAX_VALUES))
+            raise DataError(f"{source}: no record is in the selected split: {found}; select one with data.{key}")
+
+    def _short_cells(self, values: Mapping[str, Any], outer: str = "") -> Iterator[tuple[str, str]]:
+        for key, cell in values.items():
+            if normalize_name(name := f"{outer}{key}") in self._taken:
+                continue
+            if not outer and isinstance(inner := _object_in(cell), dict):
+                yield from self._short_cells(inner, f"{name}.")
+            elif isinstance(cell, str | int | float) and not is_null(cell, may_lack=True):
+                text = str(cell).strip()
+                yield name, text if len(text) <= _MAX_CHARACTERS else "..."
+
+    def _remember(self, cells: Iterable[tuple[str, str]]) -> None:
+        for name, value in cells:
+            if (name in self._values or len(self._values) < _MAX_COLUMNS) and len(self._values[name]) < _MAX_VALUES:
+                self._values[name].add(value)
+
+
+def _object_in(cell: Any) -> Any:
+    return decoded(cell) if isinstance(cell, str) and cell.startswith("{") else cell
+
+
+def _split_named(value: str) -> str:
+    mark = mark_of(value)
+    return mark.split if mark.is_certain else normalize_name(value).removesuffix(".0")
+
+
+def _is_doubtful(key: str, values: set[str]) -> bool:
+    splits = {mark_of(value).split for value in values}
+    if is_split_key(key):
+        return "" in splits and (bool(splits - {"", TRAIN}) or ("split" in words_of(key) and len(values) > 1))
+    if mark_of(key).is_certain and words_of(key)[0] in ("train", "test"):
+        return {value.lower() for value in values} in ({"0", "1"}, {"true", "false"})
+    certain = {mark_of(value).split for value in values if mark_of(value).is_certain}
+    return TRAIN in certain and len(certain) > 1 and len(values) <= len(certain) + 1
