@@ -55,6 +55,8 @@ def after_each_advice(path):
         ("blood-test.jsonl cardio.jsonl contest.jsonl strength-training.jsonl", ""),
         ("a.jsonl", "@eaDir/a.jsonl #recycle/a.jsonl $RECYCLE.BIN/a.jsonl _old/a.jsonl a.sync-conflict-1.jsonl"),
         ("a.json", "a.json.metadata.json datapackage.json manifest-files.json"),
+        ("test-plan.md training-plan.md", ""),
+        ("a.txt", "test_docs/b.txt"),
         ("hiring.md testing.md training.md", ""),
         ("allergy-test.md strength-training.md train-travel.md", ""),
         ("__init__.md _posts/a.md setup/README.md", "README.md"),
@@ -128,6 +130,10 @@ def test_a_doubtful_column_stops_with_the_settings_that_decide(column, value, tm
     assert after_each_advice(table(tmp_path, [{column: "train"}, {column: value}])) == ["0", "0 1"]
 
 
+def test_an_index_of_images_in_both_splits_stops_with_the_settings_that_decide(tmp_path):
+    assert after_each_advice(table(tmp_path, [{"image": "train/a.png"}, {"image": "test/b.png"}])) == ["0", "0 1"]
+
+
 def test_a_separate_test_file_is_read_whatever_its_column_says(tmp_path):
     assert read("other.csv", 1, test=table(tmp_path, [{"split": "train"}, {"split": "dev"}])) == "0 1"
 
@@ -152,7 +158,7 @@ def test_joining_lists_each_group_of_files(tmp_path):
     table(write(tmp_path, "gold.jsonl valset.jsonl a.pdf"), [{"split": "train"}] * 2 + [{"split": "test"}])
     data = DataConfig(train=str(tmp_path), test=str(tmp_path / "gold.jsonl"))
     lines = folder_lines(WorkerConfig(model=ModelConfig(path="m"), data=data, state_dir=tmp_path), "causal-lm")
-    assert lines[:5] == [
+    assert lines == [
         "training: 2 record(s) of a table (text, split) in 1 file(s): notes.jsonl",
         "held out: 1 record(s) of a table (text, split) in 1 file(s): notes.jsonl",
         "test: 1 record(s) of a table (text) in 1 file(s): gold.jsonl",

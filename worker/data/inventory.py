@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from raflora.worker.data.progress import with_progress
@@ -26,9 +27,9 @@ def inventory_lines(train: Source, test: Source | None, asked: frozenset[str]) -
         roles |= {file: role for file in files if file not in roles}
     groups = defaultdict[tuple[str, str], Counter[Path]](Counter)
     problems = []
-    for file, role in with_progress(list(roles.items()), "listing"):
+    for file, role in roles.items():
         try:
-            for group in _groups_in(train, file, role, asked):
+            for group in with_progress(_groups_in(train, file, role, asked), "listing"):
                 groups[group][file] += 1
         except DataError as error:
             problems.append(str(error))
@@ -40,7 +41,9 @@ def inventory_lines(train: Source, test: Source | None, asked: frozenset[str]) -
     lines[_MAX_GROUPS:] = [f"and {len(lines) - _MAX_GROUPS:,} more groups"] if lines[_MAX_GROUPS:] else []
     if test is None and listing.held_out:
         lines.append("the test split is drawn from the training records; to test on held-out files, set data.test")
-    return [*lines, *(f"! {note}" for note in (*train.notes, *problems[:_MAX_GROUPS]))]
+    unlisted = {why: [file for file in files if file not in roles] for why, files in listing.skipped.items()}
+    notes = replace(listing, skipped=unlisted).notes
+    return [*lines, *(f"! {note}" for note in (*notes, *problems[:_MAX_GROUPS]))]
 
 
 def _groups_in(train: Source, file: Path, role: str, asked: frozenset[str]) -> Iterator[tuple[str, str]]:

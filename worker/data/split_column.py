@@ -9,10 +9,11 @@ from raflora.worker.data.columns.checks import setting
 from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null
-from raflora.worker.readers.split_marks import TRAIN, is_split_key, mark_of, split_in_cell, words_of
+from raflora.worker.readers.split_marks import TRAIN, is_split_key, mark_of, split_in_cell, split_in_path, words_of
 
 _MAX_VALUES = 12  # that are remembered of a column
 _MAX_COLUMNS = 1000  # an object's keys may be data
+_MAX_PATH = 400  # characters; a longer cell holds the image itself
 _MAX_CHARACTERS = 40  # of a split's name
 
 
@@ -28,6 +29,7 @@ class SplitColumn:
             self._wanted = {mark_of(name).split or TRAIN for name in splits}
         content = (name for key, name in config if key.endswith("_column") and name)
         self._taken = set(map(normalize_name, (*content, *config.ignore_columns, *config.option_columns)))
+        self._folders = defaultdict[str, set[str]](set)  # the splits in the paths of images and recordings
         self._values = defaultdict[str, set[str]](set)
 
     def keeps(self, row: Row) -> bool:
@@ -38,6 +40,7 @@ class SplitColumn:
         else:
             cells = list(self._short_cells(row.values))
             self._remember(cells)
+            self._remember_folders(row)
             marks = [(name, split_in_cell(name.rpartition(".")[2], value)) for name, value in cells]
         if not (marks := [mark for mark in marks if mark[1]]):
             return True
@@ -49,6 +52,12 @@ class SplitColumn:
 
     def check(self, source: str) -> None:
         """Raise DataError if a column of the records so far may or may not mark their split."""
+        for name, splits in self._folders.items():
+            if TRAIN in splits and len(splits) > 1:
+                raise DataError(
+                    f"{source}: column {name!r} names files in the folders of several splits; to train only on those "
+                    f"of the training split: {setting('split_column', name)}; on all: {setting('train_split', 'all')}"
+                )
         for name, values in self._values.items():
             if _is_doubtful(name.rpartition(".")[2], values):
                 ignore = setting("ignore_columns", [*self._config.ignore_columns, name])
@@ -74,6 +83,15 @@ class SplitColumn:
                 text = str(cell).strip()
                 yield name, text if len(text) <= _MAX_CHARACTERS else "..."
 
+    def _remember_folders(self, row: Row) -> None:
+        for name in (self._config.image_column, self._config.audio_column):
+            if (
+                isinstance(cell := row.values.get(name), str)
+                and len(cell) <= _MAX_PATH
+                and (split := split_in_path(cell))
+            ):
+                self._folders[name].add(split)
+
     def _remember(self, cells: Iterable[tuple[str, str]]) -> None:
         for name, value in cells:
             if (name in self._values or len(self._values) < _MAX_COLUMNS) and len(self._values[name]) < _MAX_VALUES:
@@ -86,7 +104,7 @@ def _object_in(cell: Any) -> Any:
 
 def _split_named(value: str) -> str:
     mark = mark_of(value)
-    return mark.split if mark.is_certain else normalize_name(value).removesuffix(".0")
+    return split_in_path(value) or (mark.split if mark.is_certain else normalize_name(value).removesuffix(".0"))
 
 
 def _is_doubtful(key: str, values: set[str]) -> bool:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 
+from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.reading import kind_of
 
 TRAIN = "train"
@@ -23,7 +24,7 @@ _SPLIT_WORDS = {
     **dict.fromkeys(("test", "tests", "testing", "tst", "testa", "testb", "devtest", "测试"), TEST),
     **dict.fromkeys(("eval", "evals", "evaluation", "holdout", "heldout", "unseen"), TEST),
 }
-_SET_WORDS = ("set", "sets", "data", "dataset", "daten", "split", "集")
+_SET_WORDS = ("set", "sets", "data", "dataset", "daten", "split", "docs", "cases", "samples", "examples", "集")
 _FILLERS = frozenset({*_SET_WORDS, "of", "part", "shard", "chunk", "fold", "v", "final", "snappy"})
 _WORD = re.compile(r"h[eo]ld[-_ ]out|[^\W\d_]+")
 _CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
@@ -66,7 +67,7 @@ def mark_of(name: str) -> Mark:
 @lru_cache(_CACHED)
 def words_of(name: str) -> tuple[str, ...]:
     """Return a name's words in lower case. "TestSet", "test-set" and "testset" have the same."""
-    words = (re.sub("[-_ ]", "", word) for word in _WORD.findall(_CAMEL_CASE.sub(" ", name).casefold()))
+    words = (re.sub("[-_ ]", "", word) for word in _WORD.findall(normalize_name(_CAMEL_CASE.sub(" ", name))))
     return tuple(_COMPOUND.sub(r"\1 \2", " ".join(words)).split())
 
 
@@ -93,6 +94,12 @@ def split_in_cell(key: str, value: str) -> str:
     if (flagged := flagged_split(key)) and (is_set := _TRUTH.get(value.lower())) is not None:
         return flagged if is_set else TEST if flagged == TRAIN else TRAIN
     return mark_of(value).split if is_split_key(key) else ""
+
+
+def split_in_path(path: str) -> str:
+    """Return the split that the outermost marked folder of a path in a cell names, or ""."""
+    marks = map(mark_of, re.split(r"[/\\]", path)[:-1])
+    return next((mark.split for mark in marks if mark.is_certain), "")
 
 
 def marked_splits(files: Sequence[Path], *, are_documents: bool) -> list[str]:
@@ -137,5 +144,6 @@ def _splits_among(names: set[str], titles: set[str], *, are_documents: bool) -> 
 
 def _may_name_split(name: str, is_document: bool) -> bool:
     """Return whether a name can mark a split. A handbook has chapters on training, testing and development."""
+    words = words_of(name)
     topics = {"training", "trainings", "testing", "tests", "dev", "development", "evaluation", "validation"}
-    return not is_document or "=" in name or topics.isdisjoint(words_of(name)[-1:])
+    return not is_document or "=" in name or topics.isdisjoint(words) or words[-1] in ("set", "data", "split")

@@ -282,7 +282,8 @@ def _check_chosen(chosen: Mapping[str, str], names: Sequence[str]) -> None:
 
 
 def _free_columns(table: Table, chosen: Mapping[str, str]) -> list[str]:
-    taken = {*map(normalize_name, (*table.config.ignore_columns, *table.config.option_columns, *chosen.values()))}
+    named = (name for key, name in chosen.items() if key != "split_column")  # an image's path may give its split
+    taken = {*map(normalize_name, (*table.config.ignore_columns, *table.config.option_columns, *named))}
     return [name for name in table.names if normalize_name(name) not in taken]
 
 
