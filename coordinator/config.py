@@ -494,7 +494,7 @@ class EvaluationConfig(Section):
     best adapter. It applies to the `loss` method, but not to DPO, and also asks for the variance of the loss.
     `raflora init` writes 50. 0: neither."""
     answer_metric: Literal["auto", "exact_match", "rouge_l"] = "auto"
-    """The headline of `scored_answers`. `exact_match`: the share of wholly right answers. `rouge_l`: their word overlap
+    """The headline for generated text. `exact_match`: the share of wholly right answers. `rouge_l`: their word overlap
     with the references. `auto`: word overlap only if over two thirds of the references are free texts."""
     match: Literal["exact", "last-number"] = "last-number"
     """How the `generation` method compares an answer with the reference. `exact`: the texts must be equal except for

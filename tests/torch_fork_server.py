@@ -8,7 +8,6 @@ from importlib import import_module
 from raflora.worker.trainer.fork_server import main
 
 _PRELOADED = (
-    "rouge_score.rouge_scorer",  # it imports NLTK, SciPy and scikit-learn, which takes seconds
     "raflora.worker.trainer.custom.federate",
     "raflora.worker.trainer.dp.training",
     "raflora.worker.prediction.site_comparison",

@@ -31,6 +31,9 @@ def build_overview(status: pb.FederationStatus, recent_seconds: Sequence[float])
     conditions = [condition_of(assignment) for assignment in status.assignments]
     return {
         "answers": [_answer(*each) for each in answers_in(status).items()],
+        "score": _score(status.summary.score) if status.summary.score.title else None,
+        "site_scores": [_score(each) for each in status.summary.site_scores],
+        "new_test_rounds": list(status.summary.new_test_rounds),
         "initial": curve_point(status.initial_round) if status.HasField("initial_round") else None,
         "federation": status.federation,
         "base_model": status.base_model,
@@ -119,6 +122,8 @@ def condition_of(assignment: pb.AssignmentStatus) -> str:
 
 def seconds_left(status: pb.FederationStatus, recent_seconds: Sequence[float]) -> float | None:
     """Estimate the remaining time, from recent rounds if the coordinator does not. None if there is no estimate."""
+    if status.summary.waits_for_lost_site:
+        return None
     if status.HasField("pace") and not status.paused:
         return json_number(status.pace.seconds_left)
     if has_finished(status) or status.paused or not recent_seconds:
@@ -135,6 +140,26 @@ def _answer(question: str, answer: pb.Answer) -> dict[str, Any]:
         "more": list(answer.more),
         "command": answer.command,
         "needs_attention": answer.needs_attention,
+    }
+
+
+def _score(score: pb.MainScore) -> dict[str, Any]:
+    estimate = score.estimate
+    return {
+        "site": score.client_id,
+        "title": score.title,
+        "is_percentage": score.is_percentage,
+        "round": score.round,
+        "value": json_number(estimate.value),
+        "low": json_number(estimate.low) if estimate.HasField("low") else None,
+        "high": json_number(estimate.high) if estimate.HasField("high") else None,
+        "initial": json_number(score.initial.value) if score.HasField("initial") else None,
+        "chance": json_number(score.chance) if score.HasField("chance") else None,
+        "chance_title": score.chance_title,
+        "num_sites": score.num_sites,
+        "num_examples": score.num_examples,
+        "has_too_few": score.has_too_few,
+        "findings": list(score.findings),
     }
 
 

@@ -138,7 +138,7 @@ def _gain(client: pb.ClientSummary) -> dict[str, Any] | None:
         return None
     gain = client.gain
     shares = {name: json_number(getattr(gain, name)) for name in ("alone", "together", "home", "give_or_take")}
-    return {**shares, "kept": gain.kept}
+    return {**shares, "kept": gain.kept, "metric_name": gain.metric_name, "base": gain.further.get("base")}
 
 
 def _site(client: pb.ClientSummary, total: Total | None) -> dict[str, Any]:

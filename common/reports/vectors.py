@@ -18,13 +18,14 @@ from raflora.common.reports.data_summary import LENGTH_EDGES, WITHHELD, DataSumm
 from raflora.common.reports.quantities import CLASS_COUNTS, DATA_SUMMARY, QUANTITIES
 from raflora.common.reports.sums import Sums
 from raflora.common.tasks import Target, task_spec
-from raflora.common.telemetry.metric_names import SHARES
+from raflora.common.telemetry.metric_names import OF_REFERENCES, SHARES
 
 MAX_SUMMED_CLASSES = 400  # the confusion matrix is dense
 METRICS = "metrics/"  # the prefix of each metric's part
 CLASS_TOTALS = f"{DATA_SUMMARY.name}/classes"  # a part of its own, because a site may withhold only this
 OF_TEST_RECORDS = frozenset({CLASS_COUNTS.name, METRICS + TARGET_MEAN, METRICS + TARGET_SD})  # among the fixed parts
 FIXED = OF_TEST_RECORDS | {CLASS_TOTALS} | {name for name, one in QUANTITIES.items() if one.is_fixed}
+FIXED |= {METRICS + name for name in OF_REFERENCES}
 _REACH = 4.4  # the bins are equally wide in asinh(log-odds), from about -40 to 40 in log-odds
 _NO_SCALE = TargetRange("", -2.0, 2.0)
 

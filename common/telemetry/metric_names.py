@@ -38,3 +38,7 @@ HIGH = "score_high"
 CHANCE = "score_by_chance"
 BASELINES = {name: f"{name}_baseline" for name in ("exact_match", "rouge_l")}
 """By metric of generated answers: the name under which an evaluation reports the score of a constant answer."""
+FREE_TEXTS = "free_texts"
+"""1 if word overlap suits the references of a site's sequence-to-sequence task, and 0 if exact match does."""
+OF_REFERENCES = frozenset({*BASELINES.values(), FREE_TEXTS})
+"""Metrics that describe a site's references, including those of its training records."""

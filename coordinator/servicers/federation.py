@@ -43,7 +43,7 @@ from raflora.coordinator.global_adapter.slices import BlobReference
 from raflora.coordinator.identity.caller import current_caller, own_client_id, own_enrol_key
 from raflora.coordinator.incoming.class_counts import with_counts
 from raflora.coordinator.incoming.intake import MAX_METRICS
-from raflora.coordinator.manifest import passes_of, scores_answers, sums_reports, trained_parts_of, uses_adapter_muon
+from raflora.coordinator.manifest import passes_of, sums_reports, trained_parts_of, uses_adapter_muon
 from raflora.coordinator.membership.preprocessing_check import differing_settings
 from raflora.coordinator.secure_aggregation.relay import MaskedTask
 from raflora.coordinator.service import MAX_FAILURE_CHARS, CoordinatorService, Progress, Task
@@ -455,7 +455,7 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             max_examples=wanted.max_examples,
             max_count_bytes=max_count_bytes(self._service.engine.state),
             metric=wanted.metric_of(self._service.config.model.task),
-            answer_metric=wanted.answer_metric if scores_answers(self._service.config) else "",
+            answer_metric=wanted.answer_metric,
         )
 
     def _message_of(self, task: Task) -> pb.Task:

@@ -1,23 +1,28 @@
 """The parts of the status that describe training: its settings, their changes, the warm start, verdict and summary."""
 
+from collections.abc import Iterable
 from dataclasses import asdict
+from itertools import pairwise
 
 from raflora.coordinator.adjustments import kept_rounds
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.rounds import Kind
 from raflora.coordinator.federation.schedule import Change
+from raflora.coordinator.federation.scores import are_comparable
 from raflora.coordinator.federation.state import Phase, State
 from raflora.coordinator.federation.transitions.changes import next_round
 from raflora.coordinator.manifest import Manifest, WarmStart, training_of
+from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import PERCENTAGES, MainScore, answer_scores, site_scores
 from raflora.coordinator.watching.participation import Pace, participation_in
-from raflora.coordinator.watching.quality import chance_title_of, findings_of, title_of
+from raflora.coordinator.watching.quality import chance_title_of, plain_findings, title_of
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import Trend, Verdict, verdict_of
 from raflora.v1 import status_pb2 as pb
 
 MAX_CHANGES = 100
 MAX_SITE_SCORES = 500
+_COMPARED_ROUNDS = 50  # a status is built often
 
 
 def training_status(state: State, manifest: Manifest, keep_rounds: int) -> pb.FederationStatus:
@@ -47,17 +52,26 @@ def summary_message(
     limit = status.pace.limit_seconds_left if status.pace.HasField("limit_seconds_left") else None
     pace = Pace(status.pace.seconds_left, status.pace.slowest, limit) if status.HasField("pace") else None
     is_insecure = status.security.startswith("INSECURE")
-    summary = summary_of(state, config, verdict, is_insecure=is_insecure, manifest=manifest, pace=pace)
+    summary = summary_of(
+        state,
+        config,
+        verdict,
+        is_insecure=is_insecure,
+        manifest=manifest,
+        pace=pace,
+        deadline_seconds=status.deadline_seconds,
+    )
     by_site = site_scores(state, summary.score)[:MAX_SITE_SCORES] if summary.score else []
     return pb.Summary(
         quality=asdict(summary.quality),
         protection=asdict(summary.protection),
         next_step=asdict(summary.next_step),
         mode=config.aggregation.protection,
-        score=_score_message(summary.score) if summary.score else None,
+        score=_score_message(summary.score, findings=plain_findings(state, summary.score)) if summary.score else None,
         answer_scores=map(_score_message, answer_scores(state)),
         site_scores=[_score_message(each, client_id=min(each.sites)) for each in by_site],
-        new_test_rounds=[record.number for record in state.history if record.has_new_records][-MAX_CHANGES:],
+        waits_for_lost_site=lost_site_advice(state, status.deadline_seconds) is not None,
+        new_test_rounds=_new_test_rounds(state),
     )
 
 
@@ -86,7 +100,17 @@ def change_message(change: Change) -> pb.TrainingChange:
     )
 
 
-def _score_message(score: MainScore, client_id: str = "") -> pb.MainScore:
+def _new_test_rounds(state: State) -> list[int]:
+    records = filter(None, (state.initial, *state.kept_history))
+    evaluated = [record for record in records if record.evaluations][-_COMPARED_ROUNDS:]
+    return [
+        later.number
+        for earlier, later in pairwise(evaluated)
+        if later.has_new_records or (later.has_other_sites and not are_comparable(earlier, later, is_central=False))
+    ]
+
+
+def _score_message(score: MainScore, client_id: str = "", findings: Iterable[str] = ()) -> pb.MainScore:
     return pb.MainScore(
         metric=score.rules.metric,
         round=score.round,
@@ -100,7 +124,7 @@ def _score_message(score: MainScore, client_id: str = "") -> pb.MainScore:
         title=title_of(score),
         is_percentage=score.rules.metric in PERCENTAGES,
         chance_title=chance_title_of(score),
-        findings=() if client_id or score.has_too_few else findings_of(score),
+        findings=findings,
     )
 
 

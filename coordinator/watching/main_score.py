@@ -10,13 +10,21 @@ from functools import lru_cache
 from math import exp, hypot, isnan, sqrt
 from typing import Any
 
-from raflora.common.reports.answer_scores import STOPPED, VALID_JSON, AnswerScore, scores_from
+from raflora.common.reports.answer_scores import (
+    EXACT_MATCH,
+    ROUGE_L,
+    STOPPED,
+    VALID_JSON,
+    AnswerScore,
+    headline_metric,
+    scores_from,
+)
 from raflora.common.reports.combined_metrics import TARGET_SD
 from raflora.common.reports.quantities import LOSS_SPREAD
 from raflora.common.reports.report import Estimate, beats_baseline, wilson
 from raflora.common.reports.sums import ANSWER_SCORES
 from raflora.common.tasks import task_spec
-from raflora.common.telemetry.metric_names import BASELINES, CHANCE, HIGH, LOSS, LOW, SCORES, SHARES
+from raflora.common.telemetry.metric_names import BASELINES, CHANCE, FREE_TEXTS, HIGH, LOSS, LOW, SCORES, SHARES
 from raflora.coordinator.federation.leaving import NO_NAME
 from raflora.coordinator.federation.rounds import RoundRecord, Scoring
 from raflora.coordinator.federation.scores import changed_sites, counted_examples, counted_value, sites_in_score
@@ -27,7 +35,7 @@ PERCENTAGES |= {STOPPED, VALID_JSON}
 MIN_TEST_RECORDS = 30
 _WIDEST_INTERVAL = 0.5  # of a noised score of generated answers that still says something
 _ONE_TRIAL_PER_RECORD = frozenset({"accuracy", "exact_match", "whole_answers", "preference_accuracy"})
-_BY_CHANCE = {"preference_accuracy": 0.5, "r2": 0.0}
+_BY_CHANCE = {"preference_accuracy": 0.5, "r2": 0.0, "wer": 1.0}
 _Z = 1.96
 _ROUNDING = 1e-9
 _LEAST_UNCERTAINTY = 0.01  # relative, of a metric without an interval
@@ -95,6 +103,16 @@ class MainScore:
 
 def main_score(state: State, task: str) -> MainScore | None:
     """Return the score of the best trained round, or else of the latest evaluated one, which may be round 0."""
+    found = _tracked_score(state, task)
+    if found is None or found.rules.metric != ROUGE_L:
+        return found
+    share = score_in(state, found.round, replace(found.rules, metric=FREE_TEXTS))
+    if share is None or headline_metric(num_free_texts=share.estimate.value, num_records=1) == ROUGE_L:
+        return found
+    return score_in(state, found.round, replace(found.rules, metric=EXACT_MATCH)) or found
+
+
+def _tracked_score(state: State, task: str) -> MainScore | None:
     if (best := state.best) is not None and best.round:
         rules = StoppingRules(best.metric, best.is_larger_better, best.is_central)
         if found := score_in(state, best.round, rules):
@@ -203,7 +221,7 @@ def _measured(record: RoundRecord | None, rules: StoppingRules) -> MainScore | N
         score = replace(score, chance=report["baseline"].get(name))
         if (counted := Estimate(**report["metrics"][name])).value == value:  # the counts may cover fewer records
             return replace(score, estimate=counted, is_approximate=report["is_reduced"])
-    if count and name in (*PERCENTAGES, "rouge_l") and 0 <= value <= 1:
+    if count and name in (*PERCENTAGES, ROUGE_L) and 0 <= value <= 1:
         # A record's share of right tokens or words varies at most as much as one trial does.
         estimate = replace(wilson(value * count, count), value=value)
         return replace(score, estimate=estimate, is_approximate=name not in _ONE_TRIAL_PER_RECORD)

@@ -79,7 +79,7 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
         advice = f"A score needs at least {MIN_TEST_RECORDS}. Sites add test records with `data.test`."
         return Answer("Too few test records to judge", (_source(state, score), advice), more=more)
     sites = site_scores(state, score)
-    details = [_interval(score), _starting_points(score), *findings_of(score), *_worst_site(state, score, sites)]
+    details = [_interval(score), _starting_points(score), *_findings(score), *_worst_site(state, score, sites)]
     details.append(_MEANINGS.get(score.rules.metric, ""))
     if state.statistics_in(0) and has_head:
         details.append("Round 0 already has a head that was computed from the sites' records.")
@@ -105,7 +105,17 @@ def chance_title_of(score: MainScore) -> str:
     return _CONSTANT_ANSWER if _has_constant_baseline(score) else "chance"
 
 
-def findings_of(score: MainScore) -> Iterator[str]:
+def plain_findings(state: State, score: MainScore) -> list[str]:
+    """Return what a reader must know beside the headline's figures, without repeating them."""
+    if score.has_too_few:
+        return []
+    direction = "" if score.rules.is_larger_better else "Lower is better."
+    sites = _sites_at_chance(state, score, site_scores(state, score))
+    sentences = (_MEANINGS.get(score.rules.metric), direction, *_findings(score), *sites, *_caveats(state, score))
+    return [each for each in sentences if each and "`" not in each]
+
+
+def _findings(score: MainScore) -> Iterator[str]:
     """Yield what follows from round 0 and the baseline. A gain that a trivial model would have too is no finding."""
     is_trivial = score.round > 0 and score.reaches_chance(score.estimate)
     if score.has_not_improved:
@@ -114,6 +124,8 @@ def findings_of(score: MainScore) -> Iterator[str]:
             yield "The difference is within the uncertainty."
     elif score.is_gain_uncertain:
         yield "The gain over round 0 is within the uncertainty."
+    elif score.is_generated and score.chance is not None and not is_trivial:
+        yield f"The model is clearly better than {_CONSTANT_ANSWER}, and better than before training."
     elif score.initial and not is_trivial:
         yield "Training has improved on round 0."
     if is_trivial:
@@ -134,6 +146,10 @@ def _worst_site(state: State, score: MainScore, sites: Sequence[MainScore]) -> I
     metric = "" if worst.rules.metric == score.rules.metric else f"{title_of(worst)} "
     figure = f"{metric}{_figure(worst, worst.estimate.value)} on {worst.num_examples:,} test records"
     yield f"Worst site{among}: {named_sites(state, worst.sites)}, with {figure}."
+    yield from _sites_at_chance(state, score, sites)
+
+
+def _sites_at_chance(state: State, score: MainScore, sites: Sequence[MainScore]) -> Iterator[str]:
     if (trivial := _at_chance(sites)) and not score.reaches_chance(score.estimate):
         yield f"The model does not beat {chance_title_of(score)} at {named_sites(state, trivial)}."
 
@@ -175,6 +191,8 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
         elif stopped.initial and stopped.initial.value < 0.5:
             yield "Before training, most answers ran on past their length limit, and scored 0."
         if score.rules.metric == ROUGE_L:
+            right = (each for each in answer_scores(state) if each.rules.metric == EXACT_MATCH)
+            yield from (f"Word for word, {_headline(each)}." for each in right if each.chance is not None)
             yield "Each site can check the facts in its `comparison.html`."
         if score.chance is None:
             yield "Workers of an earlier release gave this score, which has no baseline."

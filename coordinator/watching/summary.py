@@ -20,6 +20,7 @@ from raflora.coordinator.federation.rounds import Audit
 from raflora.coordinator.federation.state import Membership, Phase, State
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.watching.answer import Answer, capitalized
+from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import MainScore, main_score
 from raflora.coordinator.watching.participation import Pace, participation_in
 from raflora.coordinator.watching.participation_words import (
@@ -57,8 +58,12 @@ def summary_of(
     is_insecure: bool = False,
     manifest: Manifest | None = None,
     pace: Pace | None = None,
+    deadline_seconds: float = 0.0,
 ) -> Summary:
-    """Summarize a federation in any phase. `is_insecure`: the coordinator warns about its connections."""
+    """Summarize a federation in any phase.
+
+    `is_insecure`: the coordinator warns about its connections. `deadline_seconds` are left of the open round.
+    """
     score = main_score(state, config.model.task) if state.rules else None
     number = score.round if score else state.adapter_round
     tests = _leakage_tests(state, number)
@@ -69,11 +74,13 @@ def summary_of(
     has_head = task_spec(config.model.task).has_head
     quality = quality_of(state, score, has_head=has_head) if score else _without_score(verdict)
     quality = replace(quality, details=(*quality.details, *_gain_sentences(state)))
-    next_step = _after_alarm(tests) or _before_end(state, score, verdict) or _at_end(state, config, score, verdict)
+    waiting = lost_site_advice(state, deadline_seconds)
+    next_step = _after_alarm(tests) or waiting or _before_end(state, score, verdict)
+    next_step = next_step or _at_end(state, config, score, verdict)
     shown = score and shown_score(state, score)
     if manifest is not None and state.rules is not None:
         quality = _with_participation(quality, state, manifest, shown)
-    if manifest is not None and pace is not None and not state.is_paused:
+    if manifest is not None and pace is not None and not state.is_paused and waiting is None:
         sentences = pace_sentences(pace, participation_in(state, manifest, state.adapter_round))
         scoring = ["The final scoring of answers takes extra time."] * state.known_rules.scores_answers
         next_step = replace(next_step, details=(*next_step.details, *sentences, *scoring))
@@ -230,7 +237,7 @@ def _leakage_sentences(
         how = "`raflora audit --all-sites` requests it" if is_joint else alone
         yield f"Leakage test: no result. {how}."
     if not tests and state.has_finished and number != state.adapter_round:
-        yield f"That tests round {state.adapter_round}. For an export of round {number}, sites run {_AUDIT_EXPORT}."
+        yield f"That tests round {state.adapter_round}; for an export of round {number}, sites run {_AUDIT_EXPORT}."
 
 
 def _after_alarm(tests: dict[Audit, leakage.Verdict]) -> Answer | None:
@@ -255,6 +262,9 @@ def _before_end(state: State, score: MainScore | None, verdict: Verdict) -> Answ
         headline = "Lower the learning rate" if verdict.trend is Trend.UNSTABLE else "Stop training"
         return Answer(headline, (observed,), verdict.command, True)
     details = ("Round 0 is kept in case no later round is better.",) if score and score.has_not_improved else ()
+    if lost := {name for name, client in state.clients.items() if client.membership is Membership.LOST}:
+        details = ("Training goes on without a lost site until it returns.",)
+        return Answer(f"Restart the worker of {named_sites(state, lost)}", details, "raflora clients", True)
     return Answer("Let it train", details, "raflora status --watch")
 
 

@@ -6,6 +6,7 @@ Each test leaves its screenshots and the terminal's text in its temporary folder
 import asyncio
 import socket
 import tomllib
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -25,6 +26,7 @@ from raflora.worker.config import WorkerConfig
 pytestmark = [needs_browser, pytest.mark.search, pytest.mark.torch]
 CLASSIFIER = "image-classification"
 HEIGHT = 900
+PAGE_HEIGHT = 980  # of US Letter, without its margins
 OPERATOR = ("--identity", "fed/operator")
 FLAGS = {"plain": [], "secure": ["--secure-aggregation"], "private": ["--epsilon", "8"]}
 PROTECTION = {
@@ -93,7 +95,7 @@ def look_at_overview(browser: Browser, url: str, mode: str, title: str) -> str:
 
 
 def look_at_record(browser: Browser) -> str:
-    """Check the layout on a phone, then save a screenshot of the printed record and return its summary's text."""
+    """Check the layout on a phone, then save a screenshot of the printed record and return its first page's text."""
     browser.look_as(360, HEIGHT, scheme="dark")
     browser.wait_for("document.documentElement.scrollWidth <= 360")
     browser.picture(Path("phone.png"), whole=False)
@@ -101,7 +103,9 @@ def look_at_record(browser: Browser) -> str:
     browser.run("location.hash = '#/record'")
     browser.wait_for("document.querySelector('#privacy dl')")
     browser.picture(Path("record.png"))
-    return " ".join(browser.text("#record #summary").split())
+    Path("record.pdf").write_bytes(b64decode(browser.tell("Page.printToPDF")["data"]))
+    assert browser.run("return document.querySelector('#board').getBoundingClientRect().bottom") < PAGE_HEIGHT
+    return " ".join(browser.text("#board").split())
 
 
 @pytest.mark.parametrize(("mode", "task"), FEDERATIONS)
@@ -149,14 +153,19 @@ async def test_the_overview_the_record_and_the_status_open_with_the_same_answers
             # The browser's calls block the workers' loop, so the federation cannot finish meanwhile.
             while_running = look_at_overview(browser, page.url, mode, "Round")
         overview = look_at_overview(browser, page.url, mode, "finished")
+        headline = " ".join(browser.text(".answer .headline").split())
+        _, *proposed = browser.text(".answer pre").split()
         record = look_at_record(browser)
     with coordinating(tmp_path):
         status = await run(capsys, "status", "--more", *OPERATOR)
-        _, *proposed = browser.text(".answer pre").split()
         await run(capsys, *proposed, *(() if proposed[0] == "docs" else OPERATOR))
     (tmp_path / "status.txt").write_text(status)
     assert while_running != overview
     assert ("can repeat training texts" in overview) == (task == "causal-lm" and mode != "private")
     answers = " ".join(status.split("\n\n")[1].replace("`", "").split())
     assert (" ".join((*proposed, *OPERATOR)) in answers) == (proposed[0] != "docs")
-    assert overview == record == answers.replace(" ".join(("", *OPERATOR)), "")
+    assert all(each in record for each in (headline, PROTECTION[mode], "north", "south", "west"))
+    assert ("Worst site" in record) == ("Worst site" in overview) == (mode == "plain")
+    assert record.count("Measured in round") == 1
+    assert not any(each in record for each in ("raflora ", "undefined", "NaN", "null"))
+    assert overview == answers.replace(" ".join(("", *OPERATOR)), "")

@@ -47,7 +47,7 @@ def test_a_bundle_is_verified_and_installed_without_a_network(tmp_path: Path) ->
 
     assert bash(VERIFY, site, is_offline=True) == noted
     assert bash(DIGEST, site, is_offline=True).split()[0] == digest_of_weights(site / "bundle/model")
-    bash(INSTALL + "python -c 'import rouge_score, torch'", site, is_offline=True)
+    bash(INSTALL + "python -c 'import torch'", site, is_offline=True)
     for name in ("edge/raflora-worker.service", "kubernetes/worker.yaml", "hospital/haproxy.cfg"):
         printed = bash(f"venv/bin/raflora template {name}", site, is_offline=True)
         assert printed == (ROOT / "examples" / name).read_text(encoding="utf-8")
@@ -56,7 +56,7 @@ def test_a_bundle_is_verified_and_installed_without_a_network(tmp_path: Path) ->
     bill = json.loads((clone / "dist/raflora.cdx.json").read_text(encoding="utf-8"))
     names = {component["name"] for component in bill["components"]}
     assert (bill["bomFormat"], bill["metadata"]["component"]["version"]) == ("CycloneDX", software_version())
-    assert {"torch", "grpcio", "rouge_score"} <= names
+    assert {"torch", "grpcio"} <= names
     assert names.isdisjoint({"pytest", "cyclonedx-bom"})
 
     (site / "bundle/model/config.json").write_text("{}")

@@ -149,7 +149,7 @@ def test_a_table_wider_than_the_screen_shows_that_it_scrolls(browser: Browser) -
         browser.open(page.url)
         for name in ("sites", "site/clinic-1", "rounds", "round/3", "record"):
             go(browser, name, "document.querySelector('.scroll tbody tr')")
-            table = "document.querySelector('.scroll')"
+            table = "document.querySelector('.card > .scroll')"
             assert browser.run(f"return {table}.scrollWidth > {table}.clientWidth"), name
             assert "local" in browser.run(f"return getComputedStyle({table}).backgroundAttachment"), name
         browser.look_as(1280, 900)
@@ -191,9 +191,9 @@ def test_an_evaluator_is_listed_without_training_rounds(browser: Browser) -> Non
     with serving(canned) as address, web(address) as page:
         page.has_read()
         browser.open(f"{page.url}#/record")
-        browser.wait_for("document.querySelector('#record tbody')")
-        assert "none, evaluated only" in browser.text("#record tbody tr:nth-child(3)")
-        assert "1 to 4" in browser.text("#record tbody tr:nth-child(1)")
+        browser.wait_for("document.querySelector('#record > .scroll tbody')")
+        assert "none, evaluated only" in browser.text("#record > .scroll tbody tr:nth-child(3)")
+        assert "1 to 4" in browser.text("#record > .scroll tbody tr:nth-child(1)")
         assert "claimed by 1 of 3 sites, epsilon at most 8" in browser.text("#agreement")
 
 
@@ -225,10 +225,28 @@ def test_the_participation_page_prints_without_screen_only_elements(browser: Bro
     with serving(canned) as address, web(address) as page:
         page.has_read()
         browser.open(f"{page.url}#/record")
-        browser.wait_for("document.querySelector('#record tbody')")
+        browser.wait_for("document.querySelector('#record > .scroll tbody')")
         browser.look_as(800, 1100, medium="print")
         assert "Print" not in browser.text()
         assert "Sites" not in browser.text("header")
         assert canned.status.manifest_digest in browser.text("#agreement")
-        assert browser.run("return document.querySelectorAll('#record tbody tr').length") == 6
+        assert browser.run("return document.querySelectorAll('#record > .scroll tbody tr').length") == 6
         browser.look_as(1280, 900)
+
+
+@pytest.mark.parametrize(("start", "is_drawn"), [(7.5, False), (0.9, True)])
+def test_round_0_does_not_flatten_the_loss_chart(browser: Browser, start: float, is_drawn: bool) -> None:
+    empty = dict.fromkeys(("score", "central", "central_loss", "train_loss"))
+    rounds = [{"round": number, "loss": loss, **empty} for number, loss in enumerate([start, 0.63, 0.5, 0.3, 0.24])]
+    with serving(federation(sites=2, rounds=2)) as address, web(address) as page:
+        browser.open(page.url)
+        text, ticks, line = browser.run(
+            "const { scoreCharts } = await import('/curves.js');"
+            "const [chart] = scoreCharts(arguments[0], 'all', { width: 99, picked: null, first: 0, last: 4 }, '', [3]);"
+            "const ticks = [...chart.querySelectorAll('.grid + .tick')].map((tick) => Number(tick.textContent));"
+            "return [chart.textContent, ticks, chart.querySelector('.line').getAttribute('d')]",
+            rounds,
+        )
+    assert max(ticks) <= 1
+    assert ("Above the chart: 7.500 in round 0." in text) != is_drawn
+    assert (line.count("M"), line.count("L")) == (2, 2 + is_drawn), "new test records interrupt the line"

@@ -129,7 +129,7 @@ def test_sites_with_the_same_questions_all_count_but_add_no_records():
 def test_an_adapter_with_one_answer_is_never_called_good(references):
     found = summary(scored(ada=totals(references, references[:1] * len(references))))
     assert found.quality.needs_attention
-    assert "Training has improved on round 0." not in found.quality.details
+    assert not any(each.startswith(("Training has improved", "The model is clearly")) for each in found.quality.details)
     assert found.next_step.headline == "Do not use this adapter yet"
 
 
@@ -144,6 +144,15 @@ def test_the_headline_covers_sites_with_different_kinds_of_answers(num_texts, me
     found = summary(scored(ada=totals(TEXTS[:num_texts], TEXTS[:num_texts]), bob=totals(LABELS, LABELS)))
     assert (found.score.rules.metric, found.score.num_examples) == (metric, num_texts + 40)
     assert ("%" in found.quality.headline) == (metric == EXACT_MATCH)
+
+
+@pytest.mark.parametrize(("free_texts", "figures"), [(1, (0.9, 0.6)), (0, (0.1, 0.2))])
+def test_an_evaluation_by_generation_shows_the_metric_that_suits_its_references(free_texts, figures):
+    metrics = {"rouge_l": 0.9, "rouge_l_baseline": 0.6, "exact_match": 0.1, "exact_match_baseline": 0.2}
+    state = after(*one_round(), start=started(evaluate_every=1, stopping=StoppingRules(ROUGE_L)))
+    found = summary(answered(state, Evaluation(100, metrics | {"free_texts": free_texts})))
+    assert (found.score.estimate.value, found.score.chance) == pytest.approx(figures)
+    assert found.quality.needs_attention == (not free_texts)
 
 
 def test_the_scores_of_an_earlier_release_are_shown_but_not_added_to_others():

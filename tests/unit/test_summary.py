@@ -178,7 +178,8 @@ def test_a_regression_is_compared_with_predicting_the_mean() -> None:
 )
 def test_unusual_values_keep_their_size_and_a_missing_one_is_not_0(metric: str, value: float, headline: str) -> None:
     quality = summary(finished(metric, nan, value)).quality
-    assert (quality.headline, quality.details[1]) == (headline, "Round 0, before training: not measured.")
+    assert quality.headline == headline
+    assert quality.details[1].startswith("Round 0, before training: not measured.")
 
 
 @pytest.mark.parametrize(
@@ -272,7 +273,7 @@ def test_a_leakage_test_after_the_end_changes_only_its_own_sentence() -> None:
     pending = "A leakage test of the last round is pending. `raflora audit --all-sites` shows its progress."
     assert offer.endswith("requests it.")
     assert summary(testing).protection.details == (*same, pending, remedy, warm_start)
-    assert remedy.startswith("That tests round 4. For an export of round 3, sites run `raflora audit")
+    assert remedy.startswith("That tests round 4; for an export of round 3, sites run `raflora audit")
     assert summary(state).next_step.details == ("This is round 3. Without `--best`, you get the last round, 4.",)
 
 

@@ -9,6 +9,7 @@ import numpy as np
 from raflora.common.reports.counting import Probabilities, count_entities, count_predictions
 from raflora.common.reports.counts import ClassCounts, add_counts
 from raflora.worker.readers.rows import Row
+from raflora.worker.scoring.baseline import SEQ2SEQ_MEASURES, baseline_metrics
 from raflora.worker.scoring.grading import matches
 from raflora.worker.scoring.totals import AnsweredRecord
 
@@ -87,6 +88,7 @@ class TermTally:
     measure: Callable[[Probabilities], Mapping[str, float]]
     reference: Callable[[Row], Any]
     terms: list[Probabilities] = field(default_factory=list)  # blocks of [records, terms]
+    answered: list[AnsweredRecord] = field(default_factory=list)  # of a sequence-to-sequence model
 
     def add(self, rows: Sequence[Row], values: Probabilities) -> None:
         """Add a regression's predictions. The terms are the target and the prediction."""
@@ -95,7 +97,10 @@ class TermTally:
 
     def metrics(self) -> Mapping[str, float]:
         """Return the metrics of all records so far."""
-        return self.measure(np.concatenate(self.terms))
+        tests = [each.accepted for each in self.answered]
+        answers = [each.after or "" for each in self.answered]
+        baselines = baseline_metrics(SEQ2SEQ_MEASURES, (), tests, answers) if tests else {}
+        return {**self.measure(np.concatenate(self.terms)), **baselines}
 
 
 @dataclass

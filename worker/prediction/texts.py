@@ -5,10 +5,13 @@ from typing import Any
 
 from raflora.common.tasks import WHISPER_TOKENS, Input, task_spec
 from raflora.worker.config import DataConfig
+from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.conversations import prompt_in
 from raflora.worker.prediction.model import InferenceModel
 from raflora.worker.prediction.tally import TermTally
 from raflora.worker.readers.rows import Row, is_null
+from raflora.worker.scoring.grading import closest
+from raflora.worker.scoring.totals import AnsweredRecord
 from raflora.worker.trainer.measuring.generation import CutTexts, write_texts
 from raflora.worker.trainer.tasks.language.translation import in_language
 from raflora.worker.trainer.tasks.predictions import Prediction
@@ -71,7 +74,12 @@ class TextWriter:
             self._model, examples, collator, self._most, batch=batch_size, report=lambda *_: None, cuts=self.cuts
         )
         if tally is not None:
-            results = zip(references, texts, self.cuts.were_cut[-len(texts) :], strict=True)
-            if known := [each for each in results if each[0] is not None]:
-                tally.terms.append(self._records.task.compare(*zip(*known, strict=True)))
+            results = zip(rows, references, texts, self.cuts.were_cut[-len(texts) :], strict=True)
+            for row, reference, text, is_cut in results:
+                if reference is None:
+                    continue
+                accepted = (reference, *other_answers(row, self._records.config))
+                tally.terms.append(self._records.task.compare([closest(accepted, text)], [text], [is_cut]))
+                if not self._is_speech:
+                    tally.answered.append(AnsweredRecord(accepted, text))
         return [Prediction(text=text) for text in texts]

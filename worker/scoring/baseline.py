@@ -1,14 +1,19 @@
 """The trivial baseline of a score: what a model gets that gives the same answer to every question."""
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import TypeAlias
 
+from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L
+from raflora.common.telemetry.metric_names import BASELINES
 from raflora.worker.scoring.answer_kinds import kind_of, normal_form
-from raflora.worker.scoring.grading import Accepted
+from raflora.worker.scoring.grading import Accepted, matches, score
+from raflora.worker.trainer_protocol import EXACT
 
 Measure: TypeAlias = Callable[[Accepted, str], float]  # an answer's score; larger is better
+SEQ2SEQ_MEASURES: Mapping[str, Measure] = {EXACT_MATCH: partial(matches, EXACT), ROUGE_L: partial(score, ROUGE_L)}
 _CANDIDATES = 20
 _COMPARED = 200  # different references, on which each candidate is tried
 
@@ -24,6 +29,14 @@ def baseline_total(
     constants = [best_constant(measure, references or [accepted[0] for accepted in tests])]
     constants += [group[0] for group in _groups(answers)[:1] if 2 * len(group) > len(answers)]
     return max(sum(measure(accepted, constant) for accepted in tests) for constant in constants)
+
+
+def baseline_metrics(
+    measures: Mapping[str, Measure], references: Sequence[str], tests: Sequence[Accepted], answers: Sequence[str]
+) -> dict[str, float]:
+    """Return each metric's mean baseline, under the name by which an evaluation reports it."""
+    totals = {name: baseline_total(measure, references, tests, answers) for name, measure in measures.items()}
+    return {BASELINES[name]: total / len(tests) for name, total in totals.items()}
 
 
 def best_constant(measure: Measure, references: Sequence[str]) -> str:

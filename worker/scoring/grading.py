@@ -45,6 +45,11 @@ def score(metric: str, accepted: Accepted, answer: str) -> float:
     return max(measure(reference, answer) for reference in accepted)
 
 
+def closest(accepted: Accepted, answer: str) -> str:
+    """Return the reference that an answer matches best."""
+    return max(accepted, key=lambda reference: (reference == answer, _word_overlap(reference, answer)))
+
+
 def has_fields(accepted: Accepted) -> bool:
     """Return whether a record's reference is JSON with a field that is not empty."""
     return bool(filled(fields_in(bare_text(accepted[0]))))

@@ -12,17 +12,17 @@ const TICK_WIDTH = 40; // the least distance between two labels of rounds
 const MAX_DOTS = 12; // up to this many measurements are marked, which shows the rounds that have none
 
 // lines: [{name, colour, values: [[round, number or null], ...]}]; intervals: [[round, low, high], ...] of the first line.
-// Without any value there is no chart.
-export function lineChart({ id, title, lines, intervals = [], chance = null, format, most = Infinity, width, picked, first, last }) {
+// A line with `breaks` is interrupted before those rounds. Without any value there is no chart.
+export function lineChart({ id, title, lines, intervals = [], chance = null, note = "", format, most = Infinity, width, picked, first, last }) {
   const drawn = lines.map((line) => ({ ...line, values: line.values.filter(([, value]) => value !== null) }));
   const values = drawn.flatMap((line) => line.values.map(([, value]) => value));
   if (!values.length) return null;
   values.push(...intervals.flatMap(([, ...ends]) => ends), ...(chance === null ? [] : [chance]));
   const [low, high] = roomy(Math.min(...values), Math.max(...values), most);
   const scale = scaleOf({ width, first, last, low, high });
-  const shapes = drawn.flatMap(({ values: points, colour }) => [
-    svg("path", { class: `line ${colour}`, d: path(points.map(([x, y]) => [scale.x(x), scale.y(y)])) }),
-    points.length <= MAX_DOTS && points.map(([x, y]) => svg("circle", { class: `dot ${colour}`, cx: scale.x(x), cy: scale.y(y), r: 3.5 })),
+  const shapes = drawn.flatMap(({ values: points, colour, breaks = [] }) => [
+    svg("path", { class: `line ${colour}`, d: stretches(points, breaks).map((part) => path(part.map(([x, y]) => [scale.x(x), scale.y(y)]))).join("") }),
+    points.filter(([round]) => points.length <= MAX_DOTS || breaks.includes(round)).map(([x, y]) => svg("circle", { class: `dot ${colour}`, cx: scale.x(x), cy: scale.y(y), r: 3.5 })),
   ]);
   shapes.push(intervals.map(([round, ...ends]) =>
     svg("path", { class: `line interval ${drawn[0].colour}`, d: path(ends.map((end) => [scale.x(round), scale.y(end)])) })));
@@ -35,8 +35,11 @@ export function lineChart({ id, title, lines, intervals = [], chance = null, for
     shapes.push(svg("line", { class: "rule", x1: LEFT, x2: width - RIGHT, y1: scale.y(chance), y2: scale.y(chance) }));
     legend.push({ name: "chance (dashed)", colour: "c7", text: format(chance) });
   }
-  return figure({ id, title, scale, shapes, legend, format, width, picked, first, last });
+  return figure({ id, title, scale, shapes, legend, remark: note, format, width, picked, first, last });
 }
+
+const stretches = (points, breaks) =>
+  [0, ...breaks].map((start, index) => points.filter(([round]) => start <= round && round < (breaks[index] ?? Infinity)));
 
 // parts: [{name, note, colour, values: [[round, share], ...]}], stacked from the bottom. A round's shares sum to one.
 export function shareChart({ id, title, parts, format, width, picked, first, last }) {
@@ -59,7 +62,7 @@ const block = (width, top, bottom) => [[LEFT, top], [width - RIGHT, top], [width
 
 const empty = (title, text) => el("figure", {}, el("figcaption", {}, title), el("p", { class: "faint" }, text));
 
-function figure({ id, title, scale, shapes, legend, format, width, picked, first, last }) {
+function figure({ id, title, scale, shapes, legend, remark, format, width, picked, first, last }) {
   const summary = legend.map(({ name, text }) => `${name} ${text}`).join(", ");
   const at = picked ?? last;
   const rule = scale.x(at);
@@ -80,6 +83,7 @@ function figure({ id, title, scale, shapes, legend, format, width, picked, first
     ),
     el("ul", { class: "legend" }, legend.map(({ name, note, colour, text }) =>
       el("li", {}, el("i", { class: colour }), el("bdi", {}, name), " ", el("b", {}, text), note && el("span", { class: "faint" }, ` ${note}`)))),
+    remark && el("p", { class: "faint" }, remark),
   );
 }
 

@@ -35,14 +35,14 @@ function verdict(glance, isOld) {
   return el(
     "section",
     { class: `card verdict ${kind}`, id: "verdict" },
-    el("p", { class: isOld ? "badge" : `badge ${glance.never_evaluated ? "look" : kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
+    el("p", { class: isOld ? "badge" : `badge ${glance.never_evaluated || glance.answers[0]?.needs_attention ? "look" : kind}` }, isOld ? `Last seen: ${words.toLowerCase()}` : words),
     el("h1", {}, title),
     el("p", { class: "lead" }, said(capital(glance.explanation))),
     glance.trend.next_step && el("p", { id: "trend" }, said(`${capital(glance.trend.sentence)}.${nextStep}`)),
     kind !== "done" && el("progress", { max: glance.num_rounds, value: finished, "aria-label": `${finished} of ${glance.num_rounds} rounds are finished` }),
     facts([
       kind !== "done" && ["Time left", glance.seconds_left === null ? "not known yet" : `about ${seconds(glance.seconds_left)}`],
-      glance.deadline_seconds > 0 && [glance.exchanges_statistics ? "This exchange ends within" : "This round ends within", seconds(glance.deadline_seconds)],
+      glance.deadline_seconds > 0 && [glance.exchanges_statistics ? "This exchange ends within" : "Next deadline in", seconds(glance.deadline_seconds)],
       kind !== "done" && ["Sites connected", `${count(glance.connected)} of ${count(glance.known)}`],
       kind !== "done" && glance.learning_rate > 0 && ["Learning rate", String(Number(glance.learning_rate.toPrecision(3)))],
       glance.best && !hasSummary && [`Best so far: round ${glance.best.round}`, `${metric(glance.best.metric, glance.best.value)} ${glance.best.metric.replaceAll("_", " ")}${glance.best.examples ? ` on ${counted(glance.best.examples, "example")}` : ""}`],
@@ -71,7 +71,7 @@ function curves(state, rounds) {
   const choices = choicesFor(rounds);
   if (!choices.length) return null;
   const by = choices.length > 1 ? state.by : "all";
-  const chartsIn = (columns) => scoreCharts(rounds, by, { ...state.look(columns), first: rounds[0].round });
+  const chartsIn = (columns) => scoreCharts(rounds, by, { ...state.look(columns), first: rounds[0].round }, "all sites", state.glance.new_test_rounds);
   const pair = chartsIn(2);
   return el(
     "section",

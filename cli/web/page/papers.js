@@ -1,10 +1,10 @@
 // The adapter page, with downloads and loading code, and the printable participation record.
 
+import { boardPage, withoutCommands } from "./board.js";
 import { el, said } from "./dom.js";
 import { changesCard, facts } from "./now.js";
 import { inexactCounts, table } from "./lists.js";
 import { resultCards } from "./reports.js";
-import { summaryCards } from "./summary.js";
 import { bytes, capital, count, counted, NOTHING } from "./words.js";
 
 // For a coordinator of an earlier release, which does not list what it asks for.
@@ -56,7 +56,8 @@ export function recordView({ glance, sites, adapters, today }) {
       el("p", { class: "aside" }, isComplete ? el("button", { type: "button", id: "print", "data-print": "1" }, "Print") : "Preparing …"),
       el("h1", {}, "Participation record"),
       el("p", {}, `Federation `, el("bdi", {}, glance.federation), `, rounds 1 to ${glance.finished_rounds}, as of ${today}.`),
-      summaryCards(glance, true),
+      boardPage(glance, participants),
+      el("h2", {}, "Participation"),
       table(
         [["Site"], ["Organization"], ["Trained in rounds"], ["Updates", true], ["Evaluations", true], ["Rank", true], ["Examples", true], ["Sent", true], ["Current state"]],
         participants.map((site) => [
@@ -65,11 +66,20 @@ export function recordView({ glance, sites, adapters, today }) {
       ),
       el("p", { class: "faint" }, "The table leaves out what was sent before round 1. Each site's egress log is complete."),
       inexactCounts(participants)),
+    glance.answers.length > 0 && figuresCard(glance.answers[0]),
     resultCards(glance.reports, { unfolds: true }),
     changesCard(glance),
     glance.finished_rounds > 0 && privacyCard(adapters.newest),
     agreement(glance, participants),
   ];
+}
+
+// The summary's figures in full. A source that several of them share is named once.
+function figuresCard({ headline, details, more }) {
+  const sources = new Set();
+  const once = (source) => (sources.has(source) ? "" : sources.add(source) && source);
+  const items = [[`${headline}.`, ...details].join(" "), ...more].map((text) => withoutCommands(text).replace(/ Measured in round .*?\.(?= |$)/, once));
+  return el("section", { class: "card", id: "figures" }, el("h2", {}, "All figures"), el("ul", {}, items.filter(Boolean).map((text) => el("li", {}, text))));
 }
 
 // The privacy section of the latest adapter's model card.

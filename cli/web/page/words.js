@@ -27,6 +27,9 @@ export function bytes(value) {
 export const percent = (share) => (known(share) ? `${(100 * share).toFixed(1)} %` : NOTHING);
 export const decimals = (value) =>
   !known(value) ? NOTHING : value !== 0 && Math.abs(value) < 0.01 ? value.toExponential(1) : value.toFixed(3);
+export const scoreFigure = (score, value) => (score.is_percentage ? percent(value) : decimals(value));
+// Format the score of a round or a site by its name. A word overlap is no share of right answers.
+export const share = (name, value) => (name === "rouge_l" ? decimals(value) : percent(value));
 export const count = (value) => (known(value) ? value.toLocaleString("en") : NOTHING);
 export const counted = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const ranks = (low, high) => (high > low + 1 ? `ranks ${low + 1}–${high}` : `rank ${high}`);

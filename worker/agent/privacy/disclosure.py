@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from raflora.common.reports.combined_metrics import TARGET_MEAN, TARGET_SD
 from raflora.common.reports.sums import ANSWER_SCORES
+from raflora.common.telemetry.metric_names import OF_REFERENCES
 from raflora.worker.agent.messages import PrivacyClaim, Progress, Task, TaskKind
 from raflora.worker.agent.privacy.budget import delta_of, sum_delta
 from raflora.worker.config import SitePolicy
@@ -64,6 +65,8 @@ def reported_evaluation(policy: SitePolicy, metrics: Mapping[str, float], num_ex
         withheld = {*moments, "r2"}  # R² and the RMSE together give the standard deviation
     elif policy.privacy is not None and policy.privacy.metrics == "rounded":
         withheld = moments  # the means' rounding errors would count as variance between the sites
+    if policy.privacy is not None:  # these come from the training records, without noise
+        withheld = withheld | OF_REFERENCES
     return reported_metrics(policy, {name: value for name, value in metrics.items() if name not in withheld})
 
 

@@ -5,8 +5,9 @@ Only numbers leave the site. Its prompts, answers and choices are never logged o
 
 import math
 from base64 import b64encode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate, pairwise
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
@@ -15,16 +16,20 @@ import structlog
 from transformers import EvalPrediction
 
 from raflora.common.errors import InvalidRequest, RafloraError
+from raflora.common.reports.answer_scores import EXACT_MATCH, ROUGE_L
 from raflora.common.reports.counts import ClassCounts, CountLimits, encode_counts, entity_types
 from raflora.common.reports.quantities import CALIBRATION, LOSS_SPREAD, QUANTITIES
 from raflora.common.reports.sums import Sums
 from raflora.common.tasks import task_spec
-from raflora.common.telemetry.metric_names import WHOLE_ANSWERS
+from raflora.common.telemetry.metric_names import FREE_TEXTS, WHOLE_ANSWERS
 from raflora.worker.config import DataConfig
 from raflora.worker.data.data_warnings import warn_truncated
 from raflora.worker.data.loading import Example, LocalData
+from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.answers import choices_of, normalize_answer
 from raflora.worker.readers.rows import DataError, Row
+from raflora.worker.scoring.baseline import SEQ2SEQ_MEASURES, Measure, baseline_metrics
+from raflora.worker.scoring.grading import Accepted, closest, matches, site_metric
 from raflora.worker.trainer.distributed.group import SINGLE_PROCESS, Group
 from raflora.worker.trainer.distributed.group_training import share_of
 from raflora.worker.trainer.measuring.example_values import EXAMPLE_VALUES
@@ -48,6 +53,7 @@ from raflora.worker.trainer.tasks.record_scores import (
     linearized,
     token_scores,
 )
+from raflora.worker.trainer.tasks.seq2seq import accepted_in
 from raflora.worker.trainer.tasks.subsets import subset_of
 from raflora.worker.trainer.tasks.task import Collator, Preparation, longest_input
 from raflora.worker.trainer.training import Diverged, Report, WorkOutcome, evaluate
@@ -330,14 +336,20 @@ def text_terms(
     model: AdaptedModel, examples: Sequence[Example], collator: Collator, max_new_tokens: int, pace: EvaluationOptions
 ) -> Numbers:
     """Let an encoder-decoder model write its texts, and return the terms of their metrics, [examples, terms]."""
+    return _written(model, examples, collator, max_new_tokens, pace)[0]
+
+
+def _written(
+    model: AdaptedModel, examples: Sequence[Example], collator: Collator, max_new_tokens: int, pace: EvaluationOptions
+) -> tuple[Numbers, Sequence[str]]:
     task: Any = model.task
     batch = pace.memory_batch or _BATCH
     cuts = CutTexts(is_deferred=True)
     texts = write_texts(model, examples, collator, max_new_tokens, batch=batch, report=pace.report, cuts=cuts)
-    references = [examples[number]["reference"] for number in range(len(examples))]
+    references = [closest(accepted_in(examples[number]), text) for number, text in enumerate(texts)]
     terms: Numbers = task.compare(references, texts, cuts.were_cut)
     cuts.warn()
-    return terms
+    return terms, texts
 
 
 def _with_loss_spread(work: _Evaluation) -> Evaluated:
@@ -362,9 +374,23 @@ def _by_texts(work: _Evaluation) -> RecordScores:
     task: Any = work.model.task
     losses = work.losses()
     (mine, share) = share_of(work.examples(), work.pace.group)
-    terms = text_terms(work.model, mine, work.tests.preparation.collator, work.plan.max_new_tokens, work.pace)
+    terms, texts = _written(work.model, mine, work.tests.preparation.collator, work.plan.max_new_tokens, work.pace)
     found: RecordScores = task.text_scores(share.of_all(terms.tolist()))
-    return replace(found, others=losses | found.others)
+    metrics = losses | found.others
+    if found.metric == ROUGE_L:
+        tests = list(map(accepted_in, work.examples()))
+        metrics |= _baselines(work, SEQ2SEQ_MEASURES, tests, texts)
+        references = [*work.tests.data.references.train, *(accepted[0] for accepted in tests)]
+        metrics[FREE_TEXTS] = float(site_metric(references, work.plan.answer_metric) == ROUGE_L)
+    return replace(found, others=metrics)
+
+
+def _baselines(
+    work: _Evaluation, measures: Mapping[str, Measure], tests: Sequence[Accepted], answers: Sequence[str]
+) -> dict[str, float]:
+    """Return the metrics of a constant answer. The processes of a group must agree, so none uses its own answers."""
+    known = answers if len(answers) == len(tests) else ()
+    return baseline_metrics(measures, work.tests.data.references.train, tests, known)
 
 
 def _answers(work: _Evaluation) -> _Answers:
@@ -425,10 +451,16 @@ def _by_generation(work: _Evaluation, answering: SupportsAnswers, rows: Sequence
         report=work.pace.report,
         references=[answering.response(row) for row in local_rows],
     )
-    pairs = zip(outputs, expected, strict=True)
-    right = [not answer.is_cut and normalize_answer(plan.match, answer.text) == wanted for answer, wanted in pairs]
+
+    def accepted(row: Row) -> Accepted:
+        return answering.response(row), *other_answers(row, work.tests.config)
+
+    is_right = partial(matches, plan.match)
+    pairs = zip(outputs, local_rows, strict=True)
+    right = [not answer.is_cut and is_right(accepted(row), answer.text) for answer, row in pairs]
     of_all = np.asarray(share.of_all(right), bool)
-    return metrics | {"exact_match": float(of_all.mean())}, of_all.tolist()
+    metrics |= _baselines(work, {EXACT_MATCH: is_right}, list(map(accepted, rows)), [each.text for each in outputs])
+    return metrics | {EXACT_MATCH: float(of_all.mean())}, of_all.tolist()
 
 
 def _by_choice(work: _Evaluation, answering: SupportsAnswers, rows: Sequence[Row]) -> _Answers:

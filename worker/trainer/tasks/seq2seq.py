@@ -1,5 +1,6 @@
 """Sequence-to-sequence learning with an encoder-decoder model, such as T5 or BART. Speech to text builds on it."""
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -24,6 +25,7 @@ from raflora.worker.data.data_warnings import (
 from raflora.worker.data.hold_out import Fingerprint, row_fingerprints, text_fingerprint
 from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
 from raflora.worker.data.progress import with_progress
+from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.answers import normalize_answer
 from raflora.worker.data.records.conversations import check_language_settings, prompt_in, response_in
 from raflora.worker.data.site.summary import TextLengths
@@ -37,8 +39,14 @@ from raflora.worker.trainer.tasks.trainers import ExactTrainer
 from raflora.worker.trainer_protocol import EXACT
 
 REFERENCE = "reference"  # the key of an example's target text, with which generated texts are compared
+_OTHERS = "other_answers"  # the key of the further accepted texts, as JSON
 _IGNORED = -100
 _MEASURED_TOGETHER = 256  # records
+
+
+def accepted_in(example: Example) -> tuple[str, ...]:
+    """Return an example's target text, and any others that are accepted."""
+    return example[REFERENCE], *json.loads(example.get(_OTHERS, "[]"))
 
 
 def _token_losses(live: Any, inputs: Mapping[str, Any]) -> tuple[torch.Tensor, torch.Tensor]:
@@ -72,7 +80,7 @@ class Seq2SeqCollator:
     def __call__(self, examples: list[Any]) -> dict[str, Any]:
         """Return a batch, which has labels if the examples have them."""
         batch = dict(
-            self._pad([{key: one[key] for key in one if key not in ("labels", REFERENCE)} for one in examples])
+            self._pad([{key: one[key] for key in one if key not in ("labels", REFERENCE, _OTHERS)} for one in examples])
         )
         if "labels" in examples[0]:
             batch["labels"] = pad_sequence([torch.tensor(one["labels"]) for one in examples], True, _IGNORED)
@@ -138,11 +146,17 @@ class _SourceTexts:
         check_known(ids, self._num_known, row.where)
         return {"input_ids": ids}
 
+    def response(self, row: Row) -> str:
+        return Seq2Seq().reference(in_language(row, self._config, self._languages, is_source=False), self._config)
+
     def example(self, row: Row) -> Example:
-        target = Seq2Seq().reference(in_language(row, self._config, self._languages, is_source=False), self._config)
+        target = self.response(row)
         labels = self._tokenizer(text_target=target, truncation=True, max_length=self._max_length)["input_ids"]
         check_known(labels, self._num_known, row.where)
-        return {**self.inputs(row), "labels": labels, REFERENCE: target}
+        example = {**self.inputs(row), "labels": labels, REFERENCE: target}
+        if self._config.answer_form == "accepted":
+            example[_OTHERS] = json.dumps(other_answers(row, self._config))
+        return example
 
     def examples(self, rows: Sequence[Row], *, is_training: bool) -> PreparedExamples:
         each = map(self.example, with_progress(rows, "tokenizing"))
