@@ -41,7 +41,7 @@ from raflora.common.lora.adapter import Adapter
 from raflora.common.recipe.defaults import RecipeChoice
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
-from raflora.coordinator.defaults import default_settings
+from raflora.coordinator.defaults import default_settings, round_lengths
 from raflora.coordinator.global_adapter.merging import report_from_json
 from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.local_work import EvaluationSet, LocalTask, LocalUpdate
@@ -153,6 +153,7 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
     settings["model"] = {"base_model": "testbed", "task": TASK}
     settings["rounds"] = {"evaluate_every": 0, "min_clients": len(bed.sites), "passes": PASSES}
     settings["rounds"] |= {"num_rounds": _FIXED_ROUNDS} if "dp-site" in words else {}
+    settings["rounds"] |= tomllib.loads(round_lengths(TASK)) if kind == "recipe-5" else {}
     constants = []
     for name, change in tomllib.loads("\n".join(word for word in words if "=" in word)).items():
         if name in settings:

@@ -247,6 +247,10 @@ class RoundsConfig(Section):
     overhead_share: float | None = Field(default=None, ge=0.01, le=0.9)
     """With `passes`, the share of the time that transfers and aggregation may take. A larger share gives more and
     shorter rounds, and more traffic. The default is 0.25 with `training.optimizer = "muon"`, and otherwise 0.1."""
+    min_records: int = Field(default=0, ge=0)
+    """With `passes`, the fewest records of all sites together for which a round is planned. The fewer a round has, the
+    more of their words can be listed from its change. A pass still has at least `training.epoch_parts` rounds.
+    `raflora init` writes 256 for language models."""
     skip_small_sites: bool = False
     """With `passes`, let a small site train in only some rounds, with the same passes and share of the weight, so that
     the rounds can be shorter. Under secure aggregation, sums then have fewer members, and all workers need 0.8.0.

@@ -94,6 +94,10 @@ epoch_parts = {parts:<19} # the fewest rounds that share a pass over a site's re
 _FROZEN_LAYERS = """\
 freeze_token_layers = true        # the update of a layer that sees only the token would list the records' words
 """
+_MIN_RECORDS = """
+min_records = {records:<19} # per round, at all sites together; a smaller round lists more of its words"""
+_SKIPPING = """
+skip_small_sites = true           # a small site trains in only some rounds, with the same passes and weight"""
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it
 """
@@ -234,6 +238,13 @@ def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False,
     line = f"passes = {passes or row.rounds / row.parts:g}"
     advice = "a language model overfits soon" if row.is_language_model else "add more if the test loss is still falling"
     return f"{line:<33} # over each site's records; {advice}"
+
+
+def round_lengths(task: str, recipe: RecipeChoice = "5") -> str:
+    """Return the further lines of [rounds], each after a line break, that say how short planned rounds may be."""
+    row = new_defaults(task, recipe)
+    smallest = _MIN_RECORDS.format(records=row.min_round_records) if row.min_round_records else ""
+    return smallest + _SKIPPING * row.skips_small_sites
 
 
 def private_rounds(num_classes: int, passes: float | None = None) -> str:

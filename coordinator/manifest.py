@@ -85,6 +85,7 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "finish_in",
         "overhead_share",
         "skip_small_sites",
+        "min_records",
     },
 }
 
@@ -635,6 +636,7 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
         min_blocks=int(recipe.min_round_blocks),
         overhead_share=source.rounds.overhead_share or recipe.overhead_share,
         skips_small_sites=source.rounds.skip_small_sites,
+        min_records=source.rounds.min_records or None,
     )
 
 

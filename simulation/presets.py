@@ -1,10 +1,11 @@
 """The settings behind an arm's `preset`: what `raflora init` writes, and what an earlier release wrote."""
 
+import tomllib
 from typing import Any, Literal, TypeAlias
 
 from raflora.common.recipe.defaults import RECIPE_5, Defaults, RecipeChoice
 from raflora.common.tasks import CUSTOM, IMAGE_TEXT, task_spec
-from raflora.coordinator.defaults import default_settings, parsed, private_sections, render
+from raflora.coordinator.defaults import default_settings, parsed, private_sections, render, round_lengths
 
 Preset: TypeAlias = Literal[
     "init",
@@ -53,3 +54,8 @@ def preset_settings(
         "aggregation": {"shrinkage": "sqrt-share", "max_change": 4.0},
         "training": {"learning_rate": 1e-3, "local_epochs": 1, "batch_size": 32},
     }
+
+
+def preset_round_lengths(preset: Preset | None, task: str) -> dict[str, Any]:
+    """Return the settings of [rounds] that say how short planned rounds may be."""
+    return tomllib.loads(round_lengths(task)) if preset in ("init", "init-secure", "init-recipe-5") else {}

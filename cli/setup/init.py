@@ -41,6 +41,7 @@ from raflora.coordinator.defaults import (
     evaluation_section,
     private_rounds,
     private_sections,
+    round_lengths,
 )
 from raflora.coordinator.identity import authority as certificates
 from raflora.coordinator.identity.authority import new_authority
@@ -244,6 +245,7 @@ def _settings(
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]
     rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes)
+    rounds += "" if updates.method == "core" else round_lengths(task, updates.recipe)
     defaults = default_sections(
         updates.method,
         masked=masked,

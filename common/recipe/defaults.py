@@ -29,6 +29,8 @@ class Defaults:
     transfer: Literal["values", "changes"] = "values"
     large_model_rank: int = 128  # the largest global rank from about 1.5B parameters on
     is_language_model: bool = False  # it overfits soon, and its loss suffers from a ternary remainder
+    min_round_records: int = 0  # of all sites together
+    skips_small_sites: bool = False
 
 
 # A written text has many targets, so a batch of 4 suffices. Whitened steps are longer, so fewer of them suffice.
@@ -54,6 +56,8 @@ RECIPE_5 = replace(
     shrinkage="share",
     transfer="changes",
     large_model_rank=64,  # training it takes 2 GB at 8B
+    min_round_records=256,  # docs/decisions/0043
+    skips_small_sites=True,
 )
 
 BY_TASK = {

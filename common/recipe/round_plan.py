@@ -4,6 +4,7 @@ Work is counted like `training.local_epochs`: 1 is one pass over a part of each 
 docs/decisions/0045 has the reasons.
 """
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import ceil, floor, inf
@@ -26,6 +27,7 @@ class SiteWork:
     blocks: int  # see cursor.py
     seconds: float = 0.0  # 0: not known
     may_skip: bool = False  # see skipping.py
+    block_records: int = 0  # on average
 
 
 @dataclass(frozen=True)
@@ -40,6 +42,7 @@ class Workload:
     max_rounds: int = MAX_ROUNDS
     min_blocks: int = int(FIRST.min_round_blocks)  # per round, at the largest site
     overhead_share: float = FIRST.overhead_share
+    min_records: int = 0  # per round, at all sites together
 
     @property
     def slowest_seconds(self) -> float:
@@ -55,6 +58,10 @@ class Workload:
     def least_work(self) -> float:
         """The work of a round in which that site trains one block."""
         return 1 / self.smallest.blocks
+
+    def records_in(self, local_epochs: float) -> int:
+        """Return the records of the smallest round with this much work, in which every site rounds its blocks down."""
+        return sum(floor(site.blocks * local_epochs + _TOLERANCE) * site.block_records for site in self.sites)
 
     def skipping(self, plan: "RoundPlan") -> list[SiteWork]:
         """Return the sites that skip some of these rounds."""
@@ -95,6 +102,7 @@ def plan_rounds(load: Workload) -> RoundPlan:
         f"{smallest.name} has few records": work * smallest.blocks,
         overhead: _ratio(load.overhead_share * seconds, load.overhead_seconds),
         f"a run has at most {MAX_ROUNDS} rounds": load.max_rounds,
+        f"a round should have {load.min_records} records (rounds.min_records)": _most_large_rounds(load, work),
     }
     reason = min(bounds, key=lambda name: bounds[name])
     rounds = max(1, ceil(work - _TOLERANCE), floor(bounds[reason] + _TOLERANCE))
@@ -122,6 +130,12 @@ def duration_of(load: Workload, plan: RoundPlan) -> float:
 def evaluation_interval(num_rounds: int) -> int:
     """Return the `evaluate_every` at which a run is evaluated about ten times."""
     return max(1, round(num_rounds / EVALUATIONS))
+
+
+def _most_large_rounds(load: Workload, work: float) -> int:
+    """Return the largest number of rounds that each have `min_records`."""
+    candidates = range(1, MAX_ROUNDS + 1)
+    return bisect_left(candidates, True, key=lambda rounds: load.records_in(work / rounds) < load.min_records)
 
 
 def _ratio(seconds: float, each: float) -> float:

@@ -118,6 +118,7 @@ class Planning:
     min_blocks: int = int(FIRST.min_round_blocks)  # per round, at the largest site
     overhead_share: float = FIRST.overhead_share
     skips_small_sites: bool = False
+    min_records: int | None = None  # per round, at all sites together
 
 
 @dataclass(frozen=True)

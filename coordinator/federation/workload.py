@@ -29,7 +29,8 @@ def workload_of(state: State, now: float) -> Workload | None:
     for client in clients:
         name = client.client_id
         blocks = blocks_of(client.profile, rules, training)
-        sites.append(SiteWork(name, blocks, seconds.get(name, 0.0), may_skip=name in optional))
+        records = client.profile.num_examples // (rules.planning.epoch_parts * blocks)
+        sites.append(SiteWork(name, blocks, seconds.get(name, 0.0), may_skip=name in optional, block_records=records))
     return Workload(
         work=_work_left(state, training.passes),
         sites=sites,
@@ -39,6 +40,7 @@ def workload_of(state: State, now: float) -> Workload | None:
         max_rounds=MAX_ROUNDS - state.round,
         min_blocks=rules.planning.min_blocks,
         overhead_share=rules.planning.overhead_share,
+        min_records=ceil((rules.planning.min_records or 0) / rules.fraction),
     )
 
 

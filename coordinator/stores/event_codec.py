@@ -85,6 +85,7 @@ _OMITTED_DEFAULTS = (
     ',"is_planned":false',
     ',"is_below_block":false',
     ',"skips_small_sites":false',
+    ',"min_records":null',
     ',"min_round_examples":null',
     ',"batched_examples":null',
     ',"finish_at":null',

@@ -46,7 +46,7 @@ from raflora.simulation.engine.personalization import FinishedFederation, gains_
 from raflora.simulation.engine.rows import results_of
 from raflora.simulation.engine.run_store import RunStore, finished_results
 from raflora.simulation.experiment import PRESET_SECTIONS, ModelSection
-from raflora.simulation.presets import preset_settings
+from raflora.simulation.presets import preset_round_lengths, preset_settings
 from raflora.simulation.results import Results, RunRow
 from raflora.simulation.schedule import FINISHED, TUNING, RunPlan
 
@@ -162,6 +162,7 @@ def coordinator_config(
             max_failures=1,  # the same work on the same slice would diverge again
             max_clients=max(len(population), 1),
             seed=run.key.seed,
+            **preset_round_lengths(arm.preset, experiment.model.task),
         ),
         aggregation=AggregationConfig(**aggregation),
         training=experiment.training.model_copy(
