@@ -25,7 +25,7 @@ from raflora.common.reports.quantities import BASIS_SKETCH, DATA_SUMMARY, HEAD_S
 from raflora.common.secure_aggregation.roster import MIN_BATCHES
 from raflora.common.tasks import Target, task_spec
 from raflora.common.text import disclosure
-from raflora.worker.agent.guard.policy import has_builtin_steps
+from raflora.worker.agent.guard.policy import freezes_token_layers, has_builtin_steps
 from raflora.worker.agent.guard.report_offer import is_summing, limits_of, offer_by_settings, offers_preprocessing
 from raflora.worker.agent.messages import HandshakeResult
 from raflora.worker.agent.privacy.counts import has_noised_counts
@@ -236,6 +236,7 @@ def privacy_lines(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
             yield f"! no privacy budget, although the federation proposes epsilon {handshake.epsilon:g}"
         if warning := _warning(config, handshake):
             yield f"! {warning}"
+        yield from _listed_words(config, handshake)
         return
     yield from map(plain, _budget_lines(config, budget))
     usual = f"at most {DEFAULT_DELTA:g}" if is_private or has_noised_counts(config) else "a tenth of 1 / records"
@@ -253,6 +254,18 @@ def consent_settings(config: WorkerConfig, handshake: HandshakeResult) -> list[s
     sends |= {"may_send_preprocessing": True} if offers_preprocessing(config, handshake) else {}
     sends |= {"may_send_own_results": False} if is_summing(config, handshake) else {}
     return [f"policy.{setting}={str(does).lower()}" for setting, does in sends.items()]
+
+
+def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[str]:
+    warning = disclosure.warn_of_listed_words(handshake.model.task, is_masked=handshake.protection.is_masked)
+    if not warning or config.evaluator:
+        return
+    yield f"! {warning}"
+    if not freezes_token_layers(config.policy, handshake) and handshake.protection is not Protection.PRIVATE:
+        yield (
+            "! this federation also trains the layers that see only the token, from which words are listed most "
+            "directly (to decline: --set policy.may_train_token_layers=false)"
+        )
 
 
 def _warning(config: WorkerConfig, handshake: HandshakeResult) -> str:

@@ -72,6 +72,18 @@ def warn_of_repeating(task: str, *, num_sites: int = 1, num_budgets: int = 0) ->
     )
 
 
+def warn_of_listed_words(task: str, *, is_masked: bool, num_sites: int = 1, num_budgets: int = 0) -> str:
+    """Say who can list the words of a round, unless the model has no tokens or every site has a privacy budget."""
+    if not task_spec(task).reads_tokens or 0 < num_sites <= num_budgets:
+        return ""
+    source = "each secure sum" if is_masked else "each site's update"
+    return (
+        "Words of the training records, including names that occur only once, can be listed: by the operator from "
+        f"{source}, and by every site from each round's change of the adapter. That finds most names in a round of "
+        "a hundred short records, and fewer in a larger one. Only a site's own privacy budget bounds it."
+    )
+
+
 def describe_preprocessing(task: str) -> str:
     """Describe the preprocessing settings that the task has."""
     if task_spec(task).is_vision_language:

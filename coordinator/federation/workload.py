@@ -2,13 +2,15 @@
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from math import ceil, inf
 from statistics import median_low
 
-from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload
+from raflora.common.recipe.round_plan import MAX_ROUNDS, RoundPlan, SiteWork, Workload, blocks_per_part
 from raflora.coordinator.federation.rounds import Kind, OpenRound, RoundRecord
+from raflora.coordinator.federation.schedule import Training
 from raflora.coordinator.federation.small_sites import blocks_of, may_skip, rounds_covered
-from raflora.coordinator.federation.state import State
+from raflora.coordinator.federation.state import Client, Rules, State
 
 _MEASURED_ROUNDS = 5
 
@@ -24,23 +26,37 @@ def workload_of(state: State, now: float) -> Workload | None:
     recent = state.history[-_MEASURED_ROUNDS:]
     seconds = _seconds_per_unit(state, recent)
     clients = [each for each in state.enrolled_to_train if each.is_active or each.client_id in seconds]
+    return replace(
+        initial_workload(rules, training, clients, seconds),
+        work=_work_left(state, training.passes),
+        overhead_seconds=_overhead_seconds(recent, len(clients)),
+        seconds_left=max(0.0, state.finish_at - now - evaluation_seconds_left(state)) if state.finish_at else inf,
+        max_rounds=MAX_ROUNDS - state.round,
+    )
+
+
+def initial_workload(
+    rules: Rules, training: Training, clients: Sequence[Client], seconds: Mapping[str, float]
+) -> Workload:
+    """Return the whole work of these clients, who take so many seconds per unit, without a round's overhead."""
+    planning = rules.planning
+    assert planning is not None, "the rounds are planned"  # noqa: S101
     optional = may_skip(rules, training, clients)
     sites = []
     for client in clients:
         name = client.client_id
         blocks = blocks_of(client.profile, rules, training)
-        records = client.profile.num_examples // (rules.planning.epoch_parts * blocks)
+        parts = min(planning.epoch_parts, blocks_per_part(client.profile.examples_in_batches, 1, training.batch_size))
+        records = client.profile.num_examples // (parts * blocks)
         sites.append(SiteWork(name, blocks, seconds.get(name, 0.0), may_skip=name in optional, block_records=records))
     return Workload(
-        work=_work_left(state, training.passes),
+        work=(training.passes or 0.0) * planning.epoch_parts,
         sites=sites,
-        overhead_seconds=_overhead_seconds(recent, len(sites)),
-        seconds_left=max(0.0, state.finish_at - now - evaluation_seconds_left(state)) if state.finish_at else inf,
+        seconds_left=rules.finish_in_seconds or inf,
         is_masked=rules.masks_updates,
-        max_rounds=MAX_ROUNDS - state.round,
-        min_blocks=rules.planning.min_blocks,
-        overhead_share=rules.planning.overhead_share,
-        min_records=ceil((rules.planning.min_records or 0) / rules.fraction),
+        min_blocks=planning.min_blocks,
+        overhead_share=planning.overhead_share,
+        min_records=ceil((planning.min_records or 0) / rules.fraction),
     )
 
 

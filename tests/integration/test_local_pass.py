@@ -23,6 +23,7 @@ from raflora.simulation.data.population import SimulatedClient
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.personalization.local_pass.plan import plan_for, untrained
+from raflora.worker.agent.positions import read_positions
 from raflora.worker.agent.run import work
 from raflora.worker.config import WorkerConfig
 from raflora.worker.trainer.data_loading import load_site_data
@@ -126,3 +127,19 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     assert "Local-only adapter" not in limited
     unlimited = (await run("personalize", "--config", "b.toml", "--set", "max_personalization_seconds=0")).out
     assert "Local-only adapter" in unlimited
+
+
+async def test_a_small_site_skips_rounds_of_a_secure_sum(run):
+    short = ("rounds.min_records=0", "rounds.overhead_share=0.9", "rounds.evaluate_every=0", "rounds.min_clients=4")
+    config = await initialized(
+        run, ("--secure-aggregation",), *short, f"rounds.passes={1 / 3}", "evaluation.scored_answers=0"
+    )
+    async with serving(config):
+        sizes = {"a": 192, "b": 192, "c": 192, "d": 96}
+        sites = [await joined(run, name, size, "home=off", "compared_prompts=0") for name, size in sizes.items()]
+        await asyncio.gather(*map(work, sites))
+    state = stored(config)
+    first, second = ({each.client_id: each.update.num_examples for each in r.contributions} for r in state.history)
+    assert first == dict.fromkeys("abcd", 192)
+    assert second == dict.fromkeys("abc", 192)
+    assert read_positions(sites[-1].state_dir, state.manifest_digest) == {1: pytest.approx(1 / 3)}

@@ -67,8 +67,6 @@ def _change_to(plan: RoundPlan, load: Workload, state: State) -> TrainingChanged
     passes = plan.local_epochs / rules.planning.epoch_parts
     why = f"they are not shorter because {plan.reason}" if state.round else "round 1 measures the speeds and links"
     sentence = f"the coordinator planned rounds {number} to {num_rounds}, of {passes:.2g} passes each; {why}"
-    if load.records_in(plan.local_epochs) < load.min_records:
-        sentence += "; the sites are too small to reach rounds.min_records, so each round reveals more of their words"
     if skipping:
         sentence += f"; {len(skipping)} of {len(load.sites)} sites have so few records that they skip some rounds"
     return TrainingChanged(

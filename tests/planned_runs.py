@@ -1,0 +1,79 @@
+"""A federation with planned rounds, without a model."""
+
+from collections import defaultdict
+
+from coordinators import SPEC
+from rounds import ADA, BOB, CEM, At, after, claims, evaluates, publishes, uploads
+
+from raflora.common.recipe.cursor import Cursor, round_blocks
+from raflora.coordinator.adjustments import change_request
+from raflora.coordinator.config import CoordinatorConfig
+from raflora.coordinator.federation.requests import Initialize, Join
+from raflora.coordinator.federation.rounds import Kind, Update
+from raflora.coordinator.federation.state import Profile
+from raflora.coordinator.federation.transitions.deadlines import time_limit_of
+from raflora.coordinator.federation.workload import continued_round
+from raflora.coordinator.manifest import Manifest
+from raflora.simulation.engine.timing import Speed, timing_of
+
+SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
+
+
+def settings_with(local_steps=0, optimizer="adamw", **rounds):
+    rounds = {"passes": 3, "min_clients": 3, "round_deadline_seconds": 1e7, **rounds}
+    training = {"learning_rate": 1e-3, "batch_size": 8, "local_steps": local_steps, "optimizer": optimizer}
+    model = {"base_model": "tiny", "task": "causal-lm"}
+    adapter = {"target_modules": ["q_proj"], "global_rank": 2}
+    return CoordinatorConfig(
+        name="passes", model=model, adapter=adapter, rounds=rounds, training=training, recovery={"max_rollbacks": 3}
+    )
+
+
+class Run:
+    """A federation on a simulated clock, whose sites only count their steps."""
+
+    def __init__(self, sites=SITES, overhead=100.0, **rounds):
+        self.config = settings_with(**rounds)
+        self.manifest = Manifest.of(self.config, SPEC, "")
+        self.state = after(Initialize(self.manifest.rules, "manifest", "adapter-0"))
+        self.overhead = overhead
+        self.now = 0.0
+        self.sites = {}
+        self.positions = defaultdict(float)  # by site and round
+        for name, site in sites.items():
+            self.join(name, *site)
+
+    def ask(self, *acts):
+        self.state = after(*(At(self.now, act) for act in acts), start=self.state)
+
+    def join(self, name, records, speed, fewest=1):
+        self.sites[name] = records, Speed(speed)
+        self.ask(Join(name, name, Profile(2, records, min_round_examples=fewest)))
+
+    def set(self, key, value):
+        self.ask(change_request(self.config, self.state, {key: str(value)}))
+
+    def until(self, number=10_000):
+        while (opened := self.state.open) and (opened.kind is Kind.EVALUATE or opened.number <= number):
+            names = [each.client_id for each in opened.assignments]
+            self.ask(*map(claims, names))
+            if opened.kind is Kind.EVALUATE:
+                self.ask(*map(evaluates, names))
+                continue
+            updates = [self._update(name) for name in names]
+            self.now += self.overhead + max(update.training_seconds for update in updates)
+            self.ask(*(uploads(update.digest, update=update) for update in updates), publishes())
+        return self
+
+    def passes(self, name):
+        return self.positions[name, self.state.adapter_round]
+
+    def _update(self, name):
+        opened = self.state.open
+        records, speed = self.sites[name]
+        plan = self.manifest.plan(opened.number, name, num_rounds=opened.num_rounds, training=opened.training)
+        blocks = round_blocks(Cursor(self.positions[name, continued_round(self.state, opened, name)]), plan, records)
+        limit = max(0.0, time_limit_of(self.state, opened, self.now))
+        timing = timing_of(speed, plan, records, transfer_bytes=(0, 0), time_limit=limit, block_ends=blocks.stops)
+        self.positions[name, opened.number] = blocks.position_after(timing.partial.steps if timing.partial else 0)
+        return Update(name, 100, records, training_seconds=timing.training_seconds, partial=timing.partial)
