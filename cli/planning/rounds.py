@@ -1,11 +1,12 @@
 """The rounds that a coordinator would derive from `rounds.passes` for the planned sites."""
 
 from dataclasses import replace
-from math import inf
 
 from raflora.cli.planning.cost import PlanInputs, plan_federation, training_seconds
-from raflora.common.recipe.round_plan import SiteWork, Workload, blocks_per_part, evaluation_interval, plan_rounds
+from raflora.common.recipe.round_plan import evaluation_interval, plan_rounds
 from raflora.common.tasks import CUSTOM
+from raflora.coordinator.federation.state import Client
+from raflora.coordinator.federation.workload import initial_workload
 from raflora.coordinator.manifest import passes_of, rules_of
 
 _UNKNOWN = (
@@ -19,26 +20,17 @@ def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
     config = inputs.config
     rules = rules_of(config)
     passes = passes_of(config)
-    if not (passes and rules.planning) or inputs.setting.is_private or config.model.task == CUSTOM:
+    if not (passes and rules.planning and rules.training) or inputs.setting.is_private or config.model.task == CUSTOM:
         return inputs, ()
-    parts = rules.planning.epoch_parts
-    sites = []
-    for site in inputs.sites:
-        blocks = blocks_per_part(site.profile.num_examples, parts, config.training.batch_size)
-        sites.append(SiteWork(site.name, blocks, training_seconds(config, site)))
-    if not all(site.seconds for site in sites):
+    seconds = {site.name: training_seconds(config, site) for site in inputs.sites}
+    if not all(seconds.values()):
         return inputs, (_UNKNOWN,)
     whole = plan_federation(inputs)
     overhead = whole.aggregation_seconds + max(level.transfer_seconds for level in whole.levels)
-    load = Workload(
-        passes * parts,
-        sites,
-        overhead,
-        rules.finish_in_seconds or inf,
-        rules.masks_updates,
-        min_blocks=rules.planning.min_blocks,
-        overhead_share=rules.planning.overhead_share,
-    )
+    clients = [
+        Client(site.name, "", replace(site.profile, min_round_examples=1), site.rank, 0) for site in inputs.sites
+    ]
+    load = replace(initial_workload(rules, rules.training, clients, seconds), overhead_seconds=overhead)
     plan = plan_rounds(load)
     every = evaluation_interval(plan.rounds) if rules.planning.spaces_evaluations else rules.evaluate_every
     sections = {
@@ -46,4 +38,6 @@ def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
         "training": config.training.model_copy(update={"local_epochs": plan.local_epochs}),
     }
     note = f"The rounds follow from rounds.passes = {passes:g}. They are not shorter because {plan.reason}."
+    if skipping := load.skipping(plan):
+        note += f" {len(skipping)} of the sites are so small that they skip some, and have less traffic than shown."
     return replace(inputs, config=config.model_copy(update=sections)), (note,)

@@ -11,7 +11,7 @@ from raflora.common.modes import Protection
 from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.tasks import task_spec
-from raflora.common.text.disclosure import SHARED_NOISE, SKETCHES_SHOW_WORDS, warn_of_repeating
+from raflora.common.text.disclosure import SHARED_NOISE, SKETCHES_SHOW_WORDS, warn_of_listed_words, warn_of_repeating
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.federation.claims import weakest
 from raflora.coordinator.federation.explain import has_paused_for_divergence
@@ -182,8 +182,12 @@ def _budget(state: State, config: CoordinatorConfig) -> Answer:
     claim = claims[0] if claims else None
     for other in claims:
         claim = weakest(claim, other)
-    warning = warn_of_repeating(config.model.task, num_sites=len(sites), num_budgets=len(claims))
-    warnings = (warning,) if warning else ()
+    task = config.model.task
+    repeating = warn_of_repeating(task, num_sites=len(sites), num_budgets=len(claims))
+    words = warn_of_listed_words(
+        task, is_masked=config.aggregation.protection.is_masked, num_sites=len(sites), num_budgets=len(claims)
+    )
+    warnings = tuple(filter(None, (words, repeating)))
     if claim is None:
         return Answer("no differential privacy", warnings, needs_attention=is_private)
     unit = unit_in_words(claim.unit, claim.group_by)
