@@ -27,7 +27,7 @@ from raflora.coordinator.defaults import parsed, render
 from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.manifest import num_rounds_of
 
-_BLOCKS = 32
+BLOCKS = 32
 _BLOCK = ((4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096), (14336, 4096), (14336, 4096), (4096, 14336))
 _SITES = 6
 _LOW_RANK = 4
@@ -47,22 +47,22 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     rows = []
     for speed, mbit, mode in product(given.speeds, given.mbit, ("plain", "secure")):
-        configs = (_config(row, is_masked=mode == "secure") for row in (LANGUAGE_MODEL, RECIPE_5))
+        configs = (config_of(row, is_masked=mode == "secure") for row in (LANGUAGE_MODEL, RECIPE_5))
         runs = [_runs(config, given.records, speed, mbit) for config in configs]
         for (rank, old_rounds, old), (_, new_rounds, new) in zip(*runs, strict=True):
             sizes = f"{old / 1e9:.1f}", f"{new / 1e9:.1f}", f"{new / old:.2f}"
             rows.append([f"{speed:g}", f"{mbit:g}", mode, str(rank), str(old_rounds), str(new_rounds), *sizes])
     print_table(_COLUMNS, rows)
     if given.time:
-        _print_times(_config(RECIPE_5, is_masked=False).adapter.global_rank)
+        _print_times(config_of(RECIPE_5, is_masked=False).adapter.global_rank)
 
 
-def _spec(blocks: int) -> AdapterSpec:
+def spec_of(blocks: int) -> AdapterSpec:
     return AdapterSpec(tuple(ModuleShape(f"layer.{number}", *shape) for number, shape in enumerate(_BLOCK * blocks)))
 
 
-def _config(row: Defaults, *, is_masked: bool) -> CoordinatorConfig:
-    spec = _spec(_BLOCKS)
+def config_of(row: Defaults, *, is_masked: bool) -> CoordinatorConfig:
+    spec = spec_of(BLOCKS)
     settings = parsed(render(row, masked=is_masked, narrowest_layer=spec.largest_rank, per_rank=spec.per_rank))
     settings["adapter"]["global_rank"] = _GLOBAL_RANK
     settings["adapter"]["target_modules"] = ["all-linear"]
@@ -80,7 +80,7 @@ def _runs(config: CoordinatorConfig, records: int, speed: float, mbit: float) ->
     )
     setting = StepSetting(1, 256, extra_core_rank=global_rank)
     links = Links(mbit, _SITES * mbit)
-    inputs, _ = with_planned_rounds(PlanInputs(config, _spec(_BLOCKS), BaseFacts(), setting, sites, links))
+    inputs, _ = with_planned_rounds(PlanInputs(config, spec_of(BLOCKS), BaseFacts(), setting, sites, links))
     for level in plan_federation(inputs).levels:
         yield level.rank, num_rounds_of(inputs.config), sum(site_traffic(inputs, level))
 
@@ -89,10 +89,10 @@ def _print_times(rank: int) -> None:
     def timed(what: str, work: Callable[[], T]) -> T:
         started = time.process_time()
         result = work()
-        print(f"{what}: {_BLOCKS * (time.process_time() - started):.0f} s")
+        print(f"{what}: {BLOCKS * (time.process_time() - started):.0f} s")
         return result
 
-    layout = Layout(_spec(1), rank, WireDtype.BFLOAT16)
+    layout = Layout(spec_of(1), rank, WireDtype.BFLOAT16)
     modules = layout.spec.modules
     before = Adapter({m.name: directions(m, rank) for m in modules}, {})
     after = Adapter({m.name: directions(ModuleShape("", m.out_features, m.in_features), rank) for m in modules}, {})

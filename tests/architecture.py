@@ -60,6 +60,7 @@ ONLY_IN: Mapping[frozenset[str], tuple[str, ...]] = {
     CRYPTOGRAPHY: (
         "common/auth/certificates.py",
         "common/secure_aggregation/crypto.py",
+        "common/system/digests.py",
         "coordinator/identity/*",
         "worker/agent/auth/certificates.py",
         "cli/*",

@@ -135,7 +135,9 @@ class Program:
 class Coordinator:
     """A real coordinator process, which can be stopped or killed and restarted on the same state folder and port."""
 
-    def __init__(self, folder: Path, settings: Settings, program: Sequence[str] = ()) -> None:
+    def __init__(
+        self, folder: Path, settings: Settings, program: Sequence[str] = (), python: str = sys.executable
+    ) -> None:
         """The state folder and a free port are given here, if the settings name none.
 
         `program` is what Python runs with the settings file as its last argument, if not `raflora coordinator`.
@@ -144,7 +146,7 @@ class Coordinator:
         self.folder = folder
         self.state = folder / "state"
         self.address = ""
-        self._command = (sys.executable, *(program or ("-m", "raflora.cli.main", "coordinator", "--config")))
+        self._command = (python, *(program or ("-P", "-m", "raflora.cli.main", "coordinator", "--config")))
         self._settings = settings
         self._program: Program | None = None
 

@@ -6,10 +6,11 @@ factor's rows from those of the replica, and holds the rest in 1.6 bits per valu
     next replica = M replica + ternary(adapter - M replica)        M is [rank, rank], by least squares
 
 The rest is taken against the exact adapter, so a patch also corrects the errors of those before it. M and the replica
-are integers, whose product is exact in float64 with any BLAS. Rows stay rotated (remainder.py) until a site uses them.
+are integers, whose product is exact with any BLAS. Rows stay rotated (remainder.py) until a site uses them.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
@@ -37,9 +38,11 @@ from raflora.common.lora.remainder import (
     rotate_back,
 )
 from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import in_threads
 
 _VALUE = "i1"
 _WEIGHT = "<i2"
+_EXACT_SUM = 2**24 // 128  # up to this sum of magnitudes in a row of M, its product is exact even in float32
 _RIDGE = 1e-4  # relative to a row's squared length; it bounds M if rows are nearly dependent
 
 
@@ -63,24 +66,37 @@ class PatchLayout(RowLayout):
         return _weights_bytes(matrix) + quantized_row_bytes(matrix.width, "ternary")
 
 
+@dataclass(frozen=True)
+class PatchedMatrix:
+    """One matrix in a patch, and in the replica to which that leads."""
+
+    patch: Codes
+    replica: Codes
+
+
 class Replica:
-    """A replica's file. Its methods yield other files in pieces, with one matrix in memory at a time."""
+    """A replica's file. Its methods yield other files in pieces, with few matrices in memory at a time."""
 
     def __init__(self, content: Content, layout: ReplicaLayout) -> None:
         """Raise AdapterMismatch or WrongSize unless the file has this layout."""
         self._file = RowFile(content, layout, "the replica")
         self._layout = layout
 
+    def patch_matrix(self, name: str, adapter: Adapter) -> PatchedMatrix:
+        """Bring one matrix close to that of an effective global adapter, which need not hold any other module."""
+        _, held = self._integers(name)
+        wanted = rotate(self._layout.matrices[name].rows_in(adapter))
+        exact = _least_squares(wanted, held)
+        weights = to_integers(exact, _WEIGHT, np.abs(exact).sum(axis=1, keepdims=True) / (_EXACT_SUM - len(exact)))
+        predicted = _predicted(weights, held)
+        wanted -= predicted
+        rest = quantize_rows(wanted, "ternary")
+        return PatchedMatrix(np.hstack([weights, rest]), _corrected(predicted, rest))
+
     def patch_to(self, adapter: Adapter) -> Iterator[Piece]:
         """Yield the patch that brings this replica close to an effective global adapter."""
-
-        def codes_of(matrix: Matrix) -> Codes:
-            _, held = self._integers(matrix.name)
-            wanted = rotate(matrix.rows_in(adapter))
-            weights = to_integers(_least_squares(wanted, held), _WEIGHT)
-            return np.hstack([weights, quantize_rows(wanted - _predicted(weights, held), "ternary")])
-
-        return PatchLayout(self._layout.ordinary).pieces(codes_of, partial(tensor_in, adapter))
+        layout = PatchLayout(self._layout.ordinary)
+        return layout.pieces(lambda each: self.patch_matrix(each.name, adapter).patch, partial(tensor_in, adapter))
 
     def patched(self, content: Content) -> Iterator[Piece]:
         """Yield the next replica. Raises AdapterMismatch or a subclass for an invalid patch."""
@@ -89,8 +105,7 @@ class Replica:
         def codes_of(matrix: Matrix) -> Codes:
             _, held = self._integers(matrix.name)
             weights, rest = np.hsplit(patch.codes(matrix.name), [_weights_bytes(matrix)])
-            rows = _predicted(weights, held) + dequantize_rows(rest, matrix.width, "ternary", patch.whose)
-            return to_integers(rows, _VALUE)
+            return _corrected(_predicted(weights, held), rest)
 
         return self._layout.pieces(codes_of, patch.tensor)
 
@@ -103,18 +118,23 @@ class Replica:
         """Yield the remainder of a slice. It is not transferred, so it is always a fine one."""
         whole = self._layout.ordinary
         layout = RemainderLayout(whole.spec, rank, whole.rank, "fine")
+
+        def piece_of(name: str) -> Piece:
+            return quantize_rows(self._rows(name, slice(rank, None)), "fine").tobytes()
+
         yield layout.header
-        for name in layout.shapes:
-            yield quantize_rows(self._rows(name, slice(rank, None)), "fine").tobytes()
+        yield from in_threads(piece_of, layout.shapes, num_values=self._layout.num_values)
 
     def cosines(self, earlier: "Replica", name: str, rank: int) -> Array:
         """Return the cosines between the first directions of a factor here (rows) and in an earlier replica."""
         now, before = (each._integers(name, slice(rank))[1] for each in (self, earlier))
-        lengths = np.outer(np.linalg.norm(now, axis=1), np.linalg.norm(before, axis=1))
+        lengths = np.sqrt(np.outer(np.vecdot(now, now), np.vecdot(before, before)))
         return np.asarray(now @ before.T / np.maximum(lengths, 1), np.float32)
 
     def _rows(self, name: str, which: slice) -> Array:
-        return rotate_back(np.multiply(*self._integers(name, which)))
+        scales, rows = self._integers(name, which)
+        rows *= scales
+        return rotate_back(rows)
 
     def _integers(self, name: str, which: slice = slice(None)) -> tuple[Array, Array]:
         return from_integers(self._file.codes(name)[which], _VALUE, f"the replica's {name}")
@@ -152,4 +172,13 @@ def _least_squares(wanted: Array, held: Array) -> Array:
 
 def _predicted(weights: Codes, held: Array) -> Array:
     scales, integers = from_integers(weights, _WEIGHT, "the patch")
-    return np.asarray((integers.astype(np.float64) @ held.astype(np.float64)).astype(np.float32) * scales)
+    exact = np.float32 if np.abs(integers).sum(axis=1).max() <= _EXACT_SUM else np.float64
+    rows: Array = np.matmul(integers, held, dtype=exact).astype(np.float32, copy=False)
+    rows *= scales
+    return rows
+
+
+def _corrected(predicted: Array, rest: Codes) -> Codes:
+    """Return a matrix of the next replica. Overwrites `predicted`."""
+    predicted += dequantize_rows(rest, predicted.shape[1], "ternary", "the patch")
+    return to_integers(predicted, _VALUE)

@@ -30,7 +30,9 @@ from raflora.common.lora.codec import (
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.remainder import Codes
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
+from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.adapter_steps import Role
+from raflora.common.system.threads import in_threads
 
 Piece: TypeAlias = bytes | memoryview
 Content: TypeAlias = bytes | Path
@@ -52,12 +54,16 @@ class Matrix:
 
     def rows_in(self, adapter: Adapter | StoredAdapter) -> Array:
         """Return its values in an adapter of this or a higher rank, [rows, width]."""
+        return contiguous(self.values_in(adapter))
+
+    def values_in(self, adapter: Adapter | StoredAdapter) -> Array:
+        """Return `rows_in` without reordering the values in memory."""
         if isinstance(adapter, StoredAdapter) or self.role is Role.CORE:
             values = tensor_in(adapter, self.name)
         else:
             factors = adapter.modules[self.module]
             values = factors.lora_A if self.role is Role.LORA_A else factors.lora_B
-        return np.ascontiguousarray(self.oriented(values)[: self.rows])
+        return self.oriented(values)[: self.rows]
 
     def oriented(self, values: Array) -> Array:
         """Convert between an adapter's tensor and one row per direction, in either direction."""
@@ -65,7 +71,7 @@ class Matrix:
 
     def scaled(self, rows: Array, scaling: float) -> Array:
         """Convert effective rows to those of a client with this scaling."""
-        return rows / np.float32(scaling) if self.role is Role.LORA_B else rows
+        return rows / np.float32(scaling) if self.role is Role.LORA_B and scaling != 1 else rows
 
 
 @dataclass(frozen=True)
@@ -105,12 +111,20 @@ class RowLayout(TensorFile):
         """See TensorFile."""
         return 1
 
+    @cached_property
+    def num_values(self) -> int:
+        """The number of values in all matrices."""
+        return sum(matrix.rows * matrix.width for matrix in self.matrices.values())
+
     def pieces(self, codes_of: Callable[[Matrix], Codes], tensor_of: Callable[[str], Array]) -> Iterator[Piece]:
-        """Yield the header and the tensors of a file with this layout."""
-        yield self.header
-        for name in self.shapes:
+        """Yield the header and the tensors of a file with this layout. Both functions are called in threads."""
+
+        def piece_of(name: str) -> Piece:
             matrix = self.matrices.get(name)
-            yield codes_of(matrix).tobytes() if matrix else to_wire(tensor_of(name), self.ordinary.dtype, name)
+            return codes_of(matrix).ravel().data if matrix else to_wire(tensor_of(name), self.ordinary.dtype, name)
+
+        yield self.header
+        yield from in_threads(piece_of, self.shapes, num_values=self.num_values)
 
 
 class RowFile:
@@ -135,11 +149,14 @@ class RowFile:
 
     def as_ordinary(self, layout: Layout, rows_of: Callable[[Matrix], Array]) -> Iterator[Piece]:
         """Yield an ordinary file with these rows, and with this file's fully trained tensors."""
-        yield layout.header
-        for name in layout.shapes:
+
+        def piece_of(name: str) -> Piece:
             matrix = self.layout.matrices.get(name)
             values = matrix.oriented(rows_of(matrix)) if matrix else self.tensor(name)
-            yield to_wire(np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE), layout.dtype, name)
+            return to_wire(np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE, order="C"), layout.dtype, name)
+
+        yield layout.header
+        yield from in_threads(piece_of, layout.shapes, num_values=layout.rank * layout.spec.per_rank)
 
     def _read(self, start: int, length: int) -> bytes:
         if not isinstance(self._content, Path):
@@ -149,11 +166,13 @@ class RowFile:
             return file.read(length)
 
 
-def to_integers(rows: Array, dtype: str) -> Codes:
+def to_integers(rows: Array, dtype: str, min_scales: Array | float = 0.0) -> Codes:
     """Encode each row as a float32 scale followed by integers. Every machine computes the same bytes."""
-    scales = np.abs(rows).max(axis=1, keepdims=True) / np.float32(np.iinfo(dtype).max)
+    largest = np.maximum(rows.max(axis=1, keepdims=True), -rows.min(axis=1, keepdims=True))
+    scales = np.maximum(largest / np.float32(np.iinfo(dtype).max), min_scales)
     scales[scales < _SMALLEST_SCALE] = 0.0
-    integers = np.rint(rows / np.where(scales > 0, scales, np.float32(1))).astype(dtype, order="C")
+    steps = rows / np.where(scales > 0, scales, np.float32(1))
+    integers = np.rint(steps, out=steps).astype(dtype, order="C")
     return np.hstack([scales.astype("<f4").view(np.uint8), integers.view(np.uint8)])
 
 
@@ -162,4 +181,4 @@ def from_integers(codes: Codes, dtype: str, whose: str) -> tuple[Array, Array]:
     scales = codes[:, :SCALE_BYTES].copy().view("<f4")
     if not extreme_of(scales) <= MAX_MAGNITUDE:
         raise OutOfBounds(f"{whose} holds a scale of {extreme_of(scales):g}; at most {MAX_MAGNITUDE:g} is accepted")
-    return scales, codes[:, SCALE_BYTES:].copy().view(dtype).astype(np.float32)
+    return scales, codes[:, SCALE_BYTES:].view(dtype).astype(np.float32)

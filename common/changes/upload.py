@@ -5,7 +5,7 @@
 The coordinator adds what was sent to its exact slice, so a replica's error never enters the global adapter.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -14,12 +14,21 @@ import numpy as np
 from raflora.common.changes.replica import Replica, ReplicaLayout
 from raflora.common.changes.row_file import Content, Matrix, Piece, RowFile, RowLayout, from_integers, to_integers
 from raflora.common.lora.adapter import Adapter, Array
-from raflora.common.lora.codec import Layout, StoredAdapter, name_of_lora_A, name_of_lora_B, tensor_in
-from raflora.common.lora.remainder import Codes, check_rows, dequantize_rows, quantize_rows, quantized_row_bytes
+from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, StoredAdapter, name_of_lora_A, name_of_lora_B, tensor_in
+from raflora.common.lora.remainder import (
+    Codes,
+    check_rows,
+    dequantize_rows,
+    quantize_rotated,
+    quantized_row_bytes,
+    rotate,
+    rotate_back,
+)
+from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.adapter_steps import Role
-from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import in_threads
 
-_ERROR_VALUE = "i1"  # an error's file has the layout of a replica
+_ERROR_VALUE = "i1"  # an error's file has the layout of a replica, and its rows are rotated too
 
 
 class ChangeLayout(RowLayout):
@@ -55,21 +64,22 @@ def encode_change(
     """Encode the change from a slice to an update of this layout. Raises AdapterMismatch for a damaged error."""
     error_layout = ReplicaLayout(layout)
     earlier_errors = carried and RowFile(carried.content, error_layout, "the carried error")
+    cosines = _cosines(carried, error_layout) if carried else {}
     errors: dict[str, Codes] = {}
 
     def codes_of(matrix: Matrix) -> Codes:
-        change = matrix.rows_in(ended)
+        change = matrix.values_in(ended)
         if matrix.role is not Role.CORE:  # a core starts at zero
-            change = change - matrix.rows_in(began)
-        if carried and earlier_errors:
-            change = change + _no_larger(_in_current_directions(earlier_errors, matrix, carried), than=change)
-        codes = quantize_rows(change, "rotated")
-        sent = dequantize_rows(codes, matrix.width, "rotated", "own change")
-        errors[matrix.name] = to_integers(change - sent, _ERROR_VALUE)
+            change = change - matrix.values_in(began)
+        change = rotate(contiguous(change))
+        if earlier_errors:
+            change += _no_larger(_in_current_directions(earlier_errors, matrix, cosines), than=change)
+        codes, sent = quantize_rotated(change.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=change))
+        change -= sent
+        errors[matrix.name] = to_integers(change, _ERROR_VALUE)
         return codes
 
-    with single_threaded_blas():  # a restarted site must send the same bytes
-        change = list(ChangeLayout(layout).pieces(codes_of, partial(tensor_in, ended)))
+    change = list(ChangeLayout(layout).pieces(codes_of, partial(tensor_in, ended)))
     error = error_layout.pieces(
         lambda matrix: errors.pop(matrix.name), lambda name: np.zeros(layout.shapes[name], np.float32)
     )
@@ -101,14 +111,25 @@ def expand_change(
     return file.as_ordinary(layout, rows_of)
 
 
-def _in_current_directions(errors: RowFile, matrix: Matrix, carried: CarriedError) -> Array:
+def _cosines(carried: CarriedError, layout: RowLayout) -> dict[str, Array]:
+    """Return how the round's SVD has rotated the directions that the errors refer to, by factor."""
+    cores = {each.module: each.rows for each in layout.matrices.values() if each.role is Role.CORE}
+    ranks = {name_of_lora_A(module.name): layout.ordinary.rank for module in layout.ordinary.spec.modules}
+    ranks |= {name_of(module): rank for module, rank in cores.items() for name_of in (name_of_lora_A, name_of_lora_B)}
+
+    def of_factor(name: str) -> tuple[str, Array]:
+        return name, carried.current.cosines(carried.earlier, name, ranks[name])
+
+    return dict(in_threads(of_factor, ranks, num_values=max(ranks.values()) * layout.ordinary.spec.per_rank))
+
+
+def _in_current_directions(errors: RowFile, matrix: Matrix, cosines: Mapping[str, Array]) -> Array:
     """Follow the rotation of the directions by the round's SVD. A part that has left the slice is dropped."""
-    error: Array = np.multiply(*from_integers(errors.codes(matrix.name), _ERROR_VALUE, errors.whose))
-    cosines = partial(carried.current.cosines, carried.earlier, rank=matrix.rows)
-    of_inputs = cosines(name_of_lora_A(matrix.module))
+    scales, integers = from_integers(errors.codes(matrix.name), _ERROR_VALUE, errors.whose)
+    of_inputs = cosines[name_of_lora_A(matrix.module)][: matrix.rows, : matrix.rows]
     if matrix.role is Role.CORE:
-        return np.asarray(cosines(name_of_lora_B(matrix.module)) @ error @ of_inputs.T, np.float32)
-    return of_inputs @ error
+        return rotate(cosines[name_of_lora_B(matrix.module)] @ rotate_back(scales * integers) @ of_inputs.T)
+    return (of_inputs * scales.T) @ integers
 
 
 def _no_larger(error: Array, *, than: Array) -> Array:

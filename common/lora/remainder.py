@@ -13,7 +13,7 @@ values of its direction, as in QuIP (arXiv 2307.13304).
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, lru_cache
 from hashlib import shake_128
 from math import ceil
 from types import MappingProxyType
@@ -41,7 +41,8 @@ _SCALE_BYTES = 2
 # gives the other values finer steps. For normally distributed values this reduces the error by a quarter (7 to 9 % of
 # the energy is lost).
 _STEPS_TO_FARTHEST = 3.75
-_NUMBERS_AT_ONCE = 1 << 15  # approximate number of values quantized at a time, so that they stay in the CPU cache
+_NUMBERS_AT_ONCE = 1 << 17  # approximate number of values quantized at a time, so that they stay in the CPU cache
+_FFT_ROWS = 16  # NumPy plans its FFT in every call, and transforms several rows in one vector register
 _TERNARY_THRESHOLD = 0.75  # of a block's mean magnitude; the best for normally distributed values
 _NARROWEST_TERNARY = 16  # narrower rows are coarse, or the two kinds of file could have the same size
 _ROTATION_SEED = b"raflora rotated remainder"
@@ -55,12 +56,16 @@ class _Code:
     zero: int  # the code for 0
     per_byte: int
 
-    @cached_property
-    def steps(self) -> list[Array]:
-        """Lookup tables from a valid byte to its codes, as steps from zero: one table for each part of a block."""
-        valid = np.arange(self.levels**self.per_byte)
-        places = range(self.per_byte)
-        return [(valid // self.levels**place % self.levels - self.zero).astype(np.float32) for place in places]
+    def steps_of(self, packed: Codes) -> NDArray[np.int8]:
+        """Return the codes in the valid bytes of each block, as steps from zero."""
+        codes = np.empty((*packed.shape[:-1], self.per_byte, packed.shape[-1]), np.uint8)
+        packed = np.ascontiguousarray(packed)
+        for place in range(self.per_byte):
+            higher = packed // self.levels
+            codes[..., place, :] = packed - higher * self.levels
+            packed = higher
+        codes -= self.zero
+        return codes.view(np.int8).reshape(*packed.shape[:-1], -1)
 
 
 _SIX_LEVELS = _Code(6, 2, 3)
@@ -231,7 +236,23 @@ def lazy_remainder(
 
 def quantize_rows(matrix: Array, precision: Precision) -> Codes:
     """Quantize each row of the matrix to a row of a remainder."""
-    return _quantize_twice(matrix) if precision == "fine" else _quantize(matrix, precision)
+    if precision == "fine":
+        return _quantize_twice(matrix)
+    return _quantize(rotate(matrix) if precision == "rotated" else matrix, precision)
+
+
+def quantize_rotated(rows: Array) -> tuple[Codes, Array]:
+    """Quantize rows that are rotated already. Return their codes, and the rotated values that these stand for."""
+    codes = _quantize(rows, "rotated")
+    return codes, _values(codes, _Blocks(rows.shape[1], "rotated"))
+
+
+def squared_lengths(codes: Codes, width: int) -> NDArray[np.float64]:
+    """Return the squared length of each valid rotated row, without decoding its values."""
+    blocks = _Blocks(width, "rotated")
+    scales, packed = _unpack(codes, blocks)
+    squares = np.square(blocks.code.steps_of(packed)[:, 0, :width]).sum(axis=1, dtype=np.int32)
+    return np.asarray(squares * scales[:, 0, 0].astype(np.float64) ** 2)
 
 
 def quantized_row_bytes(width: int, precision: Ternary) -> int:
@@ -265,7 +286,7 @@ def _quantize(matrix: Array, precision: Precision = "coarse") -> Codes:
     numbers = np.zeros((min(step, rows), blocks.count * blocks.numbers), np.float32)
     for start in range(0, rows, step):
         part = matrix[start : start + step]
-        numbers[: len(part), :width] = rotate(part) if precision == "rotated" else part
+        numbers[: len(part), :width] = part
         numbers[:, width:] = 0.0
         _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), blocks.code, quantized[start : start + step])
     return quantized.reshape(rows, -1)
@@ -300,11 +321,14 @@ def _six_level_codes(blocks: Array) -> tuple[Array, Codes]:
 
 
 def _ternary_codes(blocks: Array) -> tuple[Array, Codes]:
-    sizes = np.abs(blocks, dtype=np.float64)
-    is_kept = sizes > _TERNARY_THRESHOLD * sizes.mean(axis=2, keepdims=True)
-    squares, kept = (each.sum(axis=2, keepdims=True) for each in (sizes**2, sizes * is_kept))
-    scales = np.minimum(squares / np.maximum(kept, 1e-300), sizes.max(axis=2, keepdims=True))
-    return scales.astype(np.float32).astype(_SCALE), (np.sign(blocks) * is_kept + _THREE_LEVELS.zero).astype(np.uint8)
+    sizes = np.abs(blocks)
+    threshold = np.einsum("ijk->ij", sizes)[..., None] * (_TERNARY_THRESHOLD / blocks.shape[2])
+    largest = sizes.max(axis=2)
+    steps = (blocks > threshold).view(np.int8) - (blocks < -threshold).view(np.int8)
+    sizes[:] = steps
+    squares, kept = (np.einsum("ijk,ijk->ij", blocks, each) for each in (blocks, sizes))
+    scales = np.minimum(squares / np.maximum(kept, np.finfo(np.float32).tiny), largest)
+    return scales[..., None].astype(_SCALE), (steps + _THREE_LEVELS.zero).view(np.uint8)
 
 
 def _unpack(codes: Codes, blocks: _Blocks) -> tuple[Array, Codes]:
@@ -319,37 +343,57 @@ def _check_codes(codes: Codes, blocks: _Blocks, whose: str) -> None:
         raise NotFinite(f"{whose} holds a scale that is not finite")
     if np.abs(scales).max(initial=0.0) > MAX_MAGNITUDE:
         raise OutOfBounds(f"{whose} holds a scale of {np.abs(scales).max():g}; at most {MAX_MAGNITUDE:g} is accepted")
-    if packed.max(initial=0) >= len(blocks.code.steps[0]):
+    if packed.max(initial=0) >= blocks.code.levels**blocks.code.per_byte:
         raise AdapterMismatch(f"{whose} holds a byte that is not a valid code; the file is damaged")
 
 
 def _dequantize(codes: Codes, blocks: _Blocks) -> Array:
     """Dequantize rows of scales and codes."""
-    scales, packed = _unpack(codes, blocks)
-    numbers = np.concatenate([steps[packed] for steps in blocks.code.steps], axis=2)
-    numbers *= scales
-    rows = numbers.reshape(len(codes), -1)[:, : blocks.width]
+    rows = _values(codes, blocks)
     return rotate_back(rows) if blocks.precision == "rotated" else rows
+
+
+def _values(codes: Codes, blocks: _Blocks) -> Array:
+    scales, packed = _unpack(codes, blocks)
+    numbers = blocks.code.steps_of(packed).astype(np.float32)
+    numbers *= scales
+    return numbers.reshape(len(codes), -1)[:, : blocks.width]
 
 
 def rotate(rows: Array) -> Array:
     """Rotate each row. The result is clipped, so that its scale is valid whenever the row is."""
-    return np.clip(_hartley(rows * _signs(rows.shape[1])), -MAX_MAGNITUDE, MAX_MAGNITUDE)
+    rotated = np.empty(rows.shape, np.float32)
+    for part in _row_groups(rows):
+        target = np.multiply(rows[part], _signs(rows.shape[1]), out=rotated[part])
+        _hartley(target, out=target)
+        target.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=target)
+    return rotated
 
 
 def rotate_back(rows: Array) -> Array:
     """Invert `rotate`."""
-    return _hartley(rows) * _signs(rows.shape[1])
+    original = np.empty(rows.shape, np.float32)
+    for part in _row_groups(rows):
+        _hartley(rows[part], out=original[part])
+        original[part] *= _signs(rows.shape[1])
+    return original
 
 
+def _row_groups(rows: Array) -> list[slice]:
+    step = _FFT_ROWS * max(1, _NUMBERS_AT_ONCE // (_FFT_ROWS * rows.shape[1]))
+    return [slice(start, start + step) for start in range(0, len(rows), step)]
+
+
+@lru_cache
 def _signs(width: int) -> Array:
     """Return pseudorandom signs, without which a constant or periodic row would turn into an outlier."""
     is_odd = np.frombuffer(shake_128(_ROTATION_SEED).digest(width), np.uint8) % 2
     return np.where(is_odd, np.float32(-1), np.float32(1))
 
 
-def _hartley(rows: Array) -> Array:
-    """Return each row's Hartley transform, which is orthogonal, is its own inverse, and exists for every width."""
+def _hartley(rows: Array, *, out: Array) -> None:
+    """Compute each row's Hartley transform, which is orthogonal, is its own inverse, and exists for every width."""
     half = np.fft.rfft(rows, norm="ortho")
     mirrored = half[:, (rows.shape[1] - 1) // 2 : 0 : -1]
-    return np.hstack([half.real - half.imag, mirrored.real + mirrored.imag], dtype=np.float32)
+    np.subtract(half.real, half.imag, out=out[:, : half.shape[1]])
+    np.add(mirrored.real, mirrored.imag, out=out[:, half.shape[1] :])

@@ -5,19 +5,21 @@ stochastic, so the sum is unbiased, and no error is carried from one sum into an
 """
 
 from collections.abc import Sequence
-from hashlib import sha256, shake_128
 from math import ceil, hypot, sqrt
 
 import numpy as np
 
+from raflora.common.lora.adapter import Array
 from raflora.common.lora.remainder import rotate, rotate_back
-from raflora.common.secure_aggregation.quantization import Numbers, Words
+from raflora.common.secure_aggregation.crypto import MaskStream
+from raflora.common.secure_aggregation.quantization import Words
 
 MAX_NARROW_MEMBERS = 16  # with more, their rounding errors would be a large part of the sum
 MIN_BOUND = 1e-6  # this and the next are multiples of a roster's limit
 MAX_BOUND = 1e3
 _MIN_HEADROOM = 1.5
 _STEPS = 28  # the root mean square at the bound; a sum wraps around only beyond 4.5 times that
+_SEED_VALUES = 256  # of each rotated direction; every one of them depends on the whole direction
 _ROUNDING_VARIANCE = 1 / 6  # of one member's value, in squared steps
 
 
@@ -39,28 +41,45 @@ def narrow_words_of(width: int) -> int:
     return ceil(width / 2)
 
 
-def to_narrow_words(rows: Numbers, weight: float, bound: float) -> tuple[Words, float]:
+def to_narrow_words(rows: Array, weight: float, bound: float) -> tuple[Words, float]:
     """Return the weighted words of some directions, and the mean share of their length that was above the bound.
 
     A long direction is scaled down. If its values were clipped, a small bound would leave a sum of weighted signs,
     which could be taken apart.
     """
     width = rows.shape[1]
-    kept = bound / np.maximum(np.linalg.norm(rows, axis=1, keepdims=True), bound)
-    steps = np.zeros((len(rows), 2 * narrow_words_of(width)), np.float32)
-    steps[:, :width] = rotate((rows * (kept * weight / _step(bound, width))).astype(np.float32))
+    kept = bound / np.maximum(np.sqrt(np.einsum("ij,ij->i", rows, rows), dtype=np.float64), bound)
+    steps = rotate(rows * (kept * weight / _step(bound, width)).astype(np.float32)[:, None])
     # The values are the seed, because known thresholds would reveal which member has crossed one.
-    drawn = np.frombuffer(shake_128(sha256(steps.data).digest()).digest(steps.size), np.uint8)
-    values = np.rint(steps.reshape(-1) + (drawn - np.float32(127.5)) / 256).astype(np.int16).view(np.uint16)
-    return values[0::2] + (values[1::2] << 8), float(1 - kept.mean())
+    drawn = np.zeros(steps.size, np.uint8)
+    MaskStream(steps[:, :_SEED_VALUES].tobytes(), 0).add_to(drawn)
+    offsets = drawn.reshape(steps.shape).astype(np.float32)
+    offsets -= 127.5
+    offsets *= 1 / 256
+    steps += offsets
+    values = np.zeros((len(rows), 2 * narrow_words_of(width)), "<i2")
+    values[:, :width] = np.rint(steps, out=steps)
+    pairs = values.reshape(-1).view("<u4")
+    return pairs.astype(np.uint16) + ((pairs >> 16).astype(np.uint16) << 8), float(1 - kept.mean())
 
 
-def from_narrow_words(words: Words, width: int, bound: float) -> Numbers:
+def from_narrow_words(words: Words, width: int, bound: float) -> Array:
     """Return the directions that a sum of words stands for."""
-    first = words.astype(np.int8)
-    second = ((words - first.astype(np.uint16)) >> 8).astype(np.int8)
-    steps = np.stack([first, second], axis=1).reshape(-1, 2 * narrow_words_of(width))[:, :width]
-    return rotate_back(steps.astype(np.float32)).astype(np.float64) * _step(bound, width)
+    rows = _steps_in(words, width)
+    rows *= _step(bound, width)
+    return rotate_back(rows)
+
+
+def narrow_square(words: Words, width: int, bound: float) -> float:
+    """Return the sum of the squares of `from_narrow_words`, which the rotation does not change."""
+    steps = _steps_in(words, width)
+    return float(np.einsum("ij,ij->i", steps, steps).sum(dtype=np.float64)) * _step(bound, width) ** 2
+
+
+def _steps_in(words: Words, width: int) -> Array:
+    # A negative first value has borrowed 1 from the second.
+    pairs = np.asarray(words + (words & 0x80) * 2, "<u2")
+    return pairs.view(np.int8).reshape(-1, 2 * narrow_words_of(width))[:, :width].astype(np.float32)
 
 
 def _step(bound: float, width: int) -> float:

@@ -1,6 +1,8 @@
 """A thread limit for NumPy's BLAS, whose results can depend on the number of threads."""
 
-from contextlib import AbstractContextManager
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from typing import Any
 
@@ -9,8 +11,19 @@ from threadpoolctl import ThreadpoolController
 
 _controller = cache(ThreadpoolController)  # creating one inspects every loaded library
 
+_lock = threading.Lock()
+_limits: list[Any] = []  # one entry per open context; all are the limit that the first one has set
 
-def single_threaded_blas() -> AbstractContextManager[Any]:
-    """Limit BLAS to one thread within the context."""
-    limited: AbstractContextManager[Any] = _controller().limit(limits=1, user_api="blas")
-    return limited
+
+@contextmanager
+def single_threaded_blas() -> Iterator[None]:
+    """Limit BLAS to one thread. The limit is that of the process, so it lasts until the last thread has left."""
+    with _lock:
+        _limits.append(_limits[0] if _limits else _controller().limit(limits=1, user_api="blas"))
+    try:
+        yield
+    finally:
+        with _lock:
+            limit = _limits.pop()
+            if not _limits:
+                limit.restore_original_limits()

@@ -22,6 +22,7 @@ from raflora.common.errors import (
     WrongOffset,
     WrongSize,
 )
+from raflora.common.system.digests import Hasher
 from raflora.common.system.durable import DIGEST, begin_sync, named_failures, rename_durably, sync
 from raflora.common.system.failpoints import reach
 
@@ -88,7 +89,7 @@ class RunningDigest:
     """The SHA-256 of the bytes written so far, which avoids rereading the file at the end."""
 
     def __init__(self) -> None:
-        self._sha256 = hashlib.sha256()
+        self._sha256 = Hasher()
         self.size_bytes = 0
 
     def update(self, data: bytes | memoryview) -> None:

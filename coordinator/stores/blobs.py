@@ -3,19 +3,19 @@
 Blobs are opaque bytes here. The interface is small so that an object store can replace the local folder.
 """
 
-import hashlib
 import os
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from io import FileIO
 from pathlib import Path
 from typing import Protocol, TypeAlias
 from uuid import uuid4
 
-from raflora.common.errors import CorruptStore, TooBusy, UnknownBlob
+from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.codec import digest_of
+from raflora.common.system.digests import Hasher
+from raflora.common.system.digests import digest_of_file as digest_of_file
 from raflora.common.system.durable import (
     begin_writing,
     named_failures,
@@ -38,7 +38,7 @@ class BlobStore(Protocol):
     def put(self, content: bytes) -> str:
         """Store the bytes durably and return their digest."""
 
-    def put_pieces(self, pieces: Sequence[bytes | memoryview]) -> str:
+    def put_pieces(self, pieces: Iterable[bytes | memoryview]) -> str:
         """Like `put`, for content that is split into pieces."""
 
     def open(self, digest: str) -> Path:
@@ -105,23 +105,16 @@ class FileBlobs:
         reach("blob.stored")
         return digest
 
-    def put_pieces(self, pieces: Sequence[bytes | memoryview]) -> str:
-        """See BlobStore. The pieces are hashed while they are written and are never concatenated in memory."""
+    def put_pieces(self, pieces: Iterable[bytes | memoryview]) -> str:
+        """See BlobStore. Each piece is hashed and written while the next one is produced."""
         # The digest is not known yet. A thread stores one blob at a time, and startup removes leftover part files.
         part = self._root / f"{os.getpid()}-{threading.get_ident()}.part"
         try:
-            with ThreadPoolExecutor(1) as hashing:
-                hashed = hashing.submit(_digest_of_pieces, pieces)
-                with named_failures(part), part.open("wb", buffering=0) as file:
-                    reach("file.writing")
-                    _write(file, pieces)
-                    reach("file.written")
-                    sync(file.fileno(), part)
-                digest = hashed.result()
+            digest = _write(part, pieces)
             path = self._path(digest)
             self._make_shard(path.parent)
             rename_durably(part, path)  # an existing file is identical or damaged, so it is safe to replace
-        except (TooBusy, MemoryError):
+        except Exception:
             with suppress(OSError):
                 part.unlink(missing_ok=True)
             raise
@@ -242,25 +235,27 @@ def fingerprint_of(path: Path | None) -> Fingerprint:
     return (found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns) if found else ()
 
 
-def _write(file: FileIO, pieces: Iterable[bytes | memoryview]) -> None:
+def _write(path: Path, pieces: Iterable[bytes | memoryview]) -> str:
+    """Write a file durably and return its digest. An error in producing a piece is not a failure of this file."""
+    hasher = Hasher()
+    hashed = []
     begun = 0  # offset up to which write-back has started, so that the disk does not wait for the last piece
-    for piece in pieces:
-        left = memoryview(piece)
-        while left:
-            left = left[file.write(left) :]
-        if (written := file.tell()) - begun >= WRITE_BACK_BYTES:
-            begin_writing(file.fileno(), begun, written - begun)
-            begun = written
-
-
-def _digest_of_pieces(pieces: Iterable[bytes | memoryview]) -> str:
-    found = hashlib.sha256()
-    for piece in pieces:
-        found.update(piece)
-    return found.hexdigest()
-
-
-def digest_of_file(path: Path) -> str:
-    """Return the file's SHA-256 as a hex string."""
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").hexdigest()
+    with named_failures(path):
+        reach("file.writing")
+        file = path.open("wb", buffering=0)
+    with file, ThreadPoolExecutor(1) as hashing:
+        for piece in pieces:
+            hashed.append(hashing.submit(hasher.update, piece))
+            with named_failures(path):
+                left = memoryview(piece)
+                while left:
+                    left = left[file.write(left) :]
+                if (written := file.tell()) - begun >= WRITE_BACK_BYTES:
+                    begin_writing(file.fileno(), begun, written - begun)
+                    begun = written
+        with named_failures(path):
+            reach("file.written")
+            sync(file.fileno(), path)
+    for each in hashed:
+        each.result()
+    return hasher.hexdigest()

@@ -33,7 +33,7 @@ class TransferFiles:
     def content(self) -> bytes:
         """All fields as safetensors."""
         files = {"replica": self.replica, "earlier": self.earlier}
-        files |= {f"error/{name}": error for name, error in self.errors.items()}
+        files |= {f"rotated/{name}": error for name, error in self.errors.items()}
         files |= {f"held/{name}": digest.encode() for name, digest in self.held.items()}
         return save({name: np.frombuffer(file, np.uint8) for name, file in files.items()})
 
@@ -41,7 +41,7 @@ class TransferFiles:
     def from_content(cls, content: bytes) -> "TransferFiles":
         """Parse the output of `content`."""
         files = {name: array.tobytes() for name, array in load(content).items()}
-        errors = {name.removeprefix("error/"): file for name, file in files.items() if name.startswith("error/")}
+        errors = {name.removeprefix("rotated/"): file for name, file in files.items() if name.startswith("rotated/")}
         held = {name.removeprefix("held/"): file.decode() for name, file in files.items() if name.startswith("held/")}
         return cls(files["replica"], files["earlier"], errors, held)
 

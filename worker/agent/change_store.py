@@ -58,7 +58,8 @@ class ChangeStore:
         return CarriedError(path, earlier, current) if earlier and current else None
 
     def _error_file(self, change_digest: str, replica_digest: str) -> Path:
-        return self._folder / f"{digest_of(f'{change_digest} {replica_digest} {self.stamp}'.encode())}.error"
+        key = f"rotated {change_digest} {replica_digest} {self.stamp}"  # earlier releases stored unrotated errors
+        return self._folder / f"{digest_of(key.encode())}.error"
 
     @property
     def _folder(self) -> Path:

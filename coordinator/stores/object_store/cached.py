@@ -8,7 +8,7 @@ import json
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -108,7 +108,7 @@ class CachedBlobs(FileBlobs):
         """See BlobStore."""
         return self._send(super().put(content))
 
-    def put_pieces(self, pieces: Sequence[bytes | memoryview]) -> str:
+    def put_pieces(self, pieces: Iterable[bytes | memoryview]) -> str:
         """See BlobStore."""
         return self._send(super().put_pieces(pieces))
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from functools import cached_property
-from hashlib import file_digest, sha256
+from hashlib import sha256
 from pathlib import Path
 
 import structlog
@@ -38,6 +38,7 @@ from raflora.common.secure_aggregation.training_roster import (
     with_narrow_words,
 )
 from raflora.common.secure_aggregation.wide_sum import statistics_attempt, statistics_roster
+from raflora.common.system.digests import digest_of_file
 from raflora.common.transport.channel import Pem
 from raflora.worker.agent.guard import policy
 from raflora.worker.agent.guard.policy import PolicyRefused
@@ -194,9 +195,7 @@ class Participant:
         agree_on_sharers(self._kept, self.roster, self._sealed)
 
     def _fixed(self, kept: Secrets, target: Path) -> Path:
-        with target.open("rb") as file:
-            digest = file_digest(file, "sha256").hexdigest()
-        record.keep(self.state_dir, fix_vector(kept, digest))
+        record.keep(self.state_dir, fix_vector(kept, digest_of_file(target)))
         return target
 
     def confirmation(self) -> bytes:

@@ -1,14 +1,16 @@
 """The masked vector sent instead of an update: a round's changes, quantized, with masks removable only from the sum."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from math import prod, sqrt
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
+from numpy.typing import NDArray
 
-from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec
+from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array
 from raflora.common.lora.codec import Layout, StoredAdapter, module_in, tensor_in
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
 from raflora.common.lora.moments import (
@@ -20,6 +22,7 @@ from raflora.common.lora.moments import (
     with_moments,
     without_moments,
 )
+from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.families import layer_factor
 from raflora.common.recipe.versions import Recipe
 from raflora.common.secure_aggregation.crypto import MaskStream
@@ -30,7 +33,11 @@ from raflora.common.secure_aggregation.training_roster import summed_core_limit
 from raflora.common.secure_aggregation.vectors import METERS, segment_words, tensors_in_order, wide_core_bytes
 from raflora.common.secure_aggregation.wide_sum import to_wide_words
 from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import in_threads
 from raflora.worker.agent.secure_aggregation.secrets import Secrets, masks_of
+
+_Float = TypeVar("_Float", np.float32, np.float64)
+_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True)
@@ -103,22 +110,28 @@ class _Changes:
         has_moments = len((trained.update_layout or trained.layout).spec.tensors) > len(trained.spec.tensors)
         return weighting_of(tensor_in(self._ended, name_of_moments(module)) if has_moments else None, trained.core_rank)
 
-    def of_module(self, name: str) -> tuple[Numbers, Numbers]:
+    def of_module(self, name: str, dtype: type[_Float]) -> tuple[NDArray[_Float], NDArray[_Float]]:
         """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
         ended = module_in(self._ended, name)
         if self._began is None:
-            return ended.lora_A.astype(np.float64), ended.lora_B.astype(np.float64)
+            return ended.lora_A.astype(dtype), ended.lora_B.astype(dtype)
         began = ended if name in self._trained.omitted_modules else module_in(self._began, name)
-        lora_A = ended.lora_A.astype(np.float64) - began.lora_A
-        lora_B = self._trained.scaling * (ended.lora_B.astype(np.float64) - began.lora_B)
-        return self._clip_factors[:, None] * lora_A, self._clip_factors * lora_B
+        lora_A = np.subtract(ended.lora_A, began.lora_A, dtype=dtype)
+        lora_B = np.subtract(ended.lora_B, began.lora_B, dtype=dtype)
+        lora_B *= self._trained.scaling
+        if self._clip_factors.min() < 1.0:
+            lora_A *= self._clip_factors[:, None]
+            lora_B *= self._clip_factors
+        return lora_A, lora_B
+
+    def _squares(self, name: str) -> Array:
+        lora_A, lora_B = self.of_module(name, np.float32)
+        of_lora_B = np.einsum("ij,ij->j", lora_B, lora_B) / self._trained.scaling**2
+        return np.asarray(np.einsum("ij,ij->i", lora_A, lora_A) + of_lora_B)
 
     def _clip(self, segments: Sequence[tuple[int, int]]) -> None:
         trained = self._trained
-        squares = np.zeros(self._trained.layout.rank)
-        for module in trained.spec.modules:
-            lora_A, lora_B = self.of_module(module.name)
-            squares += np.sum(lora_A**2, axis=1) + np.sum((lora_B / trained.scaling) ** 2, axis=0)
+        squares = sum(_by_module(self._squares, trained.layout), np.zeros(trained.layout.rank))
         of_index = sum(module.in_features + module.out_features for module in trained.spec.modules)
         for low, high in segments:
             self._clip_factors[low:high] = self._clip_factor(float(np.sum(squares[low:high])), of_index * (high - low))
@@ -138,7 +151,7 @@ class _Changes:
 
 
 class QuantizedUpdate:
-    """A member's vector before masking, with one module in memory at a time."""
+    """A member's vector before masking, with few modules in memory at a time."""
 
     def __init__(self, trained: KeptTraining, roster: Roster, client_id: str) -> None:
         self.segments = roster.segments[: roster.segments_of(roster.member(client_id))]
@@ -155,14 +168,13 @@ class QuantizedUpdate:
         """Yield each piece's segment, the name of its tensor unless it is a factor, and its words. Call this once."""
         trained = self._trained
         roster = self._roster
-        changes = self._changes
         for tensor in tensors_in_order(self.spec, trained.cores if roster.has_wide_cores else ()):
             yield 0, tensor.name, self._tensor_words(tensor.name)
-        for module in trained.spec.modules:
-            lora_A, lora_B = changes.of_module(module.name)
-            for place, (low, high) in enumerate(self.segments):
-                for words in self._factor_words(lora_A[low:high], lora_B[:, low:high], self._weights[place]):
-                    yield place, "", words
+        self._count += trained.layout.rank * trained.spec.per_rank
+        for pieces in _by_module(self._narrow_words if roster.change_bounds else self._factor_words, trained.layout):
+            for place, words, num_clipped in pieces:
+                self._num_clipped += num_clipped
+                yield place, "", words
         clipped_fraction = 1.0 if self.are_clipped else self._num_clipped / self._count
         loss = trained.train_loss if roster.sums_loss and roster.member(self._client_id).has_loss else None
         meters = clipped_fraction, loss or 0.0, float(loss is not None)
@@ -170,17 +182,27 @@ class QuantizedUpdate:
         for value, weight, limit in zip(meters, weights, METERS, strict=True):
             yield 0, "", self._words(np.array([value]), weight, limit)
 
-    def _factor_words(self, lora_A: Numbers, lora_B: Numbers, weight: float) -> Iterator[Words]:
+    def _factor_words(self, module: str) -> list[tuple[int, Words, int]]:
+        """Return the segment, the words and the number of clipped values for each piece of a module."""
         roster = self._roster
-        if not roster.change_bounds:
-            yield self._words(lora_A, weight, roster.limit)
-            yield self._words(lora_B, weight, roster.scaled_limit)
-            return
-        for rows, bound in zip((lora_A, lora_B.T), roster.change_bounds, strict=True):
-            words, cut_share = to_narrow_words(np.ascontiguousarray(rows), weight, bound)
-            self._count += rows.size
-            self._num_clipped += round(cut_share * rows.size)
-            yield words
+        lora_A, lora_B = self._changes.of_module(module, np.float64)
+        pieces = []
+        for place, (low, high) in enumerate(self.segments):
+            for values, limit in ((lora_A[low:high], roster.limit), (lora_B[:, low:high], roster.scaled_limit)):
+                words = to_words(values.reshape(-1), self._weights[place], limit=limit, members=len(roster.members))
+                pieces.append((place, words, int(np.count_nonzero(np.abs(values) > limit))))
+        return pieces
+
+    def _narrow_words(self, module: str) -> list[tuple[int, Words, int]]:
+        """Return the same as `_factor_words`, in 8 bits per value."""
+        lora_A, lora_B = self._changes.of_module(module, np.float32)
+        factors = lora_A, contiguous(lora_B.T)
+        pieces = []
+        for place, (low, high) in enumerate(self.segments):
+            for rows, bound in zip(factors, self._roster.change_bounds, strict=True):
+                words, cut_share = to_narrow_words(rows[low:high], self._weights[place], bound)
+                pieces.append((place, words, round(cut_share * rows[low:high].size)))
+        return pieces
 
     def _tensor_words(self, name: str) -> Words:
         roster = self._roster
@@ -251,6 +273,11 @@ def masked_wide_words(values: Numbers, kept: Secrets, roster: Roster, sharers: f
     for pad in subtracted:
         pad.subtract_from(words)
     return words.astype("<u8", copy=False).tobytes()
+
+
+def _by_module(function: Callable[[str], _Result], layout: Layout) -> Iterator[_Result]:
+    names = (module.name for module in layout.spec.modules)
+    return in_threads(function, names, num_values=layout.rank * layout.spec.per_rank)
 
 
 def _readable(source: Path | Adapter, layout: Layout) -> Adapter | StoredAdapter:

@@ -210,10 +210,12 @@ class TaskContext:
             return await self._fetch((worker.slices, self.task.adapter), (worker.remainders, remainder))
         if size_bytes := self.replicas.downloaded_bytes - before:
             worker.link.note_download(size_bytes, worker.clock.now() - began_at)
-        own = await asyncio.to_thread(worker.slices.add, replica.rank_slice(self.slice_layout, self.task.scaling))
+        source = offer.replica_digest, self.task.lora_rank, self.task.scaling
+        pieces = replica.rank_slice(self.slice_layout, self.task.scaling)
+        own = await asyncio.to_thread(worker.slices.add_once, source, pieces)
         if remainder is None:
             return self._located(own, None)
-        rest = await asyncio.to_thread(worker.remainders.add, replica.remainder(self.task.lora_rank))
+        rest = await asyncio.to_thread(worker.remainders.add_once, source, replica.remainder(self.task.lora_rank))
         return self._located(own, rest)
 
     def _located(self, slice_path: Path, rest: Path | None) -> Evaluate:

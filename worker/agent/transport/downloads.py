@@ -5,9 +5,8 @@ The slice that is evaluated after a round is also the starting point of the next
 
 import asyncio
 import contextlib
-import hashlib
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -16,12 +15,12 @@ from uuid import uuid4
 import structlog
 
 from raflora.common.errors import CorruptTransfer, Unavailable
+from raflora.common.system.digests import Hasher, digest_of_file
 from raflora.common.system.durable import named_failures
 from raflora.common.system.failpoints import reach
 from raflora.common.transport.prefetch import OneBehind
 from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest
 from raflora.worker.agent.messages import Blob
-from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.transport.client import CoordinatorClient
 from raflora.worker.agent.transport.object_store import Transfers
 from raflora.worker.agent.transport.retry import Retrier
@@ -57,6 +56,7 @@ class SliceCache:
         self._folder = folder
         self._client = client
         self._retrier = retrier
+        self._latest: dict[Hashable, Blob] = {}  # the result of the last call of `add_once`
 
     async def fetch(self, blob: Blob, on_chunk: Callable[[], None] = lambda: None) -> Path:
         """Download a blob unless it is cached, and return its path. Raises CorruptTransfer if it stays corrupt."""
@@ -84,13 +84,23 @@ class SliceCache:
         part = self._folder / f"{uuid4().hex}{_PART}"
         with named_failures(part):
             with part.open("wb") as file:
-                file.writelines(pieces)
-            blob = blob_of(part)
+                hasher = Hasher()
+                for piece in pieces:
+                    file.write(piece)
+                    hasher.update(piece)
+            blob = Blob(hasher.hexdigest(), part.stat().st_size)
             target = file_of(self._folder, blob.digest)
             part = part.replace(target.with_suffix(_PART))
             if not target.exists():
                 self._make_room(blob)
             return part.replace(target)
+
+    def add_once(self, source: Hashable, pieces: Iterable[bytes | memoryview]) -> Path:
+        """Like `add`, but reuse the last file if it came from the same source and is intact. Blocking."""
+        blob = self._latest.get(source)
+        path = (self.find(blob) if blob else None) or self.add(pieces)
+        self._latest = {source: cached_blob(path)}
+        return path
 
     async def _complete(self, blob: Blob, target: Path, on_chunk: Callable[[], None]) -> None:
         expected = ExpectedBlob(blob.digest, blob.size_bytes, whose=f"{self._what} {blob.digest[:12]}")
@@ -170,9 +180,8 @@ def _close(opening: asyncio.Future[PartFile]) -> None:
 def _is_intact(path: Path, blob: Blob) -> bool:
     """Return whether the file exists and matches its digest. If so, mark it as recently used."""
     try:
-        with path.open("rb") as file:
-            if hashlib.file_digest(file, "sha256").hexdigest() != blob.digest:
-                return False
+        if digest_of_file(path) != blob.digest:
+            return False
         os.utime(path)
     except FileNotFoundError:
         return False

@@ -1,0 +1,68 @@
+"""SHA-256 digests of large contents, each computed once per process.
+
+A round verifies the same files several times. Every verification reads all bytes, but recognizes a known content by its
+GMAC, which is several times faster. The key and the tags never leave the process, so nobody can construct a collision.
+"""
+
+import hashlib
+import secrets
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+_CHUNK_BYTES = 1 << 19  # stays in the CPU cache; a smaller content is not remembered
+_MAX_KNOWN = 4096
+_CIPHER = Cipher(algorithms.AES(secrets.token_bytes(16)), modes.GCM(bytes(12)))
+
+_known: dict[bytes, str] = {}  # digests by tag, oldest first
+_lock = threading.Lock()
+
+
+class Hasher:
+    """An incremental SHA-256 whose result `digest_of_file` remembers."""
+
+    def __init__(self) -> None:
+        self._sha256 = hashlib.sha256()
+        self._gmac = _CIPHER.encryptor()
+        self._size_bytes = 0
+        self._is_remembered = False
+
+    def update(self, data: bytes | memoryview) -> None:
+        """Add the next bytes."""
+        self._sha256.update(data)
+        self._size_bytes += len(data)
+        if not self._is_remembered:
+            self._gmac.authenticate_additional_data(data)
+
+    def hexdigest(self) -> str:
+        """Return the digest of the bytes so far."""
+        digest = self._sha256.hexdigest()
+        if self._size_bytes >= _CHUNK_BYTES and not self._is_remembered:
+            self._is_remembered = True
+            self._gmac.finalize()
+            with _lock:
+                _known[self._gmac.tag] = digest
+                if len(_known) > _MAX_KNOWN:
+                    del _known[next(iter(_known))]
+        return digest
+
+
+def digest_of_file(path: Path) -> str:
+    """Return the file's SHA-256 as a hex string."""
+    gmac = _CIPHER.encryptor()
+    _read(path, gmac.authenticate_additional_data)
+    gmac.finalize()
+    if digest := _known.get(gmac.tag):
+        return digest
+    hasher = Hasher()  # with a tag of its own, because the file may have changed meanwhile
+    _read(path, hasher.update)
+    return hasher.hexdigest()
+
+
+def _read(path: Path, consume: Callable[[memoryview], None]) -> None:
+    buffer = memoryview(bytearray(_CHUNK_BYTES))
+    with path.open("rb", buffering=0) as file:
+        while length := file.readinto(buffer):
+            consume(buffer[:length])
