@@ -3,24 +3,17 @@
 Nothing is trained. Sizes and rounds are those of `raflora plan` for Llama 3.1 8B with the settings of `raflora init`.
 Six equal sites make three passes, three at rank 4 and three at the global rank. The rounds depend on speeds and links.
 At the lowest speed, only the number of records limits them, which is the worst case.
-With --time, it also measures the CPU time of the compression on one block with random values, times 32 blocks.
 """
 
 import argparse
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import product
-from typing import TypeVar
 
 from benchmarks.common.report import print_table
 from raflora.cli.planning.cost import Links, PlanInputs, PlannedSite, plan_federation, site_traffic
 from raflora.cli.planning.footprint import BaseFacts, StepSetting
 from raflora.cli.planning.rounds import with_planned_rounds
-from raflora.common.changes.replica import Replica, ReplicaLayout, first_replica
-from raflora.common.changes.upload import CarriedError, encode_change, expand_change
-from raflora.common.lora.adapter import Adapter, AdapterSpec, ModuleShape
-from raflora.common.lora.codec import Layout, WireDtype
-from raflora.common.lora.core_matrix import directions
+from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5, Defaults
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.defaults import parsed, render
@@ -34,8 +27,6 @@ _LOW_RANK = 4
 _GLOBAL_RANK = 64  # recipe 5's, for both recipes
 _COLUMNS = ("records/s", "Mbit/s", "mode", "rank", "rounds 4", "rounds 5", "GB 4", "GB 5", "ratio")
 
-T = TypeVar("T")
-
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Print the table."""
@@ -43,7 +34,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--records", type=int, default=20_000, help="at all sites together")
     parser.add_argument("--speeds", type=float, nargs="+", default=[2.0, 0.25, 0.001], help="records per second")
     parser.add_argument("--mbit", type=float, nargs="+", default=[100.0, 1000.0], help="of a site's link")
-    parser.add_argument("--time", action="store_true")
     given = parser.parse_args(arguments)
     rows = []
     for speed, mbit, mode in product(given.speeds, given.mbit, ("plain", "secure")):
@@ -53,15 +43,15 @@ def main(arguments: Sequence[str] | None = None) -> None:
             sizes = f"{old / 1e9:.1f}", f"{new / 1e9:.1f}", f"{new / old:.2f}"
             rows.append([f"{speed:g}", f"{mbit:g}", mode, str(rank), str(old_rounds), str(new_rounds), *sizes])
     print_table(_COLUMNS, rows)
-    if given.time:
-        _print_times(config_of(RECIPE_5, is_masked=False).adapter.global_rank)
 
 
 def spec_of(blocks: int) -> AdapterSpec:
+    """Return the linear layers of so many blocks."""
     return AdapterSpec(tuple(ModuleShape(f"layer.{number}", *shape) for number, shape in enumerate(_BLOCK * blocks)))
 
 
 def config_of(row: Defaults, *, is_masked: bool) -> CoordinatorConfig:
+    """Return the settings that `raflora init` writes for the whole model."""
     spec = spec_of(BLOCKS)
     settings = parsed(render(row, masked=is_masked, narrowest_layer=spec.largest_rank, per_rank=spec.per_rank))
     settings["adapter"]["global_rank"] = _GLOBAL_RANK
@@ -83,28 +73,6 @@ def _runs(config: CoordinatorConfig, records: int, speed: float, mbit: float) ->
     inputs, _ = with_planned_rounds(PlanInputs(config, spec_of(BLOCKS), BaseFacts(), setting, sites, links))
     for level in plan_federation(inputs).levels:
         yield level.rank, num_rounds_of(inputs.config), sum(site_traffic(inputs, level))
-
-
-def _print_times(rank: int) -> None:
-    def timed(what: str, work: Callable[[], T]) -> T:
-        started = time.process_time()
-        result = work()
-        print(f"{what}: {BLOCKS * (time.process_time() - started):.0f} s")
-        return result
-
-    layout = Layout(spec_of(1), rank, WireDtype.BFLOAT16)
-    modules = layout.spec.modules
-    before = Adapter({m.name: directions(m, rank) for m in modules}, {})
-    after = Adapter({m.name: directions(ModuleShape("", m.out_features, m.in_features), rank) for m in modules}, {})
-    content = b"".join(first_replica(before, ReplicaLayout(layout)))
-    replica = Replica(content, ReplicaLayout(layout))
-    patch = timed("coordinator, making a patch", lambda: b"".join(replica.patch_to(after)))
-    timed("coordinator and site, applying it", lambda: list(replica.patched(patch)))
-    timed("low-rank site, its remainder", lambda: list(replica.remainder(_LOW_RANK)))
-    timed("full-rank site, its slice", lambda: list(replica.rank_slice(layout, 1.0)))
-    carried = CarriedError(content, replica, replica)
-    change = timed("full-rank site, its change", lambda: b"".join(encode_change(before, after, layout, carried).change))
-    timed("coordinator, expanding that", lambda: list(expand_change(change, layout, before, 1.0)))
 
 
 if __name__ == "__main__":

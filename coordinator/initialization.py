@@ -41,6 +41,7 @@ from raflora.coordinator.global_adapter.warm_start import (
     warm_adapter,
 )
 from raflora.coordinator.manifest import Manifest, WarmStart, check_unchanged, read_spec_file
+from raflora.coordinator.round_phases import TransferTimes
 from raflora.coordinator.settings_checks import (
     check_core,
     check_download,
@@ -80,6 +81,7 @@ class CoordinatorContext:
         self.config = config
         self.engine = engine
         self.blobs = blobs
+        self.transfer_times = TransferTimes()
         limits = DiskLimits(config.limits.disk_bytes, config.limits.min_free_bytes)
         self.disk = Disk(config.state_dir, limits, expanded_bytes=self._expanded_bytes)
         self.uploads = UploadSpool(config.state_dir / "uploads", blobs, config.server.max_uploads, self.disk)

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from functools import partial
 from math import isfinite
 
 import structlog
@@ -350,6 +349,10 @@ class CoordinatorService:
             return digest
         slices = self.context.slices
         assignment = state.open.assignment_of(client_id) if state.open else None
+        if replica and assignment and digest == state.start_digest:
+            exact = await slices.slice_of(digest, assignment.rank)
+            if exact.digest != digest:
+                raise UnknownBlob(f"client {client_id!r}: the exact slice comes with the next attempt at this task")
         # An assigned slice stays valid after a restart, when the slice cache is still empty.
         is_own = assignment is not None and (
             assignment.slice_digest == digest or await slices.goes_with(state.start_digest, assignment.rank, digest)
@@ -461,12 +464,13 @@ class CoordinatorService:
         if not is_first and assignment.lease_token != held_token:
             self._check_rate_limit(client_id)
         state = self.engine.state
-        slices = self.context.slices
-        reference = await slices.slice_of(state.start_digest, assignment.rank)
-        is_exchange = opened.kind is Kind.STATISTICS  # statistics do not depend on the LoRA factors
-        rest = partial(slices.remainder_of, state.start_digest, assignment.rank, takes_configured=takes_configured)
-        remainder = None if is_exchange else await rest()
         transfer = await self._transfer(state, opened, client_id)
+        if transfer is None or _needs_exact_slice(state, assignment):
+            reference, remainder = await self._exact_slice(state, opened, assignment.rank, takes_configured)
+        else:  # the site builds both from the replica, so the global adapter's digest identifies the task
+            reference = BlobReference(state.start_digest, manifest.layout(assignment.rank).size_bytes)
+            size_bytes = manifest.remainder_bytes(assignment.rank)
+            remainder = BlobReference(state.start_digest, size_bytes) if size_bytes else None
         request = await self._sum_request(state, opened) if manifest.protection is Protection.PRIVATE else None
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
@@ -483,7 +487,7 @@ class CoordinatorService:
         self.counters.progress[client_id] = Progress("fetching")
         self.engine.note_progress(client_id)
         plan = manifest.plan(
-            state.round + 1 if is_exchange else opened.number,
+            state.round + 1 if opened.kind is Kind.STATISTICS else opened.number,
             client_id,
             num_rounds=opened.num_rounds,
             attempt=opened.attempt,
@@ -512,6 +516,15 @@ class CoordinatorService:
             transfer=transfer,
         )
 
+    async def _exact_slice(
+        self, state: State, opened: OpenRound, rank: int, takes_configured: bool
+    ) -> tuple[BlobReference, BlobReference | None]:
+        slices = self.context.slices
+        reference = await slices.slice_of(state.start_digest, rank)
+        if opened.kind is Kind.STATISTICS:  # statistics do not depend on the LoRA factors
+            return reference, None
+        return reference, await slices.remainder_of(state.start_digest, rank, takes_configured=takes_configured)
+
     async def _transfer(self, state: State, opened: OpenRound, client_id: str) -> ChangeTransfer | None:
         if (replica := await self._replica(state)) is None:
             return None
@@ -537,3 +550,10 @@ class CoordinatorService:
         digest = state.head.statistics_digest if state.head and opened.kind is Kind.STATISTICS else ""
         whitening = await asyncio.to_thread(lambda: self.blobs.verify(digest).read_bytes()) if digest else b""
         return await asyncio.to_thread(sum_request, self.context.known_manifest, state, opened, whitening)
+
+
+def _needs_exact_slice(state: State, assignment: Assignment) -> bool:
+    """Return whether a site that is offered a replica has asked for its slice, has got it, or could not ask again."""
+    has_asked = assignment.failure.startswith(f"{UnknownBlob.reason}:")
+    has_got = assignment.slice_digest not in ("", state.start_digest)
+    return has_asked or has_got or state.known_rules.max_failures == 1

@@ -10,7 +10,6 @@ from raflora.coordinator.config import CoordinatorConfig, RanksConfig
 from raflora.coordinator.manifest import rules_of
 
 NO_PARTIAL_SUMS = "a private federation cannot have a time limit, because each of its sums reads all records"
-_SUM_ONLY_METHODS = ("raflora-factors", "core")  # the methods that need only sums of updates
 
 
 def check_download(download: str, method: MethodOptions) -> None:
@@ -22,14 +21,14 @@ def check_download(download: str, method: MethodOptions) -> None:
         )
 
 
-def check_core(download: str, method: MethodOptions, *, masked: bool = False) -> None:
+def check_core(download: str, method: MethodOptions, *, masked: bool = False) -> None:  # noqa: ARG001
     """Raise ConfigError if core matrices cannot be trained alongside the rank slices."""
     if download != "whole":
         raise ConfigError(
             "adapter.core: a core matrix mixes all directions of the global adapter, but clients get only a slice; "
             'set adapter.download to "whole"'
         )
-    if make_method(method).merge_with_core is None and not (masked and method.name == "raflora-factors"):
+    if make_method(method).merge_with_core is None:
         raise ConfigError(
             f"adapter.core: {method.name} cannot aggregate core matrices; remove the setting, or use the method raflora"
         )
@@ -79,10 +78,10 @@ def check_secure_aggregation(config: CoordinatorConfig) -> None:
     """Raise ConfigError for settings that are incompatible with secure aggregation."""
     fewest = config.aggregation.min_organisations
     rounds = config.rounds
-    if config.aggregation.method not in _SUM_ONLY_METHODS:
+    if not make_method(config.aggregation.options).reads_only_sums:
         raise ConfigError(
             f"aggregation.masked: {config.aggregation.method} needs the individual updates; "
-            f"secure aggregation requires aggregation.method {' or '.join(_SUM_ONLY_METHODS)}"
+            "secure aggregation requires aggregation.method raflora-factors or core"
         )
     if rules_of(config).quorum_of(rounds.min_clients) < fewest:
         raise ConfigError(

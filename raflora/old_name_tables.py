@@ -599,6 +599,7 @@ RENAMED = {
     "coordinator.aggregation.method": {"MergeTaught": "MergeWithCore", "Merged": "MergedModule"},
     "coordinator.aggregation.momentum": {"MAX_AUTO": "raflora.old_constants.MAX_AUTO"},
     "coordinator.aggregation.round": {
+        "assembled": "raflora.coordinator.aggregation.merge.assembled",
         "Aggregated": "AggregationResult",
         "Run": "MapFunction",
         "initialise_pool": "initialize_pool",
@@ -621,7 +622,11 @@ RENAMED = {
     },
     "coordinator.federation.transitions.masked_rounds": {"given_up": "abandon_attempt"},
     "coordinator.federation.transitions.members": {"UNTOLD_EVAL_FACTOR": "UNDECLARED_EVAL_FACTOR"},
-    "coordinator.global_adapter.merging": {"Diverged": "AdapterDiverged", "Merged": "MergedRound"},
+    "coordinator.global_adapter.merging": {
+        "Diverged": "AdapterDiverged",
+        "MAX_THREADS": "raflora.common.system.threads.MAX_THREADS",
+        "Merged": "MergedRound",
+    },
     "coordinator.global_adapter.slices": {"MAX_FOREIGN": "MAX_OBSERVER_SLICES", "MAX_MAKING": "MAX_CONCURRENT_BUILDS"},
     "coordinator.identity.caller": {
         "present_caller": "current_caller",

@@ -14,8 +14,9 @@ from benchmarks.common.cohorts import Cohort, CohortShape, cohort_of
 from benchmarks.common.report import Figure, Goal, Say, at_most, once
 from benchmarks.common.turns import Median, Turn, cpu_ratio, take_turns, timed
 from raflora.common.lora.codec import digest_of, encode
+from raflora.common.system.threads import MAX_THREADS
 from raflora.coordinator.aggregation.round import AggregationJob, aggregate
-from raflora.coordinator.global_adapter.merging import MAX_THREADS, make_pool
+from raflora.coordinator.global_adapter.merging import make_pool
 
 PART = "aggregation"
 # Clients of the rounds whose memory is compared.

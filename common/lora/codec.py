@@ -196,6 +196,11 @@ def module_in(adapter: Adapter | StoredAdapter, name: str) -> Factors:
     return adapter.modules[name] if isinstance(adapter, Adapter) else read_module(adapter.path, adapter.layout, name)
 
 
+def only_module(adapter: Adapter | StoredAdapter, name: str) -> Adapter | StoredAdapter:
+    """Return an adapter that holds this module and is cheap to send to another process."""
+    return Adapter({name: adapter.modules[name]}, {}) if isinstance(adapter, Adapter) else adapter
+
+
 def tensor_in(adapter: Adapter | StoredAdapter, name: str) -> Array:
     """Return one fully trained tensor of an adapter in memory or on disk."""
     return adapter.tensors[name] if isinstance(adapter, Adapter) else read_tensor(adapter.path, adapter.layout, name)

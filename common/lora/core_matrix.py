@@ -181,8 +181,10 @@ def slice_core_names(modules: Iterable[str], tensors: Iterable[str]) -> frozense
 
 def core_delta(module: str, previous: Factors, core: np.ndarray[Any, Any]) -> Array:
     """Return what a core matrix between the global factors' directions adds to their lora_B, [out_features, rank]."""
-    delta: Array = directions_of(module, previous).lora_B @ core
-    return delta
+    lengths = np.sqrt(np.einsum("ij,ij->j", previous.lora_B, previous.lora_B))
+    if (lengths > _MIN_COLUMN_NORM).all():  # normalizing the small matrix is cheaper
+        return np.asarray(previous.lora_B @ (core / lengths[:, None]))
+    return np.asarray(directions_of(module, previous).lora_B @ core)
 
 
 def _zeros(rank: int, modules: Iterable[str]) -> dict[str, Array]:

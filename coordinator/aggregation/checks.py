@@ -42,7 +42,7 @@ def check_finite(updates: Sequence[Factors]) -> None:
 def to_single(matrix: Matrix) -> Array:
     """Convert a matrix to float32. Raises NotFinite if it overflows."""
     with np.errstate(over="ignore"):
-        single = matrix.astype(np.float32)
+        single = matrix.astype(np.float32, copy=False)
     if not np.isfinite(single).all():
         raise NotFinite(f"the aggregated update has the norm {np.linalg.norm(matrix):.3g}, beyond float32")
     return single

@@ -6,6 +6,7 @@ module knows nothing about clients, weights or files.
 """
 
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,7 +14,7 @@ from numpy.typing import NDArray
 from raflora.common.errors import AdapterMismatch
 from raflora.coordinator.aggregation.certificate import MergeCertificate
 
-Matrix = NDArray[np.float64]
+Matrix = NDArray[np.floating[Any]]  # float64, except in svd/gram.py
 
 _INDEPENDENT = 1e-6  # minimum norm of a reserve row's component outside the other rows; orthonormal rows far exceed it
 _ROUNDOFF = float(np.finfo(np.float64).eps)
@@ -133,7 +134,7 @@ def completed(
     if live < len(reserve):
         rows = np.vstack([rows, _complete(rows, reserve)])
         columns = np.hstack([columns, np.zeros((len(columns), len(reserve) - live))])
-    signs = _signs(rows)
+    signs = _signs(rows).astype(rows.dtype)
     columns *= signs
     rows *= signs[:, None]
     return LowRank(columns, rows, energy_lost, certificate)

@@ -11,6 +11,7 @@ from typing import Literal, TypeAlias
 from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.certificate import NOTHING_DECOMPOSED, MergeCertificate
 from raflora.coordinator.aggregation.low_rank import Matrix
+from raflora.coordinator.aggregation.terms import Rule
 
 Shrinkage: TypeAlias = Literal["weight-floor", "sqrt-share", "share", "effective-owners"]
 
@@ -57,6 +58,8 @@ class Method:
     averages_changes: bool = False  # averages changes per rank index, so an index that clients freeze is preserved
     merge_with_core: MergeWithCore | None = None  # for clients that train a slice and a core matrix; None: unsupported
     service_refusal: str = ""  # the message that explains why a coordinator cannot run the method; empty if it can
+    rule: Rule | None = None  # if given, a round uses it in place of `merge` and `merge_with_core`
+    reads_only_sums: bool = False  # the rule never reads single updates, so it works under secure aggregation
 
 
 @dataclass(frozen=True)

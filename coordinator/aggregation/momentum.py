@@ -11,7 +11,8 @@ With `training.optimizer = "muon"`, the row space moves too, and the next global
 
     P + beta (P - W) + beta^2 (W - W')
 
-This has the first step and the final speed of Nesterov's momentum, without a stored velocity.
+This has the first step and the final speed of Nesterov's momentum, without a stored velocity. P is not truncated
+first, so a round takes one SVD.
 
 - It needs nothing from the sites, so it works after secure aggregation and costs no privacy budget.
 - The only state is two published adapters. Server: O((m + n) r^2 + r^3) per layer, and no m x n matrix.
@@ -24,12 +25,13 @@ from typing import Literal
 import numpy as np
 
 from raflora.common.lora.adapter import Adapter, Array, Factors
-from raflora.common.lora.codec import StoredAdapter, module_in, tensor_in
+from raflora.common.lora.codec import StoredAdapter, module_in, only_module, tensor_in
 from raflora.common.recipe.rules import server_momentum
 from raflora.common.recipe.versions import FIRST, Recipe
-from raflora.coordinator.aggregation.low_rank import LowRank, completed, truncate_by_squares, truncate_product
+from raflora.coordinator.aggregation.low_rank import completed
 from raflora.coordinator.aggregation.method import MergedModule
-from raflora.coordinator.aggregation.stacking import canonical
+from raflora.coordinator.aggregation.stacking import canonical, decompose
+from raflora.coordinator.aggregation.terms import Terms
 
 
 @dataclass(frozen=True)
@@ -42,14 +44,20 @@ class Momentum:
 
     def of_module(self, name: str) -> "Momentum":
         """Return the part that one module needs, which is cheaper to send to another process."""
-        held = self.earlier
-        return replace(self, earlier=Adapter({name: held.modules[name]}, {})) if isinstance(held, Adapter) else self
+        return replace(self, earlier=only_module(self.earlier, name))
+
+    def on_terms(self, terms: Terms, earlier: Factors) -> Terms:
+        """Add Nesterov's momentum to an aggregate that is not yet truncated."""
+        beta = self.beta
+        moved = terms.times(1 + beta)
+        parts = [*moved.parts, *Terms.of(earlier).times(-(beta**2)).parts]
+        return replace(moved, previous=moved.previous + beta**2 - beta, parts=parts)
 
     def on_module(self, name: str, merged: MergedModule, previous: Factors) -> MergedModule:
         """Add the momentum term to a module's aggregate, whose lora_A must have orthonormal rows."""
         earlier = module_in(self.earlier, name)
         if self.is_nesterov:
-            moved = canonical(_truncated_sum((merged.factors, previous, earlier), self._nesterov_weights))
+            moved = canonical(decompose(previous, self.on_terms(Terms.of(merged.factors), earlier)))
             return replace(merged, factors=moved.factors, singular_values=moved.singular_values)
         rows = merged.factors.lora_A
         change = previous.lora_B @ (previous.lora_A @ rows.T) - earlier.lora_B @ (earlier.lora_A @ rows.T)
@@ -64,17 +72,6 @@ class Momentum:
         """Add the momentum term to a fully trained tensor's aggregate."""
         earlier = tensor_in(self.earlier, name)
         return np.asarray(mean + np.float32(self.beta) * (previous - earlier), np.float32)
-
-    @property
-    def _nesterov_weights(self) -> tuple[float, float, float]:
-        return 1 + self.beta, self.beta**2 - self.beta, -(self.beta**2)
-
-
-def _truncated_sum(terms: Sequence[Factors], weights: Sequence[float]) -> LowRank:
-    left = np.hstack([weight * term.lora_B.astype(np.float64) for term, weight in zip(terms, weights, strict=True)])
-    right = np.vstack([term.lora_A for term in terms]).astype(np.float64)
-    reserve = right[: terms[0].rank]
-    return truncate_by_squares(left, right, reserve) or truncate_product(left, right, reserve)
 
 
 def coefficient_of(

@@ -1,4 +1,4 @@
-"""The coordinator's side of secure aggregation: unmask the sum and add it to the global factors (raflora-factors).
+"""The coordinator's side of secure aggregation: unmask the sum, and make it the input of the merge (merge.py).
 
 Only sums are ever unmasked. A segment sent by too few organizations stays masked, and its rank indices keep their
 previous directions. Core matrices are in the first segment, to which every site contributes.
@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
-from math import hypot, inf, prod, sqrt
+from math import hypot, inf, prod
 from pathlib import Path
 from typing import TypeVar
 
@@ -16,17 +16,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.errors import CorruptTransfer, InvalidRequest
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
+from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array, Factors
 from raflora.common.lora.codec import (
     Layout,
     StoredAdapter,
     WireDtype,
-    module_in,
     name_of_lora_A,
     name_of_lora_B,
-    tensor_in,
 )
-from raflora.common.lora.core_matrix import balanced, core_delta, name_of_core, slice_core_names, without_cores
+from raflora.common.lora.core_matrix import name_of_core, slice_core_names, without_cores
 from raflora.common.lora.moments import LARGEST, core_from_means, name_of_moments, with_moments
 from raflora.common.recipe.families import layer_factor
 from raflora.common.secure_aggregation import crypto
@@ -34,7 +32,6 @@ from raflora.common.secure_aggregation.messages import RevealedShares, open_segm
 from raflora.common.secure_aggregation.narrow_words import (
     MAX_BOUND,
     MIN_BOUND,
-    from_narrow_words,
     headroom_of,
     rounding_error,
 )
@@ -44,15 +41,16 @@ from raflora.common.secure_aggregation.shamir import recover
 from raflora.common.secure_aggregation.training_roster import summed_core_limit
 from raflora.common.secure_aggregation.vectors import METERS, Piece, pieces_of, segment_words
 from raflora.common.secure_aggregation.wide_sum import WideWords
+from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import in_threads
 from raflora.coordinator.aggregation.clipping import Clipping
-from raflora.coordinator.aggregation.factor_means import apply_changes
-from raflora.coordinator.aggregation.low_rank import truncate_by_squares, truncate_product
-from raflora.coordinator.aggregation.method import MergedModule, MethodOptions
-from raflora.coordinator.aggregation.methods.raflora import weight_rule
+from raflora.coordinator.aggregation.low_rank import Matrix
+from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
+from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.momentum import Momentum
 from raflora.coordinator.aggregation.report import Participation
-from raflora.coordinator.aggregation.round import AggregationResult, assembled, blas
-from raflora.coordinator.aggregation.stacking import canonical
+from raflora.coordinator.aggregation.summed_changes import SummedChanges, SummedPiece
+from raflora.coordinator.aggregation.terms import ModuleRound
 
 Word = TypeVar("Word", np.uint16, np.uint32, np.uint64)
 
@@ -85,13 +83,51 @@ class MaskedJob:
 class MaskedSum:
     """The unmasked sum of a round's changes, by adapter tensor. Segments that stay masked contribute nothing."""
 
-    changes: Mapping[str, Numbers] = field(repr=False)  # the owners' weighted mean change; zero where still masked
+    changes: Mapping[str, Matrix] = field(repr=False)  # the owners' weighted mean change; zero where still masked
     cut: float  # the fraction of changes that were clipped to the limit
     train_loss: float | None  # None if no client reported a loss
     members: tuple[Member, ...] = ()  # whose changes it holds
     lacks_cores: bool = False  # the federation has core matrices, but too few organizations trained theirs
     change_bounds: tuple[float, ...] = ()  # as in ReplicaRecord
     is_coarse: bool = False  # so little weight arrived that the rounding of narrow words may exceed the changes
+
+    @property
+    def has_cores(self) -> bool:
+        """Whether the sum holds core matrices beside the factors."""
+        return any(name_of_lora_A(name.removesuffix(CORE)) in self.changes for name in self.changes)
+
+    def module(self, name: str, started: Factors) -> ModuleRound:
+        """See RoundInputs."""
+        names = name_of_lora_A(name), name_of_lora_B(name)
+        mean = Factors(*(np.asarray(self.changes[each], np.float32) for each in names))
+        summed = self.changes.get(name_of_core(name))
+        core = None if summed is None else summed.reshape(started.rank, -1).astype(np.float32)
+        sites = self.participation(())
+        return ModuleRound(started, sites.ranks, sites.num_examples, secure_mean=mean, core=core)
+
+    def tensor(self, name: str, previous: Array) -> Array:
+        """See RoundInputs."""
+        return (previous + self.changes[name].reshape(previous.shape)).astype(np.float32)
+
+    def only(self, module: str) -> "MaskedSum":
+        """See RoundInputs."""
+        return replace(self, changes=self.changes.only(module)) if isinstance(self.changes, SummedChanges) else self
+
+    def participation(self, levels: tuple[int, ...]) -> Participation:
+        """See RoundInputs."""
+        ranks = tuple(member.rank for member in self.members)
+        num_examples = tuple(member.num_examples for member in self.members)
+        return Participation(ranks, num_examples, levels, self.has_cores and not self.lacks_cores)
+
+    def annotated(self, result: AggregationResult) -> AggregationResult:
+        """See RoundInputs."""
+        clipping = Clipping(clipped_share=self.cut)
+        report = replace(result.report, clipping=clipping, lacks_cores=self.lacks_cores, has_coarse_sum=self.is_coarse)
+        return replace(result, report=report, change_bounds=self.change_bounds)
+
+    def blame(self, module: ModuleRound) -> str:  # noqa: ARG002
+        """See RoundInputs."""
+        return "secure aggregation hides whose update is the largest"
 
 
 def aggregate_masked(job: MaskedJob) -> tuple[AggregationResult, MaskedSum]:
@@ -115,57 +151,7 @@ def apply_sum(
     balances: bool = True,
 ) -> AggregationResult:
     """Return the global adapter that follows from an unmasked sum."""
-    ranks = tuple(m.rank for m in mean.members)
-    examples = tuple(m.num_examples for m in mean.members)
-    spec, rank = (
-        (previous.spec, previous.rank)
-        if isinstance(previous, Adapter)
-        else (previous.layout.spec, previous.layout.rank)
-    )
-    shrinkage = weight_rule(options)(ranks, examples, rank).updates.sum(axis=0)
-    merged = {}
-    tensors = dict[str, Array]()
-    with blas().limit(limits=1):
-        for name in (module.name for module in spec.modules):
-            lora_A, lora_B = (mean.changes[name_of(name)] for name_of in (name_of_lora_A, name_of_lora_B))
-            before = module_in(previous, name)
-            changes = (lora_B * shrinkage, shrinkage[:, None] * lora_A)
-            core = mean.changes.get(name_of_core(name))
-            if core is None:
-                module = apply_changes(before, *changes)
-            else:
-                module = _with_core(name, before, balanced(name, before) if balances else before, changes, core)
-            merged[name] = module if momentum is None else momentum.on_module(name, module, before)
-        for tensor in spec.tensors:
-            was = tensor_in(previous, tensor.name)
-            tensors[tensor.name] = (was + mean.changes[tensor.name].reshape(tensor.shape)).astype(np.float32)
-            if momentum is not None:
-                tensors[tensor.name] = momentum.on_tensor(tensor.name, tensors[tensor.name], was)
-    has_cores = not mean.lacks_cores and any(name_of_core(name) in mean.changes for name in merged)
-    result = assembled(merged, tensors, Participation(ranks, examples, tuple(levels), has_cores))
-    report = replace(
-        result.report,
-        clipping=Clipping(clipped_share=mean.cut),
-        lacks_cores=mean.lacks_cores,
-        has_coarse_sum=mean.is_coarse,
-    )
-    return replace(result, report=report, change_bounds=mean.change_bounds)
-
-
-def _with_core(
-    name: str, previous: Factors, started: Factors, changes: tuple[Numbers, Numbers], core: Numbers
-) -> MergedModule:
-    """Add the changes to the factors from which the sites started, and the mean core to their product."""
-    lora_B, lora_A = changes
-    rows = previous.lora_A.astype(np.float64)
-    columns = started.lora_B + lora_B
-    changed = lora_A.any(axis=1)
-    along_rows = columns * np.linalg.norm(started.lora_A, axis=1) + core_delta(
-        name, previous, core.reshape(len(rows), -1)
-    )
-    left = np.hstack([along_rows, columns[:, changed]])
-    right = np.vstack([rows, lora_A[changed]])
-    return canonical(truncate_by_squares(left, right, rows) or truncate_product(left, right, rows))
+    return RoundMerge(previous, mean, options, tuple(levels), momentum, balances and mean.has_cores).run()
 
 
 def mean_change(inputs: MaskedInputs, spec: AdapterSpec, global_rank: int) -> MaskedSum:
@@ -197,9 +183,7 @@ def dequantized(
     moments = {name_of_moments(module.name): module.name for module in spec.modules if roster.sums_moments}
     spec = with_moments(spec, global_rank) if moments else spec
     changes = {tensor.name: np.zeros((1, prod(tensor.shape))) for tensor in spec.tensors}
-    for module in spec.modules:
-        changes[name_of_lora_A(module.name)] = np.zeros((global_rank, module.in_features))
-        changes[name_of_lora_B(module.name)] = np.zeros((module.out_features, global_rank))
+    factors: list[SummedPiece] = []
     cores = slice_core_names((module.name for module in spec.modules), changes)
     of_cores = sum(weight for name, weight in roster.core_weights.items() if name in arrived) or inf
     wide = cores if roster.has_wide_cores else frozenset()
@@ -216,14 +200,16 @@ def dequantized(
             sent = sum(weight for name, weight in roster.weights(segment).items() if name in arrived)
             for piece in pieces_of(spec, bounds, wide):
                 size = piece.num_words(is_narrow=is_narrow) * (2 if piece.name in wide else 1)
-                numbers = _numbers_of(words[at : at + size], piece, roster, cores, moments)
-                numbers /= of_cores if piece.name in cores or piece.name in moments else sent
-                changes[piece.name][slice(*piece.rows), slice(*piece.columns)] = numbers.reshape(piece.shape)
+                if piece.is_factor:
+                    factors.append(SummedPiece(piece, words[at : at + size], roster, segment, sent))
+                else:
+                    weight = of_cores if piece.name in cores or piece.name in moments else sent
+                    changes[piece.name][:] = _numbers_of(words[at : at + size], piece, roster, cores, moments) / weight
                 at += size
             for place, limit in enumerate(METERS if segment == 0 else ()):
                 meters[place] = from_words(words[at + place :][:1], limit=limit, members=members)[0]
         offset += count
-    with blas().limit(limits=1):
+    with single_threaded_blas():
         for name, module_name in moments.items():
             products = changes[name_of_core(module_name)].reshape(global_rank, -1)
             changes[name_of_core(module_name)] = core_from_means(products, changes.pop(name))
@@ -231,38 +217,34 @@ def dequantized(
     loss = train_loss / reporting_weight if reporting_weight > 0.0 else None
     cut /= sum(roster.clipping_weights[name] for name in arrived)
     lacks_cores = bool(cores) and of_cores == inf
-    next_bounds = _next_bounds(roster, arrived, changes, spec)
+    next_bounds = _next_bounds(roster, arrived, factors)
     is_coarse = is_narrow and any(rounding_error(each, members) > 1 for each in _open_weights(roster, arrived).values())
     senders = tuple(map(roster.member, sorted(arrived)))
-    return MaskedSum(changes, cut, loss, senders, lacks_cores, next_bounds, is_coarse)
+    return MaskedSum(
+        SummedChanges.of(changes, factors, global_rank), cut, loss, senders, lacks_cores, next_bounds, is_coarse
+    )
 
 
 def _numbers_of(
     words: Words, piece: Piece, roster: Roster, cores: Collection[str], moments: Collection[str]
 ) -> Numbers:
     members = len(roster.members)
-    if piece.is_factor and roster.change_bounds:
-        rows = from_narrow_words(words, piece.width, roster.change_bounds[piece.is_scaled])
-        return rows.T if piece.is_scaled else rows
     if piece.name in cores:
         limit = summed_core_limit(roster) * layer_factor(piece.name)
         return from_words(words, limit=limit, members=members, refinement=roster.core_refinement)
     if piece.name in moments:
         return from_words(words, limit=LARGEST, members=members)
-    return from_words(words, limit=roster.scaled_limit if piece.is_scaled else roster.limit, members=members)
+    return from_words(words, limit=roster.limit, members=members)
 
 
-def _next_bounds(
-    roster: Roster, arrived: Collection[str], changes: Mapping[str, Numbers], spec: AdapterSpec
-) -> tuple[float, ...]:
+def _next_bounds(roster: Roster, arrived: Collection[str], factors: Sequence[SummedPiece]) -> tuple[float, ...]:
     """Return the bounds for the next round's narrow words, from the sum alone. Empty if they are out of range."""
     longest = [0.0, 0.0]
-    for segment, weights in _open_weights(roster, arrived).items():
-        shortening = hypot(*weights) / sum(weights)  # of a mean of unrelated changes
-        for piece in (each for each in pieces_of(spec, roster.segments[segment]) if each.is_factor):
-            mean = changes[piece.name][slice(*piece.rows), slice(*piece.columns)]
-            length = sqrt(np.einsum("ij,ij", mean, mean) * piece.width / piece.count) / shortening
-            longest[piece.is_scaled] = max(longest[piece.is_scaled], length)
+    # A mean of unrelated changes is shorter than they are.
+    shortening = {segment: hypot(*each) / sum(each) for segment, each in _open_weights(roster, arrived).items()}
+    lengths = in_threads(SummedPiece.length, factors, num_values=sum(each.piece.count for each in factors))
+    for each, length in zip(factors, lengths, strict=True):
+        longest[each.piece.is_scaled] = max(longest[each.piece.is_scaled], length / shortening[each.segment])
     bounds = tuple(length and headroom_of(len(roster.members)) * length / roster.limit for length in longest)
     return bounds if all(MIN_BOUND <= bound <= MAX_BOUND for bound in bounds) else ()
 

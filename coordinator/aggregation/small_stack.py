@@ -1,4 +1,4 @@
-"""A small in-memory stack in float64: all clients' factors of one module, concatenated into a single product.
+"""A small in-memory stack: all clients' factors of one module, concatenated into a single product.
 
 The clients' factors consist largely of their common starting point. If that previous adapter is in the stack anyway,
 each client's factors are stacked as differences from it, which gives the same product:
@@ -28,18 +28,18 @@ class Product:
     middle: Matrix | None = None
 
 
-def factors_of(entries: Sequence[WeightedPart]) -> Product:
+def factors_of(entries: Sequence[WeightedPart], dtype: type[np.float32 | np.float64] = np.float64) -> Product:
     """Stack [B_k] and [diag(v_k) A_k], omitting directions of weight zero."""
     out_features, in_features = entries[0].part.shape
     used = [np.flatnonzero(entry.weights) for entry in entries]
-    left = np.empty((out_features, sum(map(len, used))))
-    right = np.empty((sum(map(len, used)), in_features))
+    left = np.empty((out_features, sum(map(len, used))), dtype)
+    right = np.empty((sum(map(len, used)), in_features), dtype)
     at = 0
     for entry, kept, (lora_A, lora_B) in zip(entries, used, _read(entries), strict=True):
         end = at + len(kept)
         chosen = kept if len(kept) < len(entry) else slice(None)  # a slice avoids a copy
         left[:, at:end] = lora_B[:, chosen]
-        np.multiply(lora_A[chosen], entry.weights[chosen, None], out=right[at:end])
+        np.multiply(lora_A[chosen], entry.weights[chosen, None].astype(dtype), out=right[at:end])
         at = end
     return Product(left, right)
 

@@ -6,7 +6,7 @@ those of P, the previous global adapter. Factors of different clients are never 
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TypeAlias
 
@@ -15,13 +15,16 @@ import numpy as np
 from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.checks import check_finite, check_shapes, to_single
 from raflora.coordinator.aggregation.low_rank import LowRank, Matrix, truncate_by_squares, truncate_product
-from raflora.coordinator.aggregation.method import MergedModule
+from raflora.coordinator.aggregation.method import MergedModule, Method
 from raflora.coordinator.aggregation.small_stack import changes_of, factors_of
+from raflora.coordinator.aggregation.stored import StoredPart
+from raflora.coordinator.aggregation.svd.gram import truncate_in_float32
 from raflora.coordinator.aggregation.svd.iterated import is_large, truncate_stack
 from raflora.coordinator.aggregation.svd.stack import KEPT_BYTES, WeightedPart
-from raflora.coordinator.aggregation.updates import InMemoryPart, Updates, parts_of
+from raflora.coordinator.aggregation.terms import ModuleRound, Rule, Terms
+from raflora.coordinator.aggregation.updates import InMemoryPart, parts_of
 
-_HELD_TWICE_BYTES = 256 << 20  # the budget for a stacked copy of one module's factors that are already in memory
+_HELD_TWICE_BYTES = 256 << 20  # for a stacked copy of one module's factors that are in memory or slow to decode
 
 
 @dataclass(frozen=True)
@@ -75,37 +78,76 @@ def truncated_stack(
     num_examples: Sequence[int],
     core_change: Array | None = None,
 ) -> LowRank:
-    """Return the truncated SVD of the weighted average in float64. Raises the same errors as `combine`.
+    """Return the truncated SVD of the weighted average. Raises the same errors as `combine`."""
+    return _decompose_by(partial(weighted_products, rule), previous, updates, num_examples, core_change)
+
+
+def weighted_products(rule: WeightRule, module: ModuleRound) -> Terms:
+    """Return the weighted average of the clients' products and the previous global adapter."""
+    weights = rule(module.ranks, module.num_examples, module.started.rank)
+    pairs = zip(parts_of(module.updates), weights.updates, strict=True)
+    return Terms(weights.previous, [WeightedPart(part, share[: part.rank]) for part, share in pairs])
+
+
+def method_of(name: str, rule: Rule, *, reads_only_sums: bool = False) -> Method:
+    """Return the method of a rule that preserves what no site has changed. It supports cores and server momentum."""
+    merge = partial(_merge_by, rule)
+    return Method(name, merge, averages_changes=True, merge_with_core=merge, rule=rule, reads_only_sums=reads_only_sums)
+
+
+def decompose(previous: Factors, terms: Terms, updates: Sequence[Factors] = ()) -> LowRank:
+    """Return the truncated SVD of a sum. Raises NotFinite if one of the `updates` behind it is not finite.
 
     A small stack is decomposed directly, and a large one iteratively (svd/iterated.py).
     """
-    check_shapes(previous, updates, num_examples)
-    parts = parts_of(updates)
-    weights = rule([part.rank for part in parts], num_examples, previous.rank)
-    entries = [WeightedPart(part, share[: part.rank]) for part, share in zip(parts, weights.updates, strict=True)]
-    reserve = previous.lora_A.astype(np.float64)
+    entries = list(terms.parts)
+    first = entries[0].part
     check = partial(check_finite, updates)
-    iterates = is_large(sum(part.rank for part in parts), parts[0].shape, previous.rank)
-    keeps_previous = bool(weights.previous.any())
-    if core_change is not None or (iterates and keeps_previous):
-        entries.insert(0, _kept(previous, weights.previous, core_change))
+    has_core = terms.core_change is not None
+    of_sites = sum(len(entry) for entry in entries[: len(updates)])  # without the term of the momentum
+    iterates = is_large(of_sites, first.shape, previous.rank)
+    keeps_previous = bool(terms.previous.any())
+    if has_core or (iterates and keeps_previous):
+        entries.insert(0, _kept(previous, terms.previous, terms.core_change))
+    if has_core and not iterates and sum(map(len, entries)) <= min(first.shape):
+        single = factors_of(entries, np.float32)
+        if found := truncate_in_float32(single.left, single.right, previous.lora_A):
+            return found
+    reserve = previous.lora_A.astype(np.float64)
     if iterates:
-        kept_bytes = KEPT_BYTES if isinstance(updates, Updates) else _HELD_TWICE_BYTES
+        kept_bytes = KEPT_BYTES if isinstance(first, StoredPart) else _HELD_TWICE_BYTES
         return truncate_stack(entries, reserve, kept_bytes=kept_bytes, check=check)
-    as_changes = keeps_previous and core_change is None
-    product = changes_of(entries, previous, weights.previous) if as_changes else factors_of(entries)
+    product = changes_of(entries, previous, terms.previous) if keeps_previous and not has_core else factors_of(entries)
     if not (np.isfinite(np.vdot(product.left, product.left)) and np.isfinite(np.vdot(product.right, product.right))):
         check()
-    if core_change is not None and (found := truncate_by_squares(product.left, product.right, reserve)):
+    if has_core and (found := truncate_by_squares(product.left, product.right, reserve)):
         return found
     return truncate_product(product.left, product.right, reserve, product.middle)
+
+
+def _merge_by(
+    rule: Rule,
+    previous: Factors,
+    updates: Sequence[Factors],
+    num_examples: Sequence[int],
+    core_change: Array | None = None,
+) -> MergedModule:
+    return canonical(_decompose_by(rule, previous, updates, num_examples, core_change))
+
+
+def _decompose_by(
+    rule: Rule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int], core_change: Array | None
+) -> LowRank:
+    check_shapes(previous, updates, num_examples)
+    terms = rule(ModuleRound.of(previous, updates, num_examples))
+    return decompose(previous, replace(terms, core_change=core_change), updates)
 
 
 def _kept(previous: Factors, weights: Matrix, core_change: Array | None) -> WeightedPart:
     """Return the previous global adapter's stack entry. Adding `core_change` to it saves stacked directions."""
     if core_change is None:
         return WeightedPart(InMemoryPart(previous), weights)
-    moved = Factors(previous.lora_A, to_single(previous.lora_B * weights + core_change))
+    moved = Factors(previous.lora_A, to_single(previous.lora_B * weights.astype(np.float32) + core_change))
     return WeightedPart(InMemoryPart(moved), np.ones(previous.rank))
 
 

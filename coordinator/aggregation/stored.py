@@ -7,11 +7,13 @@ from typing import overload
 
 import numpy as np
 
+from raflora.common.changes.row_file import RowFile
 from raflora.common.errors import NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, read_into, read_module
+from raflora.common.lora.remainder import dequantize_rows
 from raflora.coordinator.aggregation.clipping import clipped_factors, scale_change
-from raflora.coordinator.aggregation.updates import Part, Updates
+from raflora.coordinator.aggregation.updates import InMemoryPart, Part, Updates
 
 
 @dataclass(frozen=True)
@@ -85,10 +87,50 @@ class ClippedPart(StoredPart):
         return clipped_factors(super().factors(), self.previous, self.kept)
 
 
+@dataclass(frozen=True)
+class ChangePart:
+    """One client's factors of one module: the exact global ones, plus its decoded change."""
+
+    file: RowFile
+    module: str
+    scaling: float
+    previous: Factors
+    kept: Array | None  # as in ClippedPart; None: all
+
+    @property
+    def rank(self) -> int:
+        """The LoRA rank."""
+        return self.file.layout.ordinary.rank
+
+    @property
+    def shape(self) -> tuple[int, int]:
+        """The layer's (out_features, in_features)."""
+        return len(self.previous.lora_B), self.previous.lora_A.shape[1]
+
+    def read_lora_A(self, target: Array) -> None:
+        """Decode lora_A into `target`."""
+        np.add(self.previous.lora_A[: self.rank], self._change(name_of_lora_A(self.module), 1.0), out=target)
+
+    def read_lora_B(self, scratch: Array) -> Array:
+        """Decode lora_B into `scratch`."""
+        lora_B = scratch[: self.shape[0] * self.rank].reshape(self.shape[0], self.rank)
+        lora_B[:] = self._change(name_of_lora_B(self.module), self.scaling).T
+        lora_B += self.previous.lora_B[:, : self.rank]
+        return lora_B
+
+    def _change(self, name: str, scaling: float) -> Array:
+        rows = dequantize_rows(self.file.codes(name), self.file.layout.matrices[name].width, "rotated", self.file.whose)
+        if self.kept is not None:
+            rows *= self.kept[:, None]
+        if scaling != 1.0:
+            rows *= scaling
+        return rows
+
+
 class StoredUpdates(Updates):
     """All clients' factors of one module."""
 
-    def __init__(self, parts: Sequence[StoredPart]) -> None:
+    def __init__(self, parts: Sequence[Part]) -> None:
         self._parts = tuple(parts)
 
     @property
@@ -108,4 +150,11 @@ class StoredUpdates(Updates):
     def __getitem__(self, index: int | slice) -> Factors | Sequence[Factors]:
         if isinstance(index, slice):
             return StoredUpdates(self._parts[index])
-        return self._parts[index].factors()
+        part = self._parts[index]
+        if isinstance(part, InMemoryPart):
+            return part.factors
+        if isinstance(part, StoredPart):
+            return part.factors()
+        lora_A = np.empty((part.rank, part.shape[1]), np.float32)
+        part.read_lora_A(lora_A)
+        return Factors(lora_A, part.read_lora_B(np.empty(part.shape[0] * part.rank, np.float32)))

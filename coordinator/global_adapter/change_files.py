@@ -1,18 +1,17 @@
-"""The coordinator's files with `adapter.transfer = "changes"`: expanded updates, and each round's patch. Blocking."""
+"""The coordinator's files with `adapter.transfer = "changes"`: each round's patch and replica. Blocking."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 
 import structlog
 
 from raflora.common.changes.references import Patch
-from raflora.common.changes.replica import PatchLayout, Replica, first_replica
+from raflora.common.changes.replica import PatchedMatrix, PatchLayout, ReplicaLayout, first_replica
 from raflora.common.changes.upload import expand_change
 from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.codec import Layout, StoredAdapter
 from raflora.common.system.durable import named_failures
-from raflora.coordinator.aggregation.round import AggregationResult
+from raflora.coordinator.aggregation.merge import AggregationResult
 from raflora.coordinator.federation.rounds import ReplicaRecord
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.global_adapter.slices import read_global_adapter
@@ -23,32 +22,24 @@ log = structlog.get_logger()
 
 
 def write_update(manifest: Manifest, previous: Path, change: Path, rank: int, target: Path) -> None:
-    """Write the ordinary update that a change of the global adapter `previous` stands for."""
+    """Write the ordinary update that a change of the global adapter `previous` stands for, to check its norms."""
     start = StoredAdapter(previous, Layout(manifest.trained_spec, manifest.adapter.global_rank))
     with named_failures(target), target.open("wb") as file:
         file.writelines(expand_change(change, manifest.update_layout(rank), start, manifest.scaling(rank)))
 
 
-@contextmanager
-def update_files(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> Iterator[list[Path]]:
-    """Yield an ordinary file for each input of a round. Those of changes exist only within the context."""
-    if not manifest.uploads_changes:
-        yield [blobs.open(each.update.digest) for each in command.inputs]
-        return
-    previous = blobs.verify(command.previous_digest)
-    with blobs.temporary_files(len(command.inputs)) as targets:
-        for each, target in zip(command.inputs, targets, strict=True):
-            write_update(manifest, previous, blobs.verify(each.update.digest), each.rank, target)
-        yield targets
-
-
-def store_replica(command: Aggregate, result: AggregationResult, manifest: Manifest, blobs: FileBlobs) -> ReplicaRecord:
+def store_replica(
+    base: ReplicaRecord,
+    patched: Mapping[str, PatchedMatrix],
+    result: AggregationResult,
+    layout: ReplicaLayout,
+    blobs: FileBlobs,
+) -> ReplicaRecord:
     """Store the replica of a round's adapter, and the patch that leads to it."""
-    base = _base_of(command, manifest, blobs)
-    replica = Replica(blobs.open(base.digest), manifest.replica_layout)
-    patch = Patch(base.digest, blobs.put_pieces(list(replica.patch_to(result.adapter))))
-    digest = blobs.put_pieces(list(replica.patched(blobs.open(patch.digest))))
-    return base.after(patch, digest, result.change_bounds)
+    tensor_of = result.adapter.tensors.__getitem__
+    patch = blobs.put_pieces(PatchLayout(layout.ordinary).pieces(lambda each: patched[each.name].patch, tensor_of))
+    digest = blobs.put_pieces(layout.pieces(lambda each: patched[each.name].replica, tensor_of))
+    return base.after(Patch(base.digest, patch), digest, result.change_bounds)
 
 
 def check_complete(path: Path, manifest: Manifest, *, is_patch: bool) -> None:
@@ -58,7 +49,8 @@ def check_complete(path: Path, manifest: Manifest, *, is_patch: bool) -> None:
         raise UnknownBlob(f"{layout.whats} is damaged at the coordinator: {size_bytes} of {layout.size_bytes} bytes")
 
 
-def _base_of(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> ReplicaRecord:
+def base_replica(command: Aggregate, manifest: Manifest, blobs: FileBlobs) -> ReplicaRecord:
+    """Return the verified replica from which a round started, or else a new one."""
     if command.replica is not None:
         try:
             blobs.verify(command.replica.digest)

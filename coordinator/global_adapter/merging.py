@@ -5,11 +5,10 @@ This module also derives a round's clipping rule from the settings and the previ
 
 import json
 import multiprocessing
-import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from math import sqrt
 from pathlib import Path
@@ -17,43 +16,46 @@ from pathlib import Path
 import numpy as np
 import structlog
 
+from raflora.common.changes.replica import Replica
 from raflora.common.errors import CorruptStore, NotFinite, RafloraError
 from raflora.common.lora.adapter import Adapter, Array
 from raflora.common.lora.codec import (
     MAX_MAGNITUDE,
     Layout,
-    encoded_pieces,
     extreme_of,
     name_of_lora_A,
     name_of_lora_B,
     read_module,
     read_tensor,
+    tensor_in,
 )
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.modes import TrainedParts
+from raflora.common.system.blas import single_threaded_blas
 from raflora.common.system.failpoints import reach
+from raflora.common.system.threads import in_threads, num_threads
 from raflora.coordinator.aggregation.clipping import ChangeRule, MuonReach
+from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction
 from raflora.coordinator.aggregation.report import RoundReport
 from raflora.coordinator.aggregation.round import (
     AggregationInput,
     AggregationJob,
-    AggregationResult,
-    MapFunction,
-    aggregate,
     initialize_pool,
+    merge_of,
 )
 from raflora.coordinator.federation.requests import DIVERGED
 from raflora.coordinator.federation.rounds import ReplicaRecord, RoundRecord
 from raflora.coordinator.federation.state import State
 from raflora.coordinator.federation.step import Aggregate
-from raflora.coordinator.global_adapter.change_files import store_replica, update_files
+from raflora.coordinator.global_adapter.change_files import base_replica, store_replica
+from raflora.coordinator.global_adapter.module_jobs import FinishedModule, adapter_pieces, finish_module
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
 from raflora.coordinator.manifest import Manifest, transfers_changes
-from raflora.coordinator.secure_aggregation.merging import merge_masked
+from raflora.coordinator.round_phases import PhaseTimer
+from raflora.coordinator.secure_aggregation.merging import masked_merge
 from raflora.coordinator.secure_aggregation.roster import roster_of
 from raflora.coordinator.stores.blobs import FileBlobs
 
-MAX_THREADS = 4  # each thread holds one module's factors; use processes for more CPU cores
 _FEW_DIRECTIONS = 32  # with more stacked directions, the time is spent in numpy, which releases the GIL
 _REPORTS_KEPT = 64  # parsed reports to cache; the last 20 are read after every round
 # The fraction of an update's maximum magnitude that the adapter may reach. A client that started from an adapter at
@@ -80,10 +82,11 @@ class MergedRound:
     train_loss: float | None = None  # set under secure aggregation, where clients report no individual loss
     change: float | None = None  # see `relative_change`; measured only if automatic recovery may need it
     replica: ReplicaRecord | None = None
+    phases: Mapping[str, float] = field(default_factory=dict)  # in seconds; see round_phases.py
 
     def to_json(self) -> str:
         """Serialize the report for the journal."""
-        optional = {"train_loss": self.train_loss, "change": self.change}
+        optional = {"train_loss": self.train_loss, "change": self.change, "phase_seconds": dict(self.phases) or None}
         known = {name: value for name, value in optional.items() if value is not None}
         return json.dumps({"report": self.report.to_json(), "aggregation_seconds": self.seconds, **known})
 
@@ -114,7 +117,7 @@ def make_pool(processes: int) -> Executor:
     CPU cores, since numpy releases the GIL, but processes never stall the event loop.
     """
     if processes == 0:
-        return ThreadPoolExecutor(min(MAX_THREADS, os.cpu_count() or 1), thread_name_prefix="merge")
+        return ThreadPoolExecutor(num_threads(), thread_name_prefix="merge")
     context = multiprocessing.get_context("spawn")
     return ProcessPoolExecutor(processes, mp_context=context, initializer=initialize_pool)
 
@@ -134,23 +137,30 @@ def merge(
     values are too large.
     """
     started = time.perf_counter()
-    train_loss = None
+    timer = PhaseTimer()
+    run = _run_of(command, manifest, pool)
     try:
-        if command.masked is None:
-            with update_files(command, manifest, blobs) as paths:
-                job = replace(_job_of(command, manifest, levels, blobs, paths), rule=rule)
-                aggregated = _aggregate_verified(job, command, blobs, pool)
-        else:
-            aggregated, train_loss = merge_masked(command, command.masked, manifest, levels, blobs)
+        with timer.phase("checks"):
+            _verify_inputs(command, blobs)
+            if command.masked is None:
+                plan = merge_of(replace(_job_of(command, manifest, levels, blobs), rule=rule), run)
+                train_loss = None
+            else:
+                plan, train_loss = masked_merge(command, command.masked, manifest, levels, blobs)
+            base = base_replica(command, manifest, blobs) if transfers_changes(manifest) else None
+        with timer.phase("merge"), single_threaded_blas():
+            held = Replica(blobs.open(base.digest), manifest.replica_layout) if base else None
+            running = run(partial(finish_module, held), plan.jobs())
+            tensors = plan.tensors() | _frozen_head(command, manifest, partial(tensor_in, plan.previous))
+            digest, modules = _store_adapter(running, tensors, manifest, levels, blobs)
+            aggregated = plan.result({each.name: each.merged for each in modules}, tensors)
     except np.linalg.LinAlgError as error:
         raise NotFinite(f"round {command.number}: the singular values did not converge: {error}") from error
-    reach("adapter.merged")
-    layout = Layout(manifest.trained_spec, manifest.adapter.global_rank)
-    previous_tensor = partial(read_tensor, blobs.open(command.previous_digest), layout)
-    aggregated = finish_round(aggregated, command, manifest, levels, previous_tensor)
-    digest = blobs.put_pieces(encoded_pieces(aggregated.adapter))
-    reach("adapter.stored")
-    replica = store_replica(command, aggregated, manifest, blobs) if transfers_changes(manifest) else None
+    replica = None
+    if base is not None:
+        with timer.phase("store"):
+            patched = {name: matrix for each in modules for name, matrix in each.patched.items()}
+            replica = store_replica(base, patched, aggregated, manifest.replica_layout, blobs)
     report = _with_missing_moments(aggregated.report, command, manifest, blobs)
     seconds = time.perf_counter() - started
     log.info(
@@ -163,11 +173,13 @@ def merge(
         residual=float(f"{report.certificate.residual:.2g}"),
         captured=round(report.certificate.captured, 6),
         seconds=round(seconds, 3),
+        phases=timer.seconds,
+        jobs_cpu_seconds=round(sum(each.cpu_seconds for each in modules), 3),
     )
     change = None
     if command.measures_change:
         change = relative_change(blobs.open(command.previous_digest), aggregated.adapter, manifest)
-    return MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change, replica)
+    return MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change, replica, timer.seconds)
 
 
 def finish_round(
@@ -177,17 +189,14 @@ def finish_round(
     levels: Iterable[int],
     previous_tensor: Callable[[str], Array],
 ) -> AggregationResult:
-    """Return a round's result as the service and the simulation publish it. Raises AdapterDiverged.
+    """Return a round's result with the head and the check that `merge` gives it. Raises AdapterDiverged.
 
     `previous_tensor` reads a tensor of the previous global adapter by its name.
     """
-    if command.freezes_head:
-        # Put the head back, bit for bit. Older workers train it, and even a mean of equal values is rounded.
-        head = {tensor.name: np.array(previous_tensor(tensor.name)) for tensor in manifest.spec.tensors}
-        adapter = Adapter(aggregated.adapter.modules, {**aggregated.adapter.tensors, **head})
-        aggregated = replace(aggregated, adapter=adapter)
-    check_slices(aggregated.adapter, manifest, levels)
-    return aggregated
+    tensors = {**aggregated.adapter.tensors, **_frozen_head(command, manifest, previous_tensor)}
+    adapter = Adapter(aggregated.adapter.modules, tensors)
+    check_slices(adapter, manifest, levels)
+    return replace(aggregated, adapter=adapter)
 
 
 def relative_change(previous: Path, adapter: Adapter, manifest: Manifest) -> float:
@@ -220,9 +229,7 @@ def _with_missing_moments(report: RoundReport, command: Aggregate, manifest: Man
     return replace(report, lacks_moments=not senders, updates_without_moments=len(command.inputs) - len(senders))
 
 
-def _job_of(
-    command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs, paths: Iterable[Path]
-) -> AggregationJob:
+def _job_of(command: Aggregate, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs) -> AggregationJob:
     return AggregationJob(
         spec=manifest.update_spec,
         wire_dtype=manifest.adapter.wire_dtype,
@@ -231,7 +238,7 @@ def _job_of(
         inputs=tuple(
             AggregationInput(
                 client_id=c.client_id,
-                path=path,
+                path=blobs.open(c.update.digest),
                 rank=c.rank,
                 scaling=manifest.scaling(c.rank),
                 num_examples=c.update.num_examples,
@@ -239,28 +246,57 @@ def _job_of(
                 core_steps=manifest.core_steps(c.update.num_examples, command.training),
                 has_moments=manifest.has_moments(c.rank, c.update.size_bytes),
             )
-            for c, path in zip(command.inputs, paths, strict=True)
+            for c in command.inputs
         ),
         options=manifest.aggregation.options,
         balances=manifest.balances_slices,
+        has_changes=manifest.uploads_changes,
         levels=levels,
         momentum=stored_momentum(command, manifest, blobs),
     )
 
 
-def _aggregate_verified(job: AggregationJob, command: Aggregate, blobs: FileBlobs, pool: Executor) -> AggregationResult:
-    digests = [command.previous_digest, *(c.update.digest for c in command.inputs)]
-    verifying = [pool.submit(blobs.verify, digest) for digest in digests]  # concurrently with the aggregation
-    try:
-        return aggregate(job, _run_of(job, pool))
-    finally:
-        for verified in verifying:
-            verified.result()  # a corrupt input takes precedence, because it explains any other error
+def _verify_inputs(command: Aggregate, blobs: FileBlobs) -> None:
+    digests = [command.previous_digest, *(each.update.digest for each in command.inputs)]
+    list(in_threads(blobs.verify, digests, num_values=sum(each.update.size_bytes for each in command.inputs)))
 
 
-def _run_of(job: AggregationJob, pool: Executor) -> MapFunction:
+def _frozen_head(command: Aggregate, manifest: Manifest, previous_tensor: Callable[[str], Array]) -> dict[str, Array]:
+    """Return a frozen head, bit for bit. Older workers train it, and even a mean of equal values is rounded."""
+    return {each.name: np.array(previous_tensor(each.name)) for each in manifest.spec.tensors if command.freezes_head}
+
+
+def _store_adapter(
+    running: Iterable[FinishedModule],
+    tensors: dict[str, Array],
+    manifest: Manifest,
+    levels: Iterable[int],
+    blobs: FileBlobs,
+) -> tuple[str, list[FinishedModule]]:
+    """Write the adapter while its jobs run, and return its digest and their results. A diverged one is not kept."""
+    modules: list[FinishedModule] = []
+
+    def checked() -> Iterator[FinishedModule]:
+        for module in running:
+            # The tensors are checked once, with the first module.
+            check_slices(Adapter({module.name: module.merged.factors}, {} if modules else tensors), manifest, levels)
+            modules.append(module)
+            yield module
+
+    def pieces() -> Iterator[bytes | memoryview]:
+        yield from adapter_pieces(Layout(manifest.trained_spec, manifest.adapter.global_rank), checked(), tensors)
+        if not modules:
+            check_slices(Adapter({}, tensors), manifest, levels)
+        reach("adapter.merged")
+
+    digest = blobs.put_pieces(pieces())
+    reach("adapter.stored")
+    return digest, modules
+
+
+def _run_of(command: Aggregate, manifest: Manifest, pool: Executor) -> MapFunction:
     """Return the map function for the modules. Small jobs use one thread, since more would contend for the GIL."""
-    directions = sum(entry.rank for entry in job.inputs)
+    directions = manifest.extra_core_rank + sum(each.rank for each in command.inputs)
     is_small = isinstance(pool, ThreadPoolExecutor) and directions <= _FEW_DIRECTIONS
     return map if is_small else pool.map
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import structlog
@@ -192,9 +192,12 @@ class Publisher:
         what = f"round {command.number} is closed but not yet published"
         merged = await wait(what, lambda: self._merge(command))
         if merged is not None:
+            at_sites = self._context.transfer_times.slowest(self._context.engine.state.open, command.inputs)
+            merged = replace(merged, phases={**at_sites, **merged.phases})
             with self._context.slices.holding(merged.adapter_digest, merged.adapter):
                 await wait(what, lambda: self._publish(command, merged))
-                await self._make_slices(merged.adapter_digest)
+                if merged.replica is None:
+                    await self._make_slices(merged.adapter_digest)
 
     async def _publish_head(self, command: SumStatistics) -> None:
         """Compute and publish the head, or end the exchange with a reason."""

@@ -141,7 +141,8 @@ class Intake:
         was granted since the announcement, and TooBusy if the stream takes too long.
         """
         reference = await self._announced_by(client_id, enrol_key, digest)
-        committed = await self._receive(client_id, digest, offset, chunks)
+        with self._context.transfer_times.of(self._context.engine.state.open, client_id).phase("upload"):
+            committed = await self._receive(client_id, digest, offset, chunks)
         if committed == reference.size_bytes and self._context.config.store.blobs:
             self._context.deliveries.end(client_id)
             # Upload to the object store now: the submission that follows is a small call with a short timeout.

@@ -2,17 +2,16 @@
 
 import structlog
 
+from raflora.common.lora.codec import Layout, StoredAdapter
 from raflora.common.modes import Protection
 from raflora.common.privacy.noise import total_variance
 from raflora.common.privacy.queries import gradient_size
 from raflora.common.secure_aggregation.messages import read_revealed_shares
 from raflora.common.secure_aggregation.wide_sum import from_wide_words
-from raflora.coordinator.aggregation.round import AggregationResult
+from raflora.coordinator.aggregation.merge import AggregationResult, RoundMerge
 from raflora.coordinator.aggregation.secure_aggregation import (
     MaskedInputs,
-    MaskedJob,
-    aggregate_masked,
-    apply_sum,
+    mean_change,
     wide_total,
 )
 from raflora.coordinator.federation.head import Head
@@ -20,7 +19,6 @@ from raflora.coordinator.federation.rounds import OpenRound
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.global_adapter.noised_sums import Unmasked, step_of
 from raflora.coordinator.global_adapter.server_momentum import stored_momentum
-from raflora.coordinator.global_adapter.slices import read_global_adapter
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.secure_aggregation.roster import arrived_of, roster_of, sharers_of, shares_of
 from raflora.coordinator.stores.blobs import BlobStore, FileBlobs
@@ -38,30 +36,34 @@ def merge_masked(
     """Return the adapter that results from the sum of the updates, and the mean training loss."""
     for digest in (command.previous_digest, *(c.update.digest for c in command.inputs)):
         blobs.verify(digest)
+    merge, train_loss = masked_merge(command, closed, manifest, levels, blobs)
+    return merge.run(), train_loss
+
+
+def masked_merge(
+    command: Aggregate, closed: OpenRound, manifest: Manifest, levels: tuple[int, ...], blobs: FileBlobs
+) -> tuple[RoundMerge, float | None]:
+    """Unmask the sum of the verified updates. Return its merge, and the mean training loss."""
+    rank = manifest.adapter.global_rank
     if manifest.protection is Protection.PRIVATE:
-        total = noised_total(manifest, closed, blobs, gradient_size(manifest.spec, manifest.adapter.global_rank))
-        previous = read_global_adapter(blobs, manifest, command.previous_digest)
-        options = manifest.aggregation.options
-        momentum = stored_momentum(command, manifest, blobs)
-        return apply_sum(previous, step_of(manifest, closed, total), options, levels, momentum), None
-    job = MaskedJob(
-        spec=manifest.update_spec,
-        global_rank=manifest.adapter.global_rank,
-        previous=blobs.open(command.previous_digest),
-        options=manifest.aggregation.options,
-        balances=manifest.balances_slices,
-        levels=levels,
-        inputs=inputs_of(manifest, closed, blobs, command.head),
-        momentum=stored_momentum(command, manifest, blobs),
-    )
-    aggregated, mean = aggregate_masked(job)
+        mean = step_of(manifest, closed, noised_total(manifest, closed, blobs, gradient_size(manifest.spec, rank)))
+    else:
+        mean = mean_change(inputs_of(manifest, closed, blobs, command.head), manifest.update_spec, rank)
     if mean.cut > _CLIPPING_WARNING_FRACTION:
         log.warning(
             "sites have clipped changes that are far larger than usual",
             round=command.number,
             share=float(f"{mean.cut:.2g}"),
         )
-    return aggregated, mean.train_loss
+    merge = RoundMerge(
+        previous=StoredAdapter(blobs.open(command.previous_digest), Layout(manifest.trained_spec, rank)),
+        inputs=mean,
+        options=manifest.aggregation.options,
+        levels=levels,
+        momentum=stored_momentum(command, manifest, blobs),
+        is_balanced=manifest.balances_slices and mean.has_cores,
+    )
+    return merge, mean.train_loss
 
 
 def noised_total(manifest: Manifest, closed: OpenRound, blobs: BlobStore, size: int) -> Unmasked:

@@ -20,6 +20,7 @@ from raflora.coordinator.federation.state import Client, Phase, State, StoppingR
 from raflora.coordinator.global_adapter.merging import report_from_json, train_loss_of
 from raflora.coordinator.manifest import Manifest, num_rounds_of
 from raflora.coordinator.membership.preprocessing_check import differing_settings
+from raflora.coordinator.round_phases import phases_of
 from raflora.coordinator.service import CoordinatorService, Progress
 from raflora.coordinator.servicers.handshake import sent_by_sites
 from raflora.coordinator.servicers.reports_view import metrics_reports
@@ -325,6 +326,7 @@ def _round(state: State, manifest: Manifest, record: RoundRecord) -> pb.RoundSum
         bytes_received=sum(c.update.size_bytes for c in record.contributions),
         training_seconds=record.closed_at - record.opened_at,
         aggregation_seconds=aggregation_seconds,
+        phases=[pb.RoundPhase(name=name, seconds=seconds) for name, seconds in phases_of(record).items()],
         evaluation_seconds=max(0.0, (record.evaluated_at or 0.0) - record.published_at),
         learning_rate=manifest.learning_rate(record.number, num_rounds=record.num_rounds, training=record.training),
         train_loss=nan if (loss := train_loss_of(record)) is None else loss,

@@ -19,11 +19,12 @@ from pathlib import Path, PurePosixPath
 from uuid import uuid4
 
 from raflora.common.errors import ConfigError, CorruptStore, TooBusy, UnknownBlob
+from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import named_failures, sync, sync_folder, write_durably
 from raflora.common.system.failpoints import reach
 from raflora.coordinator.federation.events import LeasesSkipped
 from raflora.coordinator.federation.state import State
-from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
+from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.database import public_name
 from raflora.coordinator.stores.event_codec import entry_of
 from raflora.coordinator.stores.journal import SqlJournal, head_file

@@ -14,8 +14,7 @@ from uuid import uuid4
 
 from raflora.common.errors import CorruptStore, UnknownBlob
 from raflora.common.lora.codec import digest_of
-from raflora.common.system.digests import Hasher
-from raflora.common.system.digests import digest_of_file as digest_of_file
+from raflora.common.system.digests import Hasher, digest_of_file
 from raflora.common.system.durable import (
     begin_writing,
     named_failures,

@@ -24,10 +24,11 @@ from raflora.common.errors import (
     UploadTakenOver,
     WrongSize,
 )
+from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import sync
 from raflora.common.system.failpoints import reach
 from raflora.common.transport.transfer import ExpectedBlob, PartFile, check_digest
-from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
+from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.disk import Disk
 from raflora.coordinator.stores.upload_slot import UploadSlot, remove, remove_if_empty
 

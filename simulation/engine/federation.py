@@ -16,6 +16,8 @@ from typing import Any
 
 import numpy as np
 
+from raflora.common.changes.row_file import RowFile
+from raflora.common.changes.upload import ChangeLayout
 from raflora.common.errors import NotFinite, OutOfBounds, RafloraError
 from raflora.common.lora.adapter import Adapter, Factors, effective
 from raflora.common.lora.codec import check_numbers, decode, digest_of, encode
@@ -574,8 +576,10 @@ class _FederationDriver:
         content = encode(trained.adapter, manifest.adapter.wire_dtype)
         check_numbers(content, layout, client_id)
         received = decode(content, layout, client_id)
+        change = None
         if self._transfers and manifest.uploads_changes:
-            content, received = self._transfers.upload(task, received)
+            content = self._transfers.upload(task, received)
+            change = RowFile(content, ChangeLayout(layout), client_id)
         timing = self._timings.get(client_id)
         cut = timing.partial if timing else None
         examples = task.client.num_examples
@@ -599,7 +603,7 @@ class _FederationDriver:
         steps = manifest.steps(examples, opened.training, cut)
         core_steps = manifest.core_steps(examples, opened.training)
         adapter, moments = split_moments(effective(received, scaling=scaling))
-        return EffectiveUpdate(client_id, adapter, examples, steps, scaling, core_steps, moments)
+        return EffectiveUpdate(client_id, adapter, examples, steps, scaling, core_steps, moments, change)
 
     def _is_open(self, opened: OpenRound) -> bool:
         now_open = self.checkpoint.state.open

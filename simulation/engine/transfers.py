@@ -8,7 +8,7 @@ from safetensors.numpy import load, save
 
 from raflora.common.changes.references import Patch
 from raflora.common.changes.replica import Replica, first_replica, patches_to_apply
-from raflora.common.changes.upload import CarriedError, encode_change, expand_change
+from raflora.common.changes.upload import CarriedError, encode_change
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import decode, digest_of
 from raflora.common.lora.remainder import NO_REMAINDER, decode_remainder
@@ -56,7 +56,6 @@ class RoundTransfers:
             files = TransferFiles(b"".join(first_replica(adapter, manifest.replica_layout)))
             record = ReplicaRecord(digest_of(files.replica))
         self._manifest = manifest
-        self._adapter = adapter
         self._record = record
         self._files = files
         self._replica = Replica(files.replica, manifest.replica_layout)
@@ -85,8 +84,8 @@ class RoundTransfers:
         """Record that a client has the replica."""
         self._held[client_id] = self._record.digest
 
-    def upload(self, task: LocalTask, update: Adapter) -> tuple[bytes, Adapter]:
-        """Return the file that a client uploads, and the update to which the coordinator expands it."""
+    def upload(self, task: LocalTask, update: Adapter) -> bytes:
+        """Return the file that a client uploads."""
         layout = self._manifest.update_layout(update.rank)
         key = f"{task.client.client_id}/{update.rank}"
         carried = None
@@ -94,9 +93,7 @@ class RoundTransfers:
             carried = CarriedError(error, Replica(self._files.earlier, self._manifest.replica_layout), self._replica)
         encoded = encode_change(task.adapter, update, layout, carried)
         self._errors[key] = b"".join(encoded.error)
-        change = b"".join(encoded.change)
-        expanded = b"".join(expand_change(change, layout, self._adapter, task.scaling))
-        return change, decode(expanded, layout, task.client.client_id)
+        return b"".join(encoded.change)
 
     def finish(self, command: Aggregate, result: AggregationResult) -> tuple[ReplicaRecord, TransferFiles]:
         """Return the record and the files for the next round."""

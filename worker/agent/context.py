@@ -95,12 +95,12 @@ class WorkerContext:
     meter: WorkerMetrics = field(default_factory=WorkerMetrics)
     link: LinkSpeed = field(default_factory=LinkSpeed)
 
-    @property
+    @cached_property
     def slices(self) -> SliceCache:
         """The on-disk cache of rank slices."""
         return SliceCache(self.config.state_dir / SLICES, self.transfers, self.retrier)
 
-    @property
+    @cached_property
     def remainders(self) -> SliceCache:
         """The on-disk cache of remainders, used when the federation distributes the full adapter."""
         return SliceCache(self.config.state_dir / REMAINDERS, self.transfers, self.retrier, "remainder")

@@ -25,7 +25,7 @@ def merge(_: Factors, __: Sequence[Factors], ___: Sequence[int]) -> MergedModule
 
 def _make(options: MethodOptions) -> Method:
     # Every client has the full core matrix, so set averages_changes to allow adapter.download = "whole".
-    return Method(options.name, merge, trains_core=True, averages_changes=True)
+    return Method(options.name, merge, trains_core=True, averages_changes=True, reads_only_sums=True)
 
 
 CORE = MethodFactory("core", _make)

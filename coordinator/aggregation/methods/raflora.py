@@ -28,7 +28,7 @@ import numpy as np
 from raflora.common.errors import ConfigError
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.method import Method, MethodFactory, MethodOptions, Shrinkage
-from raflora.coordinator.aggregation.stacking import WeightRule, Weights, combine, owned
+from raflora.coordinator.aggregation.stacking import WeightRule, Weights, method_of, owned, weighted_products
 
 
 def raflora_weights(
@@ -80,8 +80,7 @@ def weight_rule(options: MethodOptions) -> WeightRule:
 
 
 def _make(options: MethodOptions) -> Method:
-    merge = partial(combine, weight_rule(options))
-    return Method(options.name, merge, averages_changes=True, merge_with_core=merge)
+    return method_of(options.name, partial(weighted_products, weight_rule(options)))
 
 
 RAFLORA = MethodFactory("raflora", _make, ("shrinkage", "weight_floor", "kappa"))

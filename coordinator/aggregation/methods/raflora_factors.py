@@ -20,28 +20,27 @@ from functools import partial
 import numpy as np
 
 from raflora.common.lora.adapter import Factors
-from raflora.coordinator.aggregation.checks import check_inputs
-from raflora.coordinator.aggregation.factor_means import apply_changes
 from raflora.coordinator.aggregation.method import MergedModule, Method, MethodFactory, MethodOptions
 from raflora.coordinator.aggregation.methods.raflora import RAFLORA, weight_rule
-from raflora.coordinator.aggregation.stacking import WeightRule
+from raflora.coordinator.aggregation.stacking import WeightRule, method_of
+from raflora.coordinator.aggregation.terms import ModuleRound, Terms
+
+
+def moved_factors(rule: WeightRule, module: ModuleRound) -> Terms:
+    """Move each rank index by the fraction lam of its owners' mean change."""
+    started = module.started
+    change = module.mean_change()
+    lam = rule(module.ranks, module.num_examples, started.rank).updates.sum(axis=0).astype(np.float32)
+    return Terms.of(Factors(started.lora_A + lam[:, None] * change.lora_A, started.lora_B + lam * change.lora_B))
 
 
 def merge(rule: WeightRule, previous: Factors, updates: Sequence[Factors], num_examples: Sequence[int]) -> MergedModule:
     """Aggregate one module with raFLoRA on factors."""
-    check_inputs(previous, updates, num_examples)
-    lora_B = np.zeros(previous.lora_B.shape)
-    lora_A = np.zeros(previous.lora_A.shape)
-    weights = rule([update.rank for update in updates], num_examples, previous.rank).updates
-    for update, weight in zip(updates, weights, strict=True):
-        rank = update.rank
-        lora_B[:, :rank] += weight[:rank] * (update.lora_B.astype(np.float64) - previous.lora_B[:, :rank])
-        lora_A[:rank] += weight[:rank, None] * (update.lora_A.astype(np.float64) - previous.lora_A[:rank])
-    return apply_changes(previous, lora_B, lora_A)
+    return method_of(RAFLORA_FACTORS.name, partial(moved_factors, rule)).merge(previous, updates, num_examples)
 
 
 def _make(options: MethodOptions) -> Method:
-    return Method(options.name, partial(merge, weight_rule(options)), averages_changes=True)
+    return method_of(options.name, partial(moved_factors, weight_rule(options)), reads_only_sums=True)
 
 
 RAFLORA_FACTORS = MethodFactory("raflora-factors", _make, RAFLORA.settings)

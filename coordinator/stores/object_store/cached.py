@@ -17,8 +17,9 @@ from typing import Any
 import structlog
 
 from raflora.common.errors import ConfigError, CorruptStore, TooBusy, UnknownBlob
+from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import named_failures, rename_durably, sync
-from raflora.coordinator.stores.blobs import FileBlobs, digest_of_file
+from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.object_store.bucket import CHUNK_BYTES, Bucket, complete_copies, new_copy
 from raflora.coordinator.stores.object_store.delivery import Delivery
 from raflora.coordinator.stores.object_store.owner import OWNER_FILE, Owner

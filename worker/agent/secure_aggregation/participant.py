@@ -97,7 +97,13 @@ class Participant:
     def plan(self) -> str:
         """The digest of the training or evaluation plan, which must be the same for all members."""
         task = self.task
-        left_out = ("seed", "metric", *_COMPARED_IN_ROSTER, *(() if self.has_cores else _COMPARED_WITH_CORES))
+        left_out = (
+            "seed",
+            "metric",
+            "answer_metric",
+            *_COMPARED_IN_ROSTER,
+            *(() if self.has_cores else _COMPARED_WITH_CORES),
+        )
         plan = task.evaluation if task.kind is TaskKind.EVALUATE else task.plan
         received = {name: value for name, value in asdict(plan).items() if name not in left_out}
         received |= {"max_change": task.max_change, "discarded": task.discarded_rounds} if self.has_cores else {}
