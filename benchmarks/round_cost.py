@@ -7,6 +7,7 @@ Seconds are per round, and scaled from --blocks to the model's 32 blocks. Memory
 
 import argparse
 import json
+import subprocess
 import sys
 import tempfile
 import time
@@ -26,6 +27,13 @@ from raflora.common.recipe.defaults import RECIPE_5
 _WARM_UP_ROUNDS = 3
 _PATIENCE_SECONDS = 3600
 _LOOK_SECONDS = 0.02
+# Each release aggregates with its own defaults.
+_DEFAULTS = f"""
+import json, sys
+from raflora.common.recipe.defaults import RECIPE_5
+from raflora.coordinator.defaults import parsed, render
+print(json.dumps(parsed(render(RECIPE_5, masked=sys.argv[1] == "secure", per_rank={spec_of(BLOCKS).per_rank}))))
+"""
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -35,6 +43,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--ranks", type=int, nargs="+", default=[4, 64] * 3, help="one for each site")
     parser.add_argument("--rounds", type=int, default=3, help="that are measured")
     parser.add_argument("--modes", nargs="+", choices=["plain", "secure"], default=["plain", "secure"])
+    parser.add_argument("--method", help="of a plain federation, in place of the default")
     parser.add_argument("--beside", metavar="PYTHON", help="the interpreter of another release, to compare with")
     given = parser.parse_args(arguments)
     for mode in given.modes:
@@ -54,8 +63,12 @@ def _measure(python: str, mode: str, given: argparse.Namespace) -> dict[str, flo
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "shapes.json").write_text(json.dumps([astuple(each) for each in spec_of(given.blocks).modules]))
         settings = config_of(RECIPE_5, is_masked=mode == "secure").model_dump(mode="json", exclude_defaults=True)
+        written = subprocess.run((python, "-P", "-c", _DEFAULTS, mode), capture_output=True, check=True, text=True)
+        settings["aggregation"] = json.loads(written.stdout)["aggregation"]
         settings["export_dir"] = str(folder / "adapter")
         settings["rounds"] = {"min_clients": len(given.ranks), "num_rounds": last + 1, "evaluate_every": 0}
+        if given.method and mode == "plain":
+            settings["aggregation"]["method"] = given.method
         coordinator = stack.enter_context(Coordinator(folder, settings, python=python))
         sites = {
             rank: stack.enter_context(_site(python, coordinator, f"site-{number}", rank))

@@ -51,6 +51,7 @@ head = "closed-form"              # compute the head from the sites' statistics;
 _CORE_RANK = """\
 global_rank = {rank:<19} # every site trains one {rank} x {rank} core matrix per layer
 """
+_SUMS = 'method = "raflora-factors"  # adds up the changes of each factor, so it needs no single update\n'
 _MASKED = """\
 masked = true                     # the coordinator sees only the sum of updates; see `raflora docs secure-aggregation`
 secure_reports = true             # it also sees only the sums of the metrics, class counts and data summaries
@@ -188,7 +189,8 @@ def render(
         _CHANGES if row.transfer == "changes" else "",
     )
     aggregation = (
-        f'method = "raflora-factors"\n{_MASKED}' if masked else "",
+        _SUMS if masked or (per_rank >= LARGE_MODEL and row.transfer == "changes") else "",
+        _MASKED if masked else "",
         _WIDE_CORES if masked and has_moments else "",
         _SHRINKAGE.format(rule=json.dumps(row.shrinkage)),
         _MOMENTUM if row.momentum else "",

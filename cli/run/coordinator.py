@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
+import numpy as np
 import structlog
 from cyclopts import Parameter
 
@@ -16,8 +17,8 @@ from raflora.cli.results.origin import origin_of_published, write_origin
 from raflora.cli.setup.initial_adapter import read_initial_adapter
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import DatabaseAway, NotLeader, TooBusy, Unavailable
-from raflora.common.lora.adapter import slice_adapter
-from raflora.common.lora.codec import Layout, decode, encode
+from raflora.common.lora.adapter import Adapter, Array, Factors
+from raflora.common.lora.codec import from_wire, to_wire
 from raflora.common.lora.target_range import in_target_units
 from raflora.common.reports.calibration import with_temperature
 from raflora.common.settings import environment_for_restart, failpoints_plan, take_restart_marker
@@ -93,8 +94,15 @@ def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = 
     # not negligible for a closed-form head, whose large weights nearly cancel.
     scaling = manifest.scaling(rank)
     dtype = manifest.adapter.wire_dtype
-    content = encode(slice_adapter(published.adapter, rank, scaling=scaling), dtype)
-    adapter = decode(content, Layout(manifest.spec, rank, dtype), whose="the global adapter")
+
+    def rounded(values: Array, name: str) -> Array:
+        return from_wire(to_wire(values, dtype, name), dtype, name, "the global adapter").reshape(values.shape)
+
+    modules = {
+        name: Factors(rounded(factors.lora_A, name), rounded(factors.lora_B / np.float32(scaling), name))
+        for name, factors in published.adapter.modules.items()
+    }
+    adapter = Adapter(modules, {name: rounded(values, name) for name, values in published.adapter.tensors.items()})
     adapter = with_temperature(adapter, len(manifest.model.labels), published.temperature)
     sweep_parts(folder)  # left by an export that a crash interrupted
     write_peft_folder(

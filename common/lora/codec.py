@@ -306,6 +306,10 @@ def _raw(content: bytes | memoryview, layout: Layout, name: str) -> np.ndarray[A
 
 def extreme_of(block: np.ndarray[Any, np.dtype[Any]]) -> float:
     """Return the largest magnitude, or NaN if any value is NaN. Two passes avoid the copy that `abs` would make."""
+    if block.dtype.itemsize == 2:  # without their sign bits, floats are ordered like integers, and NaN comes last
+        positive = int(block.view(np.int16).max(initial=0))
+        negative = int(block.view(np.uint16).max(initial=0)) - 0x8000
+        block = np.array([max(positive, negative)], np.uint16).view(block.dtype)
     numbers = block.astype(np.float32, copy=False)
     with np.errstate(invalid="ignore"):  # treat a signaling NaN like any other NaN, without a warning
         # Both max and min are NaN if any value is.

@@ -44,6 +44,7 @@ _STEPS_TO_FARTHEST = 3.75
 _NUMBERS_AT_ONCE = 1 << 17  # approximate number of values quantized at a time, so that they stay in the CPU cache
 _FFT_ROWS = 16  # NumPy plans its FFT in every call, and transforms several rows in one vector register
 _TERNARY_THRESHOLD = 0.75  # of a block's mean magnitude; the best for normally distributed values
+_SMALLEST_SQUARED = 1e-15  # the squares of smaller values underflow in float32
 _NARROWEST_TERNARY = 16  # narrower rows are coarse, or the two kinds of file could have the same size
 _ROTATION_SEED = b"raflora rotated remainder"
 
@@ -55,6 +56,12 @@ class _Code:
     levels: int
     zero: int  # the code for 0
     per_byte: int
+
+    @cached_property
+    def squares(self) -> Codes:
+        """The sum of the squared steps in each valid byte."""
+        valid = np.arange(self.levels**self.per_byte, dtype=np.uint8)[:, None]
+        return np.asarray(np.square(self.steps_of(valid)).sum(axis=1), np.uint8)
 
     def steps_of(self, packed: Codes) -> NDArray[np.int8]:
         """Return the codes in the valid bytes of each block, as steps from zero."""
@@ -247,11 +254,16 @@ def quantize_rotated(rows: Array) -> tuple[Codes, Array]:
     return codes, _values(codes, _Blocks(rows.shape[1], "rotated"))
 
 
+def rotated_values(codes: Codes, width: int, weights: Array) -> Array:
+    """Return valid rotated rows times their weights, without rotating them back."""
+    return _values(codes, _Blocks(width, "rotated"), weights[:, None, None])
+
+
 def squared_lengths(codes: Codes, width: int) -> NDArray[np.float64]:
     """Return the squared length of each valid rotated row, without decoding its values."""
     blocks = _Blocks(width, "rotated")
     scales, packed = _unpack(codes, blocks)
-    squares = np.square(blocks.code.steps_of(packed)[:, 0, :width]).sum(axis=1, dtype=np.int32)
+    squares = blocks.code.squares.take(packed[:, 0]).sum(axis=1, dtype=np.uint32)
     return np.asarray(squares * scales[:, 0, 0].astype(np.float64) ** 2)
 
 
@@ -326,7 +338,8 @@ def _ternary_codes(blocks: Array) -> tuple[Array, Codes]:
     largest = sizes.max(axis=2)
     steps = (blocks > threshold).view(np.int8) - (blocks < -threshold).view(np.int8)
     sizes[:] = steps
-    squares, kept = (np.einsum("ijk,ijk->ij", blocks, each) for each in (blocks, sizes))
+    dtype = np.float32 if largest.min() > _SMALLEST_SQUARED else np.float64
+    squares, kept = (np.einsum("ijk,ijk->ij", blocks, each, dtype=dtype) for each in (blocks, sizes))
     scales = np.minimum(squares / np.maximum(kept, np.finfo(np.float32).tiny), largest)
     return scales[..., None].astype(_SCALE), (steps + _THREE_LEVELS.zero).view(np.uint8)
 
@@ -353,10 +366,10 @@ def _dequantize(codes: Codes, blocks: _Blocks) -> Array:
     return rotate_back(rows) if blocks.precision == "rotated" else rows
 
 
-def _values(codes: Codes, blocks: _Blocks) -> Array:
+def _values(codes: Codes, blocks: _Blocks, weights: Array | float = 1.0) -> Array:
     scales, packed = _unpack(codes, blocks)
     numbers = blocks.code.steps_of(packed).astype(np.float32)
-    numbers *= scales
+    numbers *= scales * weights
     return numbers.reshape(len(codes), -1)[:, : blocks.width]
 
 

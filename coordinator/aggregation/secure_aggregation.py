@@ -103,7 +103,7 @@ class MaskedSum:
         summed = self.changes.get(name_of_core(name))
         core = None if summed is None else summed.reshape(started.rank, -1).astype(np.float32)
         sites = self.participation(())
-        return ModuleRound(started, sites.ranks, sites.num_examples, secure_mean=mean, core=core)
+        return ModuleRound(started, sites.ranks, sites.num_examples, read_mean=lambda: mean, core=core)
 
     def tensor(self, name: str, previous: Array) -> Array:
         """See RoundInputs."""

@@ -28,7 +28,7 @@ from raflora.coordinator.aggregation.contents import HeldUpdate, UpdateContent
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.merge import AggregationResult, MapFunction, RoundMerge
 from raflora.coordinator.aggregation.report import Participation
-from raflora.coordinator.aggregation.stored import StoredUpdates
+from raflora.coordinator.aggregation.stored import ChangePart, StoredUpdates, mean_of_changes
 from raflora.coordinator.aggregation.terms import ModuleRound
 
 _NO_CORE = np.zeros((), np.float32)  # from which a core matrix starts in every round
@@ -62,8 +62,11 @@ class SiteUpdates:
         updates = StoredUpdates(parts)
         num_examples = [site.num_examples for site in self.sites]
         check_shapes(started, updates, num_examples)
+        changes = [part for part in parts if isinstance(part, ChangePart)]
         return replace(
-            ModuleRound.of(started, updates, num_examples), core=self._core(name) if self.has_cores else None
+            ModuleRound.of(started, updates, num_examples),
+            read_mean=partial(mean_of_changes, changes, num_examples) if len(changes) == len(parts) else None,
+            core=self._core(name) if self.has_cores else None,
         )
 
     def tensor(self, name: str, previous: Array) -> Array:

@@ -154,7 +154,8 @@ def _kept(previous: Factors, weights: Matrix, core_change: Array | None) -> Weig
 def canonical(result: LowRank) -> MergedModule:
     """Convert to the stored form: lora_B = U S and lora_A = V^T, orthonormal even for zero singular values."""
     factors = Factors(to_single(result.right), to_single(result.left))
-    singular_values = np.sqrt(np.einsum("ij,ij->j", factors.lora_B, factors.lora_B, dtype=np.float64))
+    squares = np.einsum("ij,ij->j", factors.lora_B, factors.lora_B, dtype=result.left.dtype)
+    singular_values = np.sqrt(squares, dtype=np.float64)
     return MergedModule(factors, singular_values, result.energy_lost, certificate=result.certificate)
 
 

@@ -11,7 +11,8 @@ from raflora.common.changes.row_file import RowFile
 from raflora.common.errors import NotFinite
 from raflora.common.lora.adapter import Adapter, Array, Factors, effective
 from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, read_into, read_module
-from raflora.common.lora.remainder import dequantize_rows
+from raflora.common.lora.remainder import rotate_back, rotated_values
+from raflora.common.recipe.adapter_steps import Role
 from raflora.coordinator.aggregation.clipping import clipped_factors, scale_change
 from raflora.coordinator.aggregation.updates import InMemoryPart, Part, Updates
 
@@ -109,22 +110,38 @@ class ChangePart:
 
     def read_lora_A(self, target: Array) -> None:
         """Decode lora_A into `target`."""
-        np.add(self.previous.lora_A[: self.rank], self._change(name_of_lora_A(self.module), 1.0), out=target)
+        np.add(self.previous.lora_A[: self.rank], rotate_back(self.rotated(Role.LORA_A)), out=target)
 
     def read_lora_B(self, scratch: Array) -> Array:
         """Decode lora_B into `scratch`."""
         lora_B = scratch[: self.shape[0] * self.rank].reshape(self.shape[0], self.rank)
-        lora_B[:] = self._change(name_of_lora_B(self.module), self.scaling).T
+        lora_B[:] = rotate_back(self.rotated(Role.LORA_B)).T
         lora_B += self.previous.lora_B[:, : self.rank]
         return lora_B
 
-    def _change(self, name: str, scaling: float) -> Array:
-        rows = dequantize_rows(self.file.codes(name), self.file.layout.matrices[name].width, "rotated", self.file.whose)
-        if self.kept is not None:
-            rows *= self.kept[:, None]
-        if scaling != 1.0:
-            rows *= scaling
-        return rows
+    def rotated(self, role: Role, weights: Array | float = 1.0) -> Array:
+        """Return the clipped effective change of a factor times the weights, with one rotated row per direction."""
+        name = name_of_lora_B(self.module) if role is Role.LORA_B else name_of_lora_A(self.module)
+        kept = np.ones(self.rank, np.float32) if self.kept is None else self.kept
+        factors = kept * weights * np.float32(self.scaling if role is Role.LORA_B else 1.0)
+        return rotated_values(self.file.codes(name), self.file.layout.matrices[name].width, factors)
+
+
+def mean_of_changes(parts: Sequence[ChangePart], num_examples: Sequence[int]) -> Factors:
+    """Return `ModuleRound.mean_change`. The rotation is linear, so only the sum is rotated back."""
+    out_features, in_features = parts[0].shape
+    pairs = list(zip(parts, num_examples, strict=True))
+    totals = np.zeros(parts[0].previous.rank, np.float32)
+    for part, weight in pairs:
+        totals[: part.rank] += weight
+
+    def mean(role: Role, width: int) -> Array:
+        rows = np.zeros((len(totals), width), np.float32)
+        for part, weight in pairs:
+            rows[: part.rank] += part.rotated(role, weight / totals[: part.rank])
+        return rotate_back(rows)
+
+    return Factors(mean(Role.LORA_A, in_features), mean(Role.LORA_B, out_features).T)
 
 
 class StoredUpdates(Updates):

@@ -73,7 +73,8 @@ class SummedChanges(Mapping[str, Matrix]):
         if name in self.tensors:
             return self.tensors[name]
         first = self.factors[name][0].piece
-        change = np.zeros((first.width, self.rank) if first.is_scaled else (self.rank, first.width), np.float32)
+        dtype = np.float32 if self.factors[name][0].roster.change_bounds else np.float64
+        change = np.zeros((first.width, self.rank) if first.is_scaled else (self.rank, first.width), dtype)
         for each in self.factors[name]:
             change[slice(*each.piece.rows), slice(*each.piece.columns)] = each.mean()
         return change

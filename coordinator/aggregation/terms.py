@@ -23,14 +23,14 @@ class ModuleRound:
     ranks: Sequence[int]
     num_examples: Sequence[int]
     updates: Sequence[Factors] = ()  # clipped, and read on demand; empty under secure aggregation
-    secure_mean: Factors | None = None
+    read_mean: Callable[[], Factors] | None = None  # `mean_change` from sums, without the single updates
     core: Array | None = None  # the sites' merged core matrix, if they trained one with their slices
     earlier: Factors | None = None  # the global factors of the round before; only with server momentum
 
     def mean_change(self) -> Factors:
         """Return each rank index's change, averaged over its owners by their examples. Zero if it has none."""
-        if self.secure_mean is not None:
-            return self.secure_mean
+        if self.read_mean is not None:
+            return self.read_mean()
         started = self.started
         lora_A = np.zeros(started.lora_A.shape)
         lora_B = np.zeros(started.lora_B.shape)

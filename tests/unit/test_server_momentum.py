@@ -56,7 +56,9 @@ def test_the_previous_change_is_added_within_the_row_space_of_the_aggregate(rank
 def test_nesterov_momentum_also_moves_the_row_space(ranks):
     earlier = after_a_round(initial_adapter(SPEC, 5, seed=0), 10, ranks).adapter
     previous = after_a_round(earlier, 20, ranks).adapter
-    plain = product(after_a_round(previous, 30, ranks).adapter)
+    sent = [random_adapter(SPEC, rank, seed=30 + rank).modules["q"] for rank in ranks]
+    owners = [[each for each in sent if each.rank > index] or [previous.modules["q"]] for index in range(5)]
+    plain = sum(np.mean([np.outer(f.lora_B[:, i], f.lora_A[i]) for f in owners[i]], axis=0) for i in range(5))
     merged = after_a_round(previous, 30, ranks, momentum=Momentum(0.6, earlier, is_nesterov=True)).adapter
 
     dense = plain + 0.6 * (plain - product(previous)) + 0.36 * (product(previous) - product(earlier))
