@@ -292,6 +292,8 @@ class CoordinatorContext:
         return [warning for warning in (self.obstacle, refusal, last_error) if warning]
 
     def _expanded_bytes(self) -> int:
+        if self.config.limits.max_partition_norm is None:
+            return 0
         opened = self.engine.state.open
         if opened is None or opened.kind is not Kind.TRAIN or not self.known_manifest.uploads_changes:
             return 0

@@ -1,6 +1,7 @@
 """The torch-free trainer of tests/reference_runs.py. It does every kind of task, and adds no randomness of its own.
 
-Its results depend on the site and on what it is given, so a wrong slice, plan or drift changes the federation's bytes.
+Its results depend on the site and on what it is given, so a wrong slice or plan changes the federation's result.
+Only the sizes of files seed it, because their bytes depend on rounding.
 The site's name is that of its model folder. If `hang` there holds N, the Nth task that is no evaluation hangs.
 """
 
@@ -146,7 +147,7 @@ def _measurements(random):
 
 
 def _generator(*inputs):
-    return np.random.default_rng(list(repr(inputs).encode()))
+    return np.random.default_rng(list(repr([len(x) if type(x) is bytes else x for x in inputs]).encode()))
 
 
 if __name__ == "__main__":

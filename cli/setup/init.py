@@ -329,7 +329,7 @@ def _earlier_protection(origin: Origin | None) -> tuple[int, list[str]]:
     budget = "A privacy budget is each site's own setting (policy.privacy), which `raflora init` cannot carry over."
     if (known := origin.protection) is None:
         unknown = "This export does not record whether secure aggregation or differential privacy protected it."
-        is_masked = origin.method == "raflora-factors"  # the method that `init` writes only for secure aggregation
+        is_masked = origin.method == "raflora-factors"  # those releases wrote it only for secure aggregation
         advice = "Its method is that of secure aggregation." if is_masked else "Pass --secure-aggregation to use that."
         return MIN_ORGANISATIONS if is_masked else 0, [f"{unknown} {advice}", budget]
     notes = [f"Differential privacy: {known.budgets_in_words}.", budget] if known.num_private_sites else []

@@ -3,6 +3,7 @@
 from raflora.cli.support.connection import Connection
 from raflora.cli.support.output import Format, print_json, print_screen
 from raflora.cli.watching.evaluation_screen import evaluations_table
+from raflora.cli.watching.phases_screen import phases_table
 from raflora.cli.watching.screens import rounds_table
 from raflora.cli.watching.training_screen import initial_line
 from raflora.common.errors import RafloraError
@@ -17,7 +18,8 @@ async def rounds(*, format: Format = "table", connection: Connection = Connectio
 
     Shows each round's evaluation metrics, energy, contributors, bytes transferred and duration. `rho` is the
     share of the energy within the smallest client rank. `contributors` counts the clients per rank partition.
-    `seconds` are training + aggregation + evaluation. A second table lists the scores by rank and of evaluators.
+    `seconds` are training + aggregation + evaluation. Further tables list the scores by rank and of evaluators, and
+    where the time went.
     """
     listing = await list_rounds(connection)
     if format == "json":
@@ -29,10 +31,10 @@ async def rounds(*, format: Format = "table", connection: Connection = Connectio
         print("no round has finished yet; run `raflora status` to see what the federation is waiting for")
     else:
         print_screen(rounds_table(listing.rounds))
-        evaluations = evaluations_table(listing.rounds)
-        if evaluations is not None:
-            print_screen("")
-            print_screen(evaluations)
+        for table in (evaluations_table(listing.rounds), phases_table(listing.rounds)):
+            if table is not None:
+                print_screen("")
+                print_screen(table)
 
 
 async def list_rounds(connection: Connection) -> status_pb2.ListRoundsResponse:

@@ -46,6 +46,7 @@ def curve_point(summary: pb.RoundSummary) -> dict[str, Any]:
             json_number(seconds)
             for seconds in (summary.training_seconds, summary.aggregation_seconds, summary.evaluation_seconds)
         ],
+        "phases": {phase.name: json_number(phase.seconds) for phase in summary.phases},
         "received": summary.bytes_received,
         "sent": summary.bytes_sent,
         "learning_rate": json_number(summary.learning_rate),

@@ -29,7 +29,7 @@ class DiskUsage:
     used_bytes: int  # used by the state folder
     free_bytes: int  # available to this user on the folder's disk
     awaited_bytes: int = 0  # announced by open uploads but not yet received
-    expanded_bytes: int = 0  # that the open round's compressed updates will take while they are aggregated
+    expanded_bytes: int = 0  # that the open round's compressed updates may take while their norms are checked
 
 
 @dataclass(frozen=True)

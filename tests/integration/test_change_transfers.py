@@ -1,21 +1,31 @@
 """What a site downloads, and when it carries an error, against a real coordinator."""
 
+import asyncio
+import json
+import re
 import shutil
-from contextlib import asynccontextmanager
+import sqlite3
+from contextlib import asynccontextmanager, closing
 from dataclasses import replace
 
 import grpc
 import numpy as np
 import pytest
+import tiny_trainer
 from coordinators import BASE_MODEL, NumpyClient, config_of, observing, serving
+from masking_sites import at_work
 from object_store import BUCKET, object_store
 
-from raflora.common.changes.replica import PatchLayout, ReplicaLayout
+from raflora.cli.support.connection import Connection
+from raflora.cli.watching.rounds import list_rounds
+from raflora.cli.watching.rounds import rounds as print_rounds
+from raflora.common.changes.replica import PatchLayout, ReplicaLayout, first_replica
 from raflora.common.changes.upload import encode_change
 from raflora.common.errors import AdapterMismatch, InvalidRequest, NormTooLarge, TooBusy, WrongSize
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
-from raflora.common.lora.codec import Layout, StoredAdapter
+from raflora.common.lora.codec import Layout, StoredAdapter, digest_of, encode
 from raflora.common.version import PROTOCOL
+from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.v1 import admin_pb2, federation_pb2, federation_pb2_grpc
 from raflora.worker.agent.change_store import ChangeStore
@@ -148,15 +158,49 @@ async def test_a_truncated_patch_is_replaced_by_the_replica(tmp_path):
         assert await site.round() == (PATCH + WHOLE, True)
 
 
-async def test_a_change_is_refused_if_the_disk_quota_has_no_room_to_expand_it(tmp_path):
-    journal = f"sqlite:///{tmp_path / 'journal.sqlite'}"
-    async with federation(tmp_path, limits__disk_bytes=2 * LAYOUT.size_bytes, store__journal=journal) as site:
+async def test_a_change_needs_room_to_expand_only_if_its_norms_are_checked(tmp_path):
+    limits = {"limits__disk_bytes": 2 * LAYOUT.size_bytes, "store__journal": f"sqlite:///{tmp_path / 'journal.sqlite'}"}
+    async with federation(tmp_path, **limits) as site:
         await site.train()
-    async with federation(tmp_path, limits__disk_bytes=2 * LAYOUT.size_bytes, store__journal=journal) as site:
+    async with federation(tmp_path, **limits, limits__max_partition_norm=1.0) as site:
         with pytest.raises(TooBusy, match=f"plus {LAYOUT.size_bytes} bytes to expand"):
             await site.round()
-    async with federation(tmp_path, limits__disk_bytes=3 * LAYOUT.size_bytes, store__journal=journal) as site:
+    async with federation(tmp_path, **limits) as site:
         await site.round()
+
+
+async def test_the_exact_slice_is_built_only_for_a_site_that_cannot_use_the_replica(tmp_path):
+    adapter = {"target_modules": ["query"], "global_rank": 4, "download": "whole", "transfer": "changes"}
+    rounds = {"num_rounds": 2, "min_clients": 1, "evaluate_every": 0}
+    config = config_of(tmp_path, adapter=adapter, rounds=rounds, training__optimizer="muon")
+    async with serving(config) as address:
+        marker = tmp_path / "ada/state/changes/unusable"
+        marker.mkdir(parents=True)
+        manifest = Manifest.of(config, tiny_trainer.SPEC, "")
+        (marker / digest_of(b"".join(first_replica(manifest.first_adapter(), manifest.replica_layout)))).touch()
+        async with at_work(tmp_path, address, names=["ada"]) as sites:
+            await asyncio.wait_for(sites["ada"], 60)
+        listed = await list_rounds(Connection(address))
+    with closing(sqlite3.connect(config.state_dir / "journal.sqlite")) as journal:
+        rows = journal.execute("SELECT body FROM journal WHERE kind = 'TaskClaimed' ORDER BY sequence").fetchall()
+    exact = encode(manifest.slice_of(manifest.first_adapter(), 2))
+    expected = [digest_of(encode(manifest.first_adapter())), digest_of(exact), listed.rounds[0].adapter_digest]
+    assert [json.loads(body)["slice_digest"] for (body,) in rows] == expected
+
+
+async def test_the_phases_of_a_round_survive_a_restart_and_are_listed(tmp_path, capsys):
+    async with federation(tmp_path) as site:
+        await site.round()
+        await site.client.fetch_task()
+    async with federation(tmp_path) as site:
+        connection = Connection(site.client.rpc.address)
+        [summary] = (await list_rounds(connection)).rounds
+        await print_rounds(connection=connection)
+    phases = {phase.name: phase.seconds for phase in summary.phases}
+    assert phases.keys() >= {"upload", "other", "checks", "merge", "store"}
+    assert 0 < phases["checks"] + phases["merge"] + phases["store"] <= summary.aggregation_seconds + 1e-3
+    assert "evaluation" not in phases
+    assert re.search(rf"merging +{phases['merge']:.1f} ", capsys.readouterr().out)
 
 
 async def test_invalid_changes_and_tasks_are_refused(tmp_path):

@@ -5,6 +5,8 @@ import { el } from "./dom.js";
 import { facts, siteLink } from "./now.js";
 import { bytes, capital, count, counted, decimals, known, measure, metric, NOTHING, percent, seconds } from "./words.js";
 
+const PHASES = { training: "Training at the slowest site", other: "Coding and waiting at the sites", store: "Storing the patch" };
+
 const FIRST_ROWS = 200;
 
 // columns: [[heading, is numeric], ...]. rows: lists of cells, where the first cell is the row header.
@@ -158,6 +160,9 @@ export function roundView({ rounds, parts, number, look, all }) {
         ["Effective rank", round.effective_rank],
         ["Adapter, SHA-256", el("code", {}, round.digest)],
       ])),
+    Object.keys(round.phases).length > 0 && el("section", { class: "card", id: "phases" },
+      el("h2", {}, "Where the time went"),
+      facts(Object.entries(round.phases).map(([name, value]) => [PHASES[name] ?? capital(name), seconds(value)]))),
     el("section", { class: "card", id: "parts" },
       el("h2", {}, "Contributions"),
       table(
