@@ -6,9 +6,8 @@ from collections.abc import Sequence
 from rich.table import Table
 from rich.text import Text
 
-from raflora.cli.support.formatting import NOTHING
+from raflora.cli.support.formatting import NOTHING, plain
 from raflora.cli.support.output import open_table
-from raflora.common.text.formatting import plain
 from raflora.v1 import status_pb2
 
 _TITLES = {

@@ -48,6 +48,7 @@ class CarriedError:
     content: Content
     earlier: Replica  # from which that round started
     current: Replica
+    is_rotated: bool = True  # release 0.7.0 stores an error without the rotation
 
 
 @dataclass(frozen=True)
@@ -72,8 +73,10 @@ def encode_change(
         if matrix.role is not Role.CORE:  # a core starts at zero
             change = change - matrix.values_in(began)
         change = rotate(contiguous(change))
-        if earlier_errors:
-            change += _no_larger(_in_current_directions(earlier_errors, matrix, cosines), than=change)
+        if carried and earlier_errors:
+            scales, rows = from_integers(earlier_errors.codes(matrix.name), _ERROR_VALUE, earlier_errors.whose)
+            rows = rows if carried.is_rotated else rotate(rows)
+            change += _no_larger(_in_current_directions(scales, rows, matrix, cosines), than=change)
         codes, sent = quantize_rotated(change.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=change))
         change -= sent
         errors[matrix.name] = to_integers(change, _ERROR_VALUE)
@@ -123,13 +126,13 @@ def _cosines(carried: CarriedError, layout: RowLayout) -> dict[str, Array]:
     return dict(in_threads(of_factor, ranks, num_values=max(ranks.values()) * layout.ordinary.spec.per_rank))
 
 
-def _in_current_directions(errors: RowFile, matrix: Matrix, cosines: Mapping[str, Array]) -> Array:
+def _in_current_directions(scales: Array, rows: Array, matrix: Matrix, cosines: Mapping[str, Array]) -> Array:
     """Follow the rotation of the directions by the round's SVD. A part that has left the slice is dropped."""
-    scales, integers = from_integers(errors.codes(matrix.name), _ERROR_VALUE, errors.whose)
     of_inputs = cosines[name_of_lora_A(matrix.module)][: matrix.rows, : matrix.rows]
     if matrix.role is Role.CORE:
-        return rotate(cosines[name_of_lora_B(matrix.module)] @ rotate_back(scales * integers) @ of_inputs.T)
-    return (of_inputs * scales.T) @ integers
+        core = cosines[name_of_lora_B(matrix.module)] @ (scales * rotate_back(rows)) @ of_inputs.T
+        return rotate(np.asarray(core, np.float32))
+    return np.asarray((of_inputs * scales.T) @ rows, np.float32)
 
 
 def _no_larger(error: Array, *, than: Array) -> Array:

@@ -138,7 +138,7 @@ def mean_of_changes(parts: Sequence[ChangePart], num_examples: Sequence[int]) ->
     def mean(role: Role, width: int) -> Array:
         rows = np.zeros((len(totals), width), np.float32)
         for part, weight in pairs:
-            rows[: part.rank] += part.rotated(role, weight / totals[: part.rank])
+            rows[: part.rank] += part.rotated(role, np.divide(weight, totals[: part.rank], dtype=np.float32))
         return rotate_back(rows)
 
     return Factors(mean(Role.LORA_A, in_features), mean(Role.LORA_B, out_features).T)

@@ -163,23 +163,12 @@ def merge(
             replica = store_replica(base, patched, aggregated, manifest.replica_layout, blobs)
     report = _with_missing_moments(aggregated.report, command, manifest, blobs)
     seconds = time.perf_counter() - started
-    log.info(
-        "aggregated",
-        round=command.number,
-        updates=len(command.inputs),
-        rho=round(report.rho, 4),
-        effective_rank=round(report.effective_rank, 2),
-        half_passes=report.certificate.half_passes,
-        residual=float(f"{report.certificate.residual:.2g}"),
-        captured=round(report.certificate.captured, 6),
-        seconds=round(seconds, 3),
-        phases=timer.seconds,
-        jobs_cpu_seconds=round(sum(each.cpu_seconds for each in modules), 3),
-    )
     change = None
     if command.measures_change:
         change = relative_change(blobs.open(command.previous_digest), aggregated.adapter, manifest)
-    return MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change, replica, timer.seconds)
+    merged = MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change, replica, timer.seconds)
+    _log_round(command, merged, modules)
+    return merged
 
 
 def finish_round(
@@ -292,6 +281,23 @@ def _store_adapter(
     digest = blobs.put_pieces(pieces())
     reach("adapter.stored")
     return digest, modules
+
+
+def _log_round(command: Aggregate, merged: MergedRound, modules: Iterable[FinishedModule]) -> None:
+    report = merged.report
+    log.info(
+        "aggregated",
+        round=command.number,
+        updates=len(command.inputs),
+        rho=round(report.rho, 4),
+        effective_rank=round(report.effective_rank, 2),
+        half_passes=report.certificate.half_passes,
+        residual=float(f"{report.certificate.residual:.2g}"),
+        captured=round(report.certificate.captured, 6),
+        seconds=round(merged.seconds, 3),
+        phases=merged.phases,
+        jobs_cpu_seconds=round(sum(each.cpu_seconds for each in modules), 3),
+    )
 
 
 def _run_of(command: Aggregate, manifest: Manifest, pool: Executor) -> MapFunction:

@@ -39,8 +39,9 @@ from raflora.common.recipe.partial_training import partial_weight
 from raflora.common.secure_aggregation.narrow_words import MAX_NARROW_MEMBERS
 from raflora.common.secure_aggregation.roster import Attempt
 from raflora.common.secure_aggregation.wide_sum import from_wide_words, to_wide_words
+from raflora.coordinator.aggregation.merge import AggregationResult
 from raflora.coordinator.aggregation.methods.hetlora import pruned_rank
-from raflora.coordinator.aggregation.round import AggregationResult, EffectiveUpdate, aggregate_adapters
+from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.aggregation.secure_aggregation import MaskedSum, apply_sum
 from raflora.coordinator.federation.events import Event
 from raflora.coordinator.federation.requests import (

@@ -12,7 +12,7 @@ from raflora.common.changes.upload import CarriedError, encode_change
 from raflora.common.lora.adapter import Adapter
 from raflora.common.lora.codec import decode, digest_of
 from raflora.common.lora.remainder import NO_REMAINDER, decode_remainder
-from raflora.coordinator.aggregation.round import AggregationResult
+from raflora.coordinator.aggregation.merge import AggregationResult
 from raflora.coordinator.federation.rounds import ReplicaRecord
 from raflora.coordinator.federation.step import Aggregate
 from raflora.coordinator.manifest import Manifest
@@ -28,22 +28,24 @@ class TransferFiles:
     earlier: bytes = b""  # the replica from which the last round started
     errors: Mapping[str, bytes] = field(default_factory=dict)  # of that round's inputs, by "CLIENT/RANK"
     held: Mapping[str, str] = field(default_factory=dict)  # by client, the digest of its replica
+    are_rotated: bool = True  # see CarriedError.is_rotated
 
     @property
     def content(self) -> bytes:
         """All fields as safetensors."""
         files = {"replica": self.replica, "earlier": self.earlier}
-        files |= {f"rotated/{name}": error for name, error in self.errors.items()}
+        files |= {f"error/{name}": error for name, error in self.errors.items()}
         files |= {f"held/{name}": digest.encode() for name, digest in self.held.items()}
+        files |= {"rotated": b""} if self.are_rotated else {}
         return save({name: np.frombuffer(file, np.uint8) for name, file in files.items()})
 
     @classmethod
     def from_content(cls, content: bytes) -> "TransferFiles":
         """Parse the output of `content`."""
         files = {name: array.tobytes() for name, array in load(content).items()}
-        errors = {name.removeprefix("rotated/"): file for name, file in files.items() if name.startswith("rotated/")}
+        errors = {name.removeprefix("error/"): file for name, file in files.items() if name.startswith("error/")}
         held = {name.removeprefix("held/"): file.decode() for name, file in files.items() if name.startswith("held/")}
-        return cls(files["replica"], files["earlier"], errors, held)
+        return cls(files["replica"], files["earlier"], errors, held, "rotated" in files)
 
 
 class RoundTransfers:
@@ -90,7 +92,8 @@ class RoundTransfers:
         key = f"{task.client.client_id}/{update.rank}"
         carried = None
         if error := self._files.errors.get(key):
-            carried = CarriedError(error, Replica(self._files.earlier, self._manifest.replica_layout), self._replica)
+            earlier = Replica(self._files.earlier, self._manifest.replica_layout)
+            carried = CarriedError(error, earlier, self._replica, self._files.are_rotated)
         encoded = encode_change(task.adapter, update, layout, carried)
         self._errors[key] = b"".join(encoded.error)
         return b"".join(encoded.change)

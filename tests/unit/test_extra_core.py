@@ -341,8 +341,8 @@ def test_a_core_matrix_needs_the_full_adapter_and_a_method_that_aggregates_it() 
     check_core("whole", SQRT_SHARE)
     with pytest.raises(ConfigError, match="clients get only a slice"):
         check_core("slice", SQRT_SHARE)
-    with pytest.raises(ConfigError, match="raflora-factors cannot aggregate core matrices"):
-        check_core("whole", MethodOptions("raflora-factors"))
+    with pytest.raises(ConfigError, match="flexlora cannot aggregate core matrices"):
+        check_core("whole", MethodOptions("flexlora"))
 
 
 # ---------------------------------------------------------------- fused

@@ -8,13 +8,13 @@ from hashlib import sha256
 import numpy as np
 import pytest
 
-from raflora.common.changes.replica import PatchLayout, Replica, ReplicaLayout
+from raflora.common.changes.replica import PatchLayout, Replica, ReplicaLayout, first_replica
 from raflora.common.changes.row_file import RowFile, from_integers, to_integers
-from raflora.common.changes.upload import ChangeLayout, encode_change, expand_change
+from raflora.common.changes.upload import CarriedError, ChangeLayout, encode_change, expand_change
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, effective, slice_adapter
 from raflora.common.lora.codec import Layout, decode, encode
 from raflora.common.lora.core_matrix import directions, slice_and_core_spec
-from raflora.common.lora.remainder import quantize_rows
+from raflora.common.lora.remainder import quantize_rows, rotate_back
 from raflora.common.system import threads
 from raflora.common.system.digests import digest_of_file
 from raflora.coordinator.aggregation.clipping import ChangeRule
@@ -105,6 +105,24 @@ def test_float32_is_accurate_or_declines(weakest, is_mixed):
     else:
         np.testing.assert_allclose(norm(found.left, axis=0), values, rtol=1e-3)
         np.testing.assert_allclose(found.right @ found.right.T, np.eye(RANK), atol=1e-4)
+
+
+def test_the_unrotated_error_of_an_earlier_release_is_carried_on():
+    layout = Layout(slice_and_core_spec(SPEC, RANK), RANK)
+    whole = ReplicaLayout(Layout(SPEC, RANK))
+    replica = Replica(b"".join(first_replica(START, whole)), whole)
+    error = b"".join(encode_change(START, trained(START, 0), layout, None).error)
+    file = RowFile(error, ReplicaLayout(layout), "")
+
+    def unrotated(matrix):
+        return to_integers(rotate_back(np.multiply(*from_integers(file.codes(matrix.name), "i1", ""))), "i1")
+
+    older = CarriedError(b"".join(file.layout.pieces(unrotated, None)), replica, replica, is_rotated=False)
+    expected, found, without = (
+        np.frombuffer(b"".join(encode_change(START, trained(START, 1), layout, carried).change[1:]), np.uint8)
+        for carried in (CarriedError(error, replica, replica), older, None)
+    )
+    assert np.mean(found != expected) < 0.1 * np.mean(without != expected)
 
 
 def test_a_site_codes_the_same_bytes_with_any_number_of_threads(monkeypatch):

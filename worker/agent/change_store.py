@@ -17,6 +17,8 @@ from raflora.common.system.durable import durable_file
 from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.transport.replicas import CHANGES, ReplicaCache
 
+_ROTATED = "rotated-"  # see CarriedError.is_rotated
+
 log = structlog.get_logger()
 
 
@@ -53,13 +55,15 @@ class ChangeStore:
             return None
         base_digest = offer.patches[-1].base_digest
         path = self._error_file(offer.accepted_digest, base_digest)
+        is_rotated = path.exists()
+        path = path if is_rotated else path.with_name(path.name.removeprefix(_ROTATED))
         earlier = self.replicas.held(base_digest) if path.exists() else None
         current = self.replicas.held(offer.replica_digest)
-        return CarriedError(path, earlier, current) if earlier and current else None
+        return CarriedError(path, earlier, current, is_rotated) if earlier and current else None
 
     def _error_file(self, change_digest: str, replica_digest: str) -> Path:
-        key = f"rotated {change_digest} {replica_digest} {self.stamp}"  # earlier releases stored unrotated errors
-        return self._folder / f"{digest_of(key.encode())}.error"
+        name = digest_of(f"{change_digest} {replica_digest} {self.stamp}".encode())
+        return self._folder / f"{_ROTATED}{name}.error"
 
     @property
     def _folder(self) -> Path:
