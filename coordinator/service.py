@@ -467,10 +467,8 @@ class CoordinatorService:
         transfer = await self._transfer(state, opened, client_id)
         if transfer is None or _needs_exact_slice(state, assignment):
             reference, remainder = await self._exact_slice(state, opened, assignment.rank, takes_configured)
-        else:  # the site builds both from the replica, so the global adapter's digest identifies the task
-            reference = BlobReference(state.start_digest, manifest.layout(assignment.rank).size_bytes)
-            size_bytes = manifest.remainder_bytes(assignment.rank)
-            remainder = BlobReference(state.start_digest, size_bytes) if size_bytes else None
+        else:
+            reference, remainder = _unbuilt_slice(manifest, state.start_digest, assignment.rank)
         request = await self._sum_request(state, opened) if manifest.protection is Protection.PRIVATE else None
         masked = await self.masked.task(opened, client_id)
         transition = await self.engine.submit(
@@ -557,3 +555,10 @@ def _needs_exact_slice(state: State, assignment: Assignment) -> bool:
     has_asked = assignment.failure.startswith(f"{UnknownBlob.reason}:")
     has_got = assignment.slice_digest not in ("", state.start_digest)
     return has_asked or has_got or state.known_rules.max_failures == 1
+
+
+def _unbuilt_slice(manifest: Manifest, adapter_digest: str, rank: int) -> tuple[BlobReference, BlobReference | None]:
+    """Return a slice and a remainder that the site builds from the replica. The global adapter identifies them."""
+    size_bytes = manifest.remainder_bytes(rank)
+    remainder = BlobReference(adapter_digest, size_bytes) if size_bytes else None
+    return BlobReference(adapter_digest, manifest.layout(rank).size_bytes), remainder
