@@ -253,7 +253,8 @@ class RoundsConfig(Section):
     `raflora init` writes 256 for language models."""
     skip_small_sites: bool = False
     """With `passes`, let a small site train in only some rounds, with the same passes and share of the weight, so that
-    the rounds can be shorter. Under secure aggregation, sums then have fewer members, and all workers need 0.8.0.
+    the rounds can be shorter. Under secure aggregation, a sum may then have only `min_organisations` members, so that
+    one dropout repeats the round, and all workers need 0.8.0.
     `raflora init` sets it for language models."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
@@ -269,7 +270,7 @@ class RoundsConfig(Section):
     """Minimum number of active clients required to open a round."""
     fraction: Share = 1.0
     """Client sampling: the fraction of active clients selected for each round, but never fewer than `min_clients`.
-    With 1.0, all active clients take part."""
+    With 1.0, all active clients take part, except those that `skip_small_sites` leaves out."""
     quorum: float = Field(default=1.0, gt=0)
     """Updates required to close a round. A value up to 1 is a fraction of the selected clients (1.0: all of them), and
     a value above 1 is a count. Evicted and revoked clients leave the selection, so with a fraction a single update can

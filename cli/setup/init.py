@@ -67,6 +67,7 @@ _SEES_UPDATES = (
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
 _FEW_RECORDS = "Training uses recipe 5, for thousands of records in all. With about 400, --recipe 4 may end better.\n"
+_EMBEDDING = re.compile(r"embed(?!_out)|\b(wte|shared)$")
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
     "policy.privacy for DP-SGD (`raflora docs dp-sgd`)"
@@ -255,6 +256,10 @@ def _settings(
         is_warm=is_warm,
         recipe=updates.recipe,
     )
+    if any(map(_EMBEDDING.search, chosen["adapter"].get("modules_to_save", ()))):  # each site is warned when it joins
+        defaults["training"] = defaults["training"].replace(
+            "freeze_token_layers = true ", "freeze_token_layers = false"
+        )
     if updates.epsilon:
         if updates.masked is False or task == CUSTOM:
             raise ConfigError(_NOT_PRIVATE)

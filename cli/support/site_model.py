@@ -31,9 +31,9 @@ def adapter_in(folder: Path) -> Path:
             f"{folder}: this site has no model yet; wait until the federation has finished, or run "
             "`raflora personalize` with this folder after the first round"
         )
-    chosen = max(
-        origins, key=lambda place: origins[place].num_rounds
-    )  # more rounds may have followed a personalization
+    # The site's own adapter wins, unless the site has trained further rounds since.
+    last_round = max(past.plans, default=0) if past else 0
+    chosen = max(origins, key=lambda place: min(origins[place].num_rounds, last_round))
     print(plain(f"using {chosen}: {origins[chosen].method}"), file=sys.stderr)
     if chosen.name == HOME and past is not None and past.settings.policy.privacy is not None:
         print("warning: this site's privacy budget does not cover its local training", file=sys.stderr)

@@ -22,7 +22,10 @@ CLASS_COUNTS = (
     "scores, in which a bin can hold a single record"
 )
 METRICS = "losses and accuracies, their trivial baselines, and whether the test records have changed"
-PROGRESS = "the numbers of training and test records, and the progress and timing of each task"
+PROGRESS = (
+    "the numbers of training and test records, of batches if records are packed or split, and the progress and timing "
+    "of each task"
+)
 SHORT_ROUNDS = (
     "one update per round, with its number of steps if time runs out. The coordinator plans the rounds: few for small "
     "sites, and up to about {rounds:,} for large ones. {what} can come from as few as {records} records, and then "

@@ -416,6 +416,9 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
             lacks = "add its results to a secure sum, which this federation requires (aggregation.secure_reports)"
         if protection is Protection.PRIVATE and not request.adds_noised_sums:
             lacks = "send noised sums, which this private federation requires (aggregation.epsilon)"
+        is_old = not (request.knows_token_layers or request.profile.evaluates_only)  # both came with 0.8.0
+        if protection.is_masked and config.rounds.skip_small_sites and is_old:
+            lacks = "weight the sites that skip rounds, which this federation requires (rounds.skip_small_sites)"
         if protection.is_masked and _would_train_token_layers(request, config):  # no other site would hide its part
             lacks = "leave the token layers untrained, which this federation requires (training.freeze_token_layers)"
         start = self._service.context.warm_start

@@ -54,6 +54,7 @@ class JoinTerms:
     noised_counts: tuple[int, int] | None = None  # of the training and the test split; None: the counts get no noise
     sends_moments: bool | None = None  # with each update; None: the federation asks for no input moments
     sends_sketch: bool = False  # this site offered a basis sketch
+    is_warm: bool = False  # the federation started from a trained adapter
     freezes_token_layers: bool = False  # whatever a task's plan says
     token_layers: frozenset[str] | None = None  # as in Loaded
 

@@ -318,6 +318,7 @@ class Agent:
             noised_counts=(counts.train, counts.test) if counts else None,
             sends_moments=INPUT_MOMENTS.name in offer.sent if INPUT_MOMENTS in offer.statuses else None,
             sends_sketch=sends_sketch,
+            is_warm=bool(handshake.initial_adapter_digest),
             freezes_token_layers=policy.freezes_token_layers(config.policy, handshake),
             token_layers=None if loaded.token_layers is None else frozenset(loaded.token_layers),
         )

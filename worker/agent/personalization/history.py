@@ -31,6 +31,7 @@ class Federation:
     wire_dtype: str
     global_rank: int
     starts_script: bool = False  # whether the worker started the custom script, and so can start it again
+    is_warm: bool = False  # the federation started from a trained adapter
 
 
 @dataclass(frozen=True)

@@ -71,6 +71,7 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     await asyncio.to_thread(discard_stale_runs, bench.work, bench.digests.train)
     if bench.past.has_local_pass:
         (folder / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
+        await asyncio.to_thread(_tidy, run_dir)  # an interrupted run for an earlier adapter has large checkpoints
         gain = await LocalPass(bench, handed, run_dir).run()
     else:
         gain = await _fine_tune(bench, handed, run_dir)

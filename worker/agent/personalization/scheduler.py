@@ -27,8 +27,9 @@ from raflora.worker.agent.personalization.messages import ASK_LATER, CUSTOM_SCRI
 from raflora.worker.agent.personalization.pipeline import personalize_adapter
 from raflora.worker.agent.personalization.selection import FEW_RECORDS
 from raflora.worker.agent.privacy.disclosure import reported_metrics
+from raflora.worker.agent.stored_texts import PAGE_FILE
 from raflora.worker.agent.supervision.custom_script import JoinedScript
-from raflora.worker.trainer_protocol import Loaded
+from raflora.worker.trainer_protocol import Evaluate, Loaded
 
 _ROUNDOFF = 1e-9  # by which a mean of scores may miss 0 or 1
 _QUIET_SECONDS = 2.0  # time without a task after which the GPU counts as idle
@@ -81,6 +82,7 @@ class PersonalizationScheduler:
             wire_dtype=terms.wire_dtype.value,
             global_rank=terms.global_rank,
             starts_script=self._starts_script,
+            is_warm=terms.is_warm,
         )
         await asyncio.to_thread(history.begin, self._worker.config.state_dir, federation)
         if not self.is_wanted:
@@ -130,7 +132,7 @@ class PersonalizationScheduler:
                 return
             handed = await fetch_result(self._worker, self._terms, result)
             await asyncio.to_thread(history.record_result, self._worker.config.state_dir, result)
-            gain = await personalize_adapter(context, context.start if context.past.best else handed)
+            gain = await self._personalize(context, context.start if context.past.best else handed)
             for line in table_lines(gain):
                 log.info(line)
             log.info(gain.sentence, kept=gain.kept.value, folder=str(self._worker.config.state_dir / HOME))
@@ -142,6 +144,18 @@ class PersonalizationScheduler:
             log.exception("no adapter of this site's own")  # the federation succeeded, so the worker must not fail
         finally:
             history.answer(self._worker.config.state_dir)
+
+    async def _personalize(self, context: PersonalizationContext, start: Evaluate) -> Gain:
+        """Personalize, and again if a person has opted out meanwhile."""
+        while True:
+            try:
+                gain = await personalize_adapter(context, start)
+            finally:
+                if is_outdated := self._has_new_opt_outs():
+                    (context.config.state_dir / PAGE_FILE).unlink(missing_ok=True)
+            if not is_outdated:
+                return gain
+            context = await self._context(context.loaded) or context
 
     async def _report_gain(self, gain: Gain) -> None:
         """Report the gain to the coordinator if the policy allows it."""

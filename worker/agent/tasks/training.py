@@ -65,9 +65,9 @@ class Training(UploadKind):
         self._pay = pay
         self._path = site.state_dir / "update.safetensors"
         self._has_extra_core = site.terms.trained_parts is TrainedParts.FACTORS_AND_CORE
-        # What a round hands to the next depends on the rank, the data, the opt-outs and the privacy budget. They are
-        # read now, because an opt-out that arrives during the training is not yet applied.
-        work = f"{site.task.lora_rank} {site.terms.data_stamp}"
+        # What a round hands to the next depends on the rank, the trained layers, the data, the opt-outs and the budget.
+        # They are read now, because an opt-out that arrives during the training is not yet applied.
+        work = f"{site.task.lora_rank} {site.terms.data_stamp}" + " frozen" * site.terms.freezes_token_layers
         self._stamp = checkpoint_name(work, site.worker.config, site.terms.num_examples)
 
     @property

@@ -358,7 +358,15 @@ def make_trainable(model: LiveAdapter, *, freezes_lora_A: bool = False, freezes_
 
 
 def freeze_token_layers(model: LiveAdapter) -> list[nn.Parameter]:
-    """Freeze the factors and cores of the token layers, and return them. Raises ModelError if nothing else trains."""
+    """Freeze the factors and cores of the token layers, and return them.
+
+    Raises ModelError if nothing else trains, or if an embedding does, which was chosen to learn new tokens.
+    """
+    if any(isinstance(each, nn.Embedding) and each.weight.requires_grad for each in model.live.modules()):
+        raise ModelError(
+            "an embedding is trained, and its update lists the records' words; remove it from adapter.modules_to_save, "
+            "or accept that with training.freeze_token_layers = false and policy.may_train_token_layers = true"
+        )
     if model.token_layers == set(model.layers) and not model.heads:
         raise ModelError(
             "the input of every adapted layer may depend on the token alone, so none can be trained without listing "

@@ -21,8 +21,7 @@ from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import mean_difference, share
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
-_PASS_RATE = 0.5  # of the federation's first learning rate
-_BASELINE_RATE = 1.0
+_PASS_RATE = 0.5  # of the learning rate in the site's first round
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     one_pass = max(1, int(min(ceil(num_examples / task.batch_size), max_pass_steps)))
     return LocalPlan(
         own=single_run(task, _PASS_RATE * rate, one_pass),
-        alone=single_run(task, _BASELINE_RATE * rate, sum(plan.local_steps for plan in rounds)),
+        alone=single_run(task, rate, max(one_pass, sum(plan.local_steps for plan in rounds))),
     )
 
 

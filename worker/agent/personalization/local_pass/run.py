@@ -119,6 +119,8 @@ class LocalPass:
         update = await self._train(Kept.ALONE, start, stage, "training alone, to compare") if stage else None
         if update is None:
             return choice
+        if self._context.past.federation.is_warm:
+            self._notes.append(report.WARM_START)
         located = await self._store(Kept.ALONE, start, update, 1.0)
         return choose_by_loss(self._losses, await self._validation_losses(located))
 
