@@ -47,6 +47,7 @@ from raflora.worker.readers.layouts import (
 )
 from raflora.worker.readers.names import normalize_name, numbered
 from raflora.worker.readers.rows import DataError, Row, by_file, is_null, parse_literal, unsaved_formulas, unwrapped
+from raflora.worker.readers.split_marks import split_in_cell
 
 # Earlier releases offered these names here.
 TEXTS = checks.TEXTS
@@ -115,7 +116,8 @@ def detect_columns(
         table = replace(table, config=table.config.model_copy(update={grouping.key: grouping.value}))
     _check_unread(table)
     grouped = (table.config.group_column or "").partition(".")[0]
-    unread = tuple(name for name in table.unread if name != grouped)
+    marks = {name for name in table.unread if any(split_in_cell(name, str(row.values.get(name))) for row in rows)}
+    unread = tuple(name for name in table.unread if name not in (grouped, *marks))
     return replace(found, unread=unread if table.required and not is_document(rows[0]) else ())
 
 

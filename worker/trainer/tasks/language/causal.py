@@ -29,7 +29,6 @@ from raflora.worker.data.hold_out import (
 )
 from raflora.worker.data.loading import Example, ExampleStore, PreparedExamples
 from raflora.worker.data.progress import with_progress
-from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.conversations import (
     FORMATS,
     PROMPT_RESPONSE,
@@ -289,10 +288,6 @@ class LanguagePreparation:
     def response(self, row: Row) -> str:
         """Return the record's (last) answer, read like a generated one. Raises DataError."""
         return self._tokens.reference_text(self._prompted_record(row), row.where)
-
-    def other_answers(self, row: Row) -> tuple[str, ...]:
-        """Return the answers that are right besides `response`."""
-        return other_answers(row, self._config)
 
     def answer(self, row: Row, text: str) -> Sequence[int]:  # noqa: ARG002 # another format may need it
         """Tokenize `text` as an answer, without an end-of-sequence token."""
