@@ -420,7 +420,7 @@ class AggregationConfig(MethodConfig):
     It does not affect the privacy guarantee, and is unused without `epsilon`."""
 
     processes: int = Field(default=0, ge=0, le=256)
-    """Number of processes that aggregate modules in parallel. 0: use up to four threads of the coordinator process."""
+    """Number of processes that aggregate modules in parallel. 0: use up to eight threads of the coordinator process."""
 
     @property
     def protection(self) -> Protection:

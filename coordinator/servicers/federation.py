@@ -218,15 +218,17 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
         digest = await self._service.slice_path(request.client_id, request.enrol_key, request.digest)
         number_bytes = self._service.context.known_manifest.adapter.wire_dtype.number_bytes
         wanted = DownloadRequest(await self._service.context.path_of(digest), request.offset, request.encodings)
+        timer = self._service.context.transfer_times.of(self._service.engine.state.open, request.client_id)
         self._downloads += 1
         try:
             content = chunks_of_download(wanted, number_bytes, self._downloads)
-            async with aclosing(one_ahead(content)) as chunks:
-                async for chunk in chunks:
-                    self._service.counters.bytes_sent += len(chunk)
-                    self._service.engine.hear(request.client_id)
-                    self._service.engine.note_progress(request.client_id)
-                    yield chunk
+            with timer.phase("download"):
+                async with aclosing(one_ahead(content)) as chunks:
+                    async for chunk in chunks:
+                        self._service.counters.bytes_sent += len(chunk)
+                        self._service.engine.hear(request.client_id)
+                        self._service.engine.note_progress(request.client_id)
+                        yield chunk
         finally:
             self._downloads -= 1
 

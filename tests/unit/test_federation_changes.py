@@ -78,11 +78,12 @@ def trained(*losses: float, change: float = 0.0) -> tuple[Act, ...]:
     return *acts, lambda s: Publish(opened(s).number, opened(s).attempt, f"adapter-{opened(s).number}", report)
 
 
-def scored(*losses: float, accuracy: float = 0.5) -> tuple[Act, ...]:
+def scored(*losses: float, accuracy: float = 0.5, version: int | None = None) -> tuple[Act, ...]:
     """An evaluation with these losses, one for all clients or one each."""
     acts: list[Act] = []
     for name, loss in zip(EVERYBODY, losses * (3 // len(losses)), strict=True):
-        acts += claims(name), evaluates(name, evaluation=Evaluation(10, {"eval_loss": loss, "accuracy": accuracy}))
+        result = Evaluation(10, {"eval_loss": loss, "accuracy": accuracy}, test_version=version)
+        acts += claims(name), evaluates(name, evaluation=result)
     return tuple(acts)
 
 
@@ -242,6 +243,12 @@ def test_an_exploding_loss_returns_to_the_last_good_adapter_at_half_the_rate(los
 )
 def test_overconfidence_noise_and_negative_losses_are_healthy(losses: list[float]) -> None:
     assert with_losses(recovering(usual=1.0), losses).changes == ()
+
+
+def test_a_higher_loss_on_new_test_records_is_no_divergence() -> None:
+    state = after(*trained(1.0), *scored(9.0, version=1), start=with_losses(recovering(), [0.5]))
+    assert state.changes == ()
+    assert after(*trained(1.0), *scored(99.0, version=1), start=state).adapter_digest == "adapter-2"
 
 
 def test_the_fourth_divergence_pauses_at_the_good_adapter_and_resuming_starts_a_new_count() -> None:

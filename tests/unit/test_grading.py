@@ -26,6 +26,7 @@ KINDS = {
     "form": ('{"W0": "W1", "dose": N0, "W2": null, "ok": true}', [("W1", "W3"), ("null", "0"), ("true", "1")]),
     "JSON list": ('["W0", "W1", "W2", N0]', [('W0", "W1', 'W1", "W0')]),
     "list": ("W0, W1, W2, W3, W4, W5, N0", [("W0, W1", "W1, W0")]),
+    "list with a period": ("a, b, c, d, N0, e f.", [("a, b", "b, a")]),
     "YAML": ("W0: W1\nW2: W3\nW4: N0\nok: yes", [("yes", "no")]),
     "XML": ("<case><sign>W0 W1</sign><dose>N0</dose></case>", [("W1", "W2")]),
     "tool call": ('<tool_call>\n{"name": "add", "arguments": {"W0": N0}}\n</tool_call>', [("add", "drop")]),

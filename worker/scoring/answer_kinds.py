@@ -10,6 +10,7 @@ from raflora.worker.scoring.json_values import split_json
 from raflora.worker.scoring.word_overlap import UNSPACED, words_of
 
 _SHORT_WORDS = 5
+_NAME_WORDS = 2  # in a list that ends like a sentence, longer items may be clauses
 _WORDS_PER_SYMBOL = 6  # code has at most so many
 _FENCED = re.compile(r"```(?:[\w+-]*\n|json)?((?:(?!```).)*)```", re.DOTALL | re.IGNORECASE)
 _SQL = re.compile(
@@ -96,7 +97,9 @@ def _is_list(text: str, *, is_sentence: bool) -> bool:
     items = [item for item in _SEPARATOR.split(text) if item.strip()]
     are_short = all(_num_words(_KEY.sub("", item, count=1)) <= _SHORT_WORDS for item in items)
     are_tags = all(word.isupper() or not any(map(str.isalpha, word)) for word in text.split())  # as in B-PER O O
-    return (are_short and all(map(_KEY.match, items))) if is_sentence else (are_short or are_tags)
+    if not is_sentence:
+        return are_short or are_tags
+    return all(_num_words(item) <= _NAME_WORDS for item in items) or (are_short and all(map(_KEY.match, items)))
 
 
 def _plain_form(text: str) -> str:

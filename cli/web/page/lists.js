@@ -3,7 +3,8 @@
 import { energyChart, scoreCharts } from "./curves.js";
 import { el } from "./dom.js";
 import { facts, siteLink } from "./now.js";
-import { bytes, capital, count, counted, decimals, known, measure, metric, NOTHING, percent, seconds } from "./words.js";
+import { scoreColumns } from "./site_scores.js";
+import { bytes, capital, count, counted, decimals, measure, metric, NOTHING, seconds, share } from "./words.js";
 
 const PHASES = { training: "Training at the slowest site", other: "Coding and waiting at the sites", store: "Storing the patch" };
 
@@ -21,9 +22,9 @@ export function table(columns, rows, { all = true } = {}) {
   ];
 }
 
-export function sitesView({ sites, filter, all }) {
+export function sitesView({ glance, sites, filter, all }) {
   if (!sites) return loading();
-  const scores = measured(sites);
+  const scores = scoreColumns(sites, glance);
   const wanted = filter.toLowerCase();
   const found = sites.filter((site) => `${site.id} ${site.organisation} ${site.membership}`.toLowerCase().includes(wanted));
   return el(
@@ -44,14 +45,6 @@ export function sitesView({ sites, filter, all }) {
 export const inexactCounts = (sites) =>
   sites.some((site) => site.claimed_epsilon > 0) &&
   el("p", { class: "faint" }, "A site with a privacy budget may report a noised or rounded number of examples.");
-
-// Return the column for the sites' last evaluations as [[heading, site => text]]. It shows the loss if there is no
-// score, as may happen with a language model, and is omitted if there is no loss either.
-function measured(sites) {
-  const name = sites.find((site) => site.measure)?.measure;
-  if (name) return [[measure(name), (site) => percent(site.score)]];
-  return sites.some((site) => known(site.loss)) ? [["Loss", (site) => decimals(site.loss)]] : [];
-}
 
 function membership(site) {
   const since = site.membership === "lost" && site.silent_seconds > 0 ? ` for ${seconds(site.silent_seconds)}` : "";
@@ -99,10 +92,10 @@ export function siteView({ sites, parts, id, rounds, look }) {
 }
 
 // Format the gain that a site reports, measured on its own test split.
-function gainWords({ alone, together, home, give_or_take: giveOrTake, kept }) {
+function gainWords({ alone, together, home, give_or_take: giveOrTake, kept, metric_name: name }) {
   const difference = 100 * ((kept === "together" ? together : home) - alone);
   return `${difference < 0 ? "−" : "+"}${Math.abs(difference).toFixed(1)} ± ${(100 * giveOrTake).toFixed(1)} points: ` +
-    `local-only ${percent(alone)}, federated ${percent(together)}, personalized ${percent(home)}`;
+    `local-only ${share(name, alone)}, federated ${share(name, together)}, personalized ${share(name, home)}`;
 }
 
 const sum = (parts, name) => parts.reduce((total, part) => total + part[name], 0);
@@ -136,7 +129,7 @@ export function roundsView({ rounds, all }) {
     table(
       [["Round"], [name, true], ["Loss", true], ["Updates", true], ["Received", true], ["Sent", true], ["Training", true], ["Aggregation", true], ["Evaluation", true]],
       rounds.toReversed().map((round) => [
-        roundLink(round.round), percent(round.score), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
+        roundLink(round.round), share(round.measure, round.score), decimals(round.loss), count(round.updates), bytes(round.received), bytes(round.sent), ...round.seconds.map(seconds)]),
       { all },
     ),
   );
@@ -151,7 +144,7 @@ export function roundView({ rounds, parts, number, look, all }) {
       el("p", { class: "crumb" }, el("a", { href: "#/rounds" }, "Rounds")),
       el("h1", {}, `Round ${number}`),
       facts([
-        [measure(round.measure), percent(round.score)],
+        [measure(round.measure), share(round.measure, round.score)],
         ["Loss", decimals(round.loss)],
         ["Updates", `${count(round.updates)} from ${count(round.examples)} examples`],
         ["Duration", `${seconds(round.seconds.reduce((total, one) => total + one, 0))}, including ${seconds(round.seconds[1])} of aggregation`],
