@@ -27,7 +27,6 @@ from raflora.worker.data.columns.conventions import named_options
 from raflora.worker.data.columns.detection import in_one_layout, usual_conventions, usual_settings, with_answer_column
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.loading import columns_of
-from raflora.worker.data.records.accepted_answers import ACCEPTED_OR_JSON
 from raflora.worker.data.source import source_to_predict
 from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
@@ -178,11 +177,6 @@ def with_columns_of(file: Path, export: Export) -> Export:
     unset = {key: found[key] for key in found.keys() - (config.model_fields_set - placeholders - {"label_map"})}
     unset |= usual_conventions(Table(origin.task, origin.labels, rows, config.model_copy(update=unset))) if rows else {}
     notes = [unsaved_formulas(rows)]
-    if unset.get("answer_form") == ACCEPTED_OR_JSON:
-        notes.append(
-            "some references are lists, so any one of their texts counts as right, and so does the whole list; say "
-            f"which is meant with {setting('answer_form', 'accepted')} or {setting('answer_form', 'json')}"
-        )
     if spec.target is Target.CLASS and "label_column" in unset:
         notes.append(f"the labels are read from column {unset['label_column']!r}; if it holds none, pass --no-metrics")
     if spec.input is Input.PROMPT and rows:  # an image or a context under an unusual name would not be missed

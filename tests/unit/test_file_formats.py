@@ -203,12 +203,21 @@ def test_no_advice_puts_an_answer_into_the_prompt(name, tmp_path):
     assert "context_column" not in note
 
 
-@pytest.mark.parametrize(("settings", "others"), [({}, ("b", '["a", "b"]')), ({"answer_form": "accepted"}, ("b",))])
-def test_predict_reads_a_list_of_accepted_answers(settings, others, tokens, tmp_path):
+def test_predict_reads_a_list_of_accepted_answers(tokens, tmp_path):
+    settings = {"answer_form": "accepted"}
     for file in write_all(tmp_path, [{"question": "Why?", "answers": ["a", "b"]}] * 2):
         config = export_for(file, **settings).config
         assert predicted(file, tokens, **settings)[0][1] == "a"
-        assert other_answers(next(read_rows(file)), config) == others
+        assert other_answers(next(read_rows(file)), config) == ("b",)
+        with pytest.raises(DataError, match="answer_form=accepted"):
+            export_for(file)
+
+
+def test_a_question_without_an_accepted_answer_can_be_skipped(read, tmp_path):
+    write_all(
+        tmp_path, [{"question": "Why?", "answers": {"text": texts, "answer_start": [0]}} for texts in (["a"], [])]
+    )
+    assert read(tmp_path / "data.jsonl", answer_form="accepted", skip_empty=True)[1] == ["a"]
 
 
 @pytest.mark.search

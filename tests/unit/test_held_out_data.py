@@ -57,6 +57,8 @@ def after_each_advice(path):
         ("a.json", "a.json.metadata.json datapackage.json manifest-files.json"),
         ("test-plan.md training-plan.md", ""),
         ("a.txt", "test_docs/b.txt"),
+        ("training_data.jsonl", "training_data_test.jsonl"),
+        ("notes/a.md", "notes_test/a.md"),
         ("hiring.md testing.md training.md", ""),
         ("allergy-test.md strength-training.md train-travel.md", ""),
         ("__init__.md _posts/a.md setup/README.md", "README.md"),
@@ -71,7 +73,7 @@ def test_only_training_files_are_read_and_all_others_are_counted(trained, others
     assert sum(int(note.split()[0]) for note in source.notes) == len(others.split())
 
 
-@pytest.mark.parametrize("pattern", ["", "**/*.jsonl"])
+@pytest.mark.parametrize("pattern", ["", "*", "**/*.jsonl"])
 def test_one_folder_or_pattern_gives_both_splits(pattern, tmp_path):
     path = write(tmp_path, "split=train/0.jsonl split=test/0.jsonl") / pattern
     assert [read(path, side, test=path) for side in (0, 1)] == ["split=train/0.jsonl", "split=test/0.jsonl"]
@@ -116,6 +118,8 @@ def test_a_table_with_outdated_parts_is_refused(name, tmp_path):
         [{"Usage": "Training"}, {"Usage": "PublicTest"}],
         [{"meta": {"split": "train"}}, {"meta": '{"split": "test"}'}],
         [{"is_test": False}, {"is_test": True}],
+        [{"is_test": "f"}, {"is_test": "t"}],
+        [{"split": ""}, {"split": "test"}],
         [{"is_train": 1}, {"is_train": 0}],
     ],
 )
@@ -132,6 +136,12 @@ def test_a_doubtful_column_stops_with_the_settings_that_decide(column, value, tm
 
 def test_an_index_of_images_in_both_splits_stops_with_the_settings_that_decide(tmp_path):
     assert after_each_advice(table(tmp_path, [{"image": "train/a.png"}, {"image": "test/b.png"}])) == ["0", "0 1"]
+
+
+@pytest.mark.parametrize(("column", "values"), [("is_valid", [False, True]), ("dataset", [*range(20), "HumanEval"])])
+def test_an_unclear_flag_or_a_late_mark_stops(column, values, tmp_path):
+    with pytest.raises(DataError, match="may mark test records"):
+        read(table(tmp_path, [{column: value} for value in values]))
 
 
 def test_a_separate_test_file_is_read_whatever_its_column_says(tmp_path):

@@ -162,16 +162,15 @@ class Source:
 
     @property
     def warnings(self) -> Iterator[str]:
-        """What an older site, or the pattern `*`, trains on although it looks like no training data."""
+        """What an older site trains on although it looks like no training data."""
         if self.role is not Role.TRAINING:
             return
         for why, count in () if self._obeys_columns else self._marked.items():
             yield f"{count:,} record(s) are trained on, although {why}; data.split_column holds them out"
-        if self.listing and (not self.rule.reads_marks or self.path.name == "*"):
+        if self.listing and not self.rule.reads_marks:
             strict = replace(self._selection, reads_marks=True)
             with suppress(DataError):
-                path = self.path.with_name("**") if self.path.name == "*" else self.path
-                kept = {file for name in self._split_names for file in list_files(path, name, strict).files}
+                kept = {file for name in self._split_names for file in list_files(self.path, name, strict).files}
                 if files := [file for file in self.files if file not in kept]:
                     yield (
                         f"{len(files):,} file(s) are trained on, although they look like test data, copies or system "

@@ -9,7 +9,15 @@ from raflora.worker.data.columns.checks import setting
 from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.names import normalize_name
 from raflora.worker.readers.rows import DataError, Row, is_null
-from raflora.worker.readers.split_marks import TRAIN, is_split_key, mark_of, split_in_cell, split_in_path, words_of
+from raflora.worker.readers.split_marks import (
+    TRAIN,
+    is_split_key,
+    is_unclear_flag,
+    mark_of,
+    split_in_cell,
+    split_in_path,
+    words_of,
+)
 
 _MAX_VALUES = 12  # that are remembered of a column
 _MAX_COLUMNS = 1000  # an object's keys may be data
@@ -23,6 +31,7 @@ class SplitColumn:
     def __init__(self, config: DataConfig, splits: Sequence[str]) -> None:
         self.left_out = Counter[str]()  # records by the column and the split that it marks
         self._num_records = 0
+        self._has_column = False
         self._config = config
         self._wanted = {_split_named(name) for name in splits}
         if config.split_column is None:
@@ -33,17 +42,21 @@ class SplitColumn:
         self._values = defaultdict[str, set[str]](set)
 
     def keeps(self, row: Row) -> bool:
-        """Return whether the record belongs to the splits, or has no mark. Raises DataError."""
+        """Return whether the record belongs to the splits, or has no mark. A blank one means training."""
         self._num_records += 1
         if column := self._config.split_column:
-            marks = [(column, _split_named(str(row[column])))]
+            cell = row.values.get(column)
+            self._has_column |= cell is not None
+            marks = [(column, TRAIN if is_null(cell) else _split_named(str(cell)))]
         else:
             cells = list(self._short_cells(row.values))
             self._remember(cells)
             self._remember_folders(row)
             marks = [(name, split_in_cell(name.rpartition(".")[2], value)) for name, value in cells]
         if not (marks := [mark for mark in marks if mark[1]]):
-            return True
+            return TRAIN in self._wanted or not any(
+                is_split_key(name) and is_null(cell) for name, cell in row.values.items()
+            )
         column, split = min(marks, key=lambda mark: mark[1] == TRAIN)
         if split in self._wanted:
             return True
@@ -52,6 +65,8 @@ class SplitColumn:
 
     def check(self, source: str) -> None:
         """Raise DataError if a column of the records so far may or may not mark their split."""
+        if self._config.split_column and not self._has_column:
+            raise DataError(f"{source}: data.split_column: no record has the column {self._config.split_column!r}")
         for name, splits in self._folders.items():
             if TRAIN in splits and len(splits) > 1:
                 raise DataError(
@@ -94,7 +109,10 @@ class SplitColumn:
 
     def _remember(self, cells: Iterable[tuple[str, str]]) -> None:
         for name, value in cells:
-            if (name in self._values or len(self._values) < _MAX_COLUMNS) and len(self._values[name]) < _MAX_VALUES:
+            if name not in self._values and len(self._values) >= _MAX_COLUMNS:
+                continue
+            has_mark = is_split_key(name.rpartition(".")[2]) and mark_of(value).split not in ("", TRAIN)
+            if len(self._values[name]) < _MAX_VALUES + has_mark:
                 self._values[name].add(value)
 
 
@@ -110,8 +128,9 @@ def _split_named(value: str) -> str:
 def _is_doubtful(key: str, values: set[str]) -> bool:
     splits = {mark_of(value).split for value in values}
     if is_split_key(key):
-        return "" in splits and (bool(splits - {"", TRAIN}) or ("split" in words_of(key) and len(values) > 1))
-    if mark_of(key).is_certain and words_of(key)[0] in ("train", "test"):
-        return {value.lower() for value in values} in ({"0", "1"}, {"true", "false"})
+        has_unknown = not all(split_in_cell(key, value) for value in values)
+        return has_unknown and (bool(splits - {"", TRAIN}) or ("split" in words_of(key) and len(values) > 1))
+    if is_unclear_flag(key, values):
+        return True
     certain = {mark_of(value).split for value in values if mark_of(value).is_certain}
     return TRAIN in certain and len(certain) > 1 and len(values) <= len(certain) + 1

@@ -132,8 +132,7 @@ def list_files(path: Path, split: str, selection: Selection) -> Listing:
         elif path == listing.root:
             listing = _named_split(_of_one_kind(listing, selection), split, selection)
         else:
-            listing = _of_one_kind(listing, selection)
-            listing = listing if path == listing.root / "*" else _marked_split(listing, split, selection)
+            listing = _marked_split(_of_one_kind(listing, selection), split, selection)
         return _each_file_once(listing, split) if selection.reads_marks and selection.is_trained_on else listing
     except OSError as error:
         raise DataError(f"{error.filename}: cannot be read: {error.strerror}; repair or remove it") from None
@@ -141,6 +140,8 @@ def list_files(path: Path, split: str, selection: Selection) -> Listing:
 
 def list_images(root: Path, images: Sequence[Path], split: str, selection: Selection) -> Listing:
     """Select among the images of class folders. Only the folders inside a class can mark a split. Raises OSError."""
+    if selection.exclude:
+        _without_excluded(Listing(*files_under(root), {}), selection)  # refuses an entry that matches nothing
     listing = Listing(root, images, {})
     listing = listing.without(listing.matching(selection.exclude), "set in data.exclude")
     if not selection.reads_marks:

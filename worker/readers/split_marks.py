@@ -32,7 +32,10 @@ _COMPOUND = re.compile(rf"\b({'|'.join(_SPLIT_WORDS)})({'|'.join(_SET_WORDS)})\b
 _NEVER_A_TOPIC = re.compile(r"\b(h[eo]ldout|(test|eval|val|validation|dev) (set|split))\b")
 _ALWAYS_A_TOPIC = re.compile(r"\b((blood|lab|urine|stress|drug) tests?|test (results?|tubes?))\b")
 _SPLIT_KEYS = frozenset({"set", "subset", "dataset", "partition", "fold", "usage"})
-_TRUTH = {**dict.fromkeys(("1", "1.0", "true", "yes"), True), **dict.fromkeys(("0", "0.0", "false", "no"), False)}
+_TRUTH = {
+    **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y"), True),
+    **dict.fromkeys(("0", "0.0", "false", "f", "no", "n"), False),
+}
 _CACHED = 4096
 
 
@@ -57,11 +60,13 @@ def mark_of(name: str) -> Mark:
     phrase = " ".join(words)
     splits = [_SPLIT_WORDS[word] for word in _ALWAYS_A_TOPIC.sub("", phrase).split() if word in _SPLIT_WORDS]
     topic = frozenset(words).difference(_SPLIT_WORDS, _FILLERS)
-    if TRAIN in splits and not phrase.endswith(("holdout", "heldout")):  # "train_val" holds both
+    if TRAIN in splits and splits[-1] != TEST:  # "train_val" holds both
         return Mark(TRAIN, topic, is_certain=not topic)
     if not splits:
         return Mark("", topic)
-    return Mark(splits[-1], topic, is_certain=not topic or bool(_NEVER_A_TOPIC.search(phrase)))
+    return Mark(
+        splits[-1], topic, is_certain=TRAIN not in splits and (not topic or bool(_NEVER_A_TOPIC.search(phrase)))
+    )
 
 
 @lru_cache(_CACHED)
@@ -93,7 +98,19 @@ def split_in_cell(key: str, value: str) -> str:
     """Return the split that a value marks under a key with a usual name, or ""."""
     if (flagged := flagged_split(key)) and (is_set := _TRUTH.get(value.lower())) is not None:
         return flagged if is_set else TEST if flagged == TRAIN else TRAIN
-    return mark_of(value).split if is_split_key(key) else ""
+    if not is_split_key(key):
+        return ""
+    mark = mark_of(value)
+    may_be_topic = not mark.is_certain and {"split", "usage"}.isdisjoint(words_of(key))
+    return "" if may_be_topic else mark.split
+
+
+def is_unclear_flag(key: str, values: set[str]) -> bool:
+    """Return whether a column may flag a split, but its name or its values leave that open."""
+    truths = {_TRUTH.get(value.lower()) for value in values}
+    if flagged_split(key):
+        return None in truths
+    return mark_of(" ".join(words_of(key)).removeprefix("is ")).is_certain and truths == {True, False}
 
 
 def split_in_path(path: str) -> str:
@@ -130,7 +147,11 @@ def _splits_among(names: set[str], titles: set[str], *, are_documents: bool) -> 
     trained = {
         mark.topic for name, mark in marks.items() if mark.split == TRAIN and _may_name_split(name, are_documents)
     }
-    unmarked = {mark.topic for mark in marks.values() if not mark.split and not are_documents}
+    unmarked = {
+        mark.topic
+        for name, mark in marks.items()
+        if not mark.split and name not in titles and (mark.topic or not are_documents)
+    }
     for name, mark in marks.items():
         is_certain = mark.is_certain and _may_name_split(name, are_documents)
         if mark.split in ("", TRAIN):

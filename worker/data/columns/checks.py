@@ -24,6 +24,7 @@ from raflora.worker.data.columns.contents import (
     strings_in,
 )
 from raflora.worker.data.columns.label_map import label_map_for, with_mapped_labels
+from raflora.worker.data.records.accepted_answers import ACCEPTED, listed_answers
 from raflora.worker.data.records.conversations import (
     MESSAGES,
     PROMPT_RESPONSE,
@@ -245,11 +246,14 @@ def _filled_records(table: Table) -> list[Row]:
     rows = table.rows
     if table.spec.target is Target.LABEL_SET:  # a record may have no label
         required = [name for name in required if name != config.label_column]
+    skips_unanswered = config.skip_empty and config.answer_form == ACCEPTED
     skips_unmarked = config.skip_empty and config.one_hot and table.has_classes
 
     def empty_column(row: Row) -> str | None:
         for name in required:
             cell = row.values.get(name)
+            if skips_unanswered and name == config.response_column and isinstance(decoded(cell), list | dict):
+                cell = listed_answers(cell) or None
             is_class = name == config.label_column and isinstance(cell, str) and classes.named_by(cell) is not None
             if is_null(cell) and not is_class:  # a class may be called "NULL"
                 return name

@@ -30,7 +30,6 @@ from raflora.worker.data.columns.label_map import label_map_for, with_mapped_lab
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.groups import likely_grouping
 from raflora.worker.data.hold_out import row_fingerprints
-from raflora.worker.data.records.accepted_answers import ACCEPTED_OR_JSON
 from raflora.worker.data.records.image_records import image_columns
 from raflora.worker.data.records.labels import LabelColumn, Labels
 from raflora.worker.data.records.one_hot import are_exclusive, class_columns, indicator_columns
@@ -213,8 +212,8 @@ def usual_conventions(table: Table) -> dict[str, Any]:
     config = table.config
     table = with_answer_column(_with_pairs_only(in_one_layout(table, needs_answer=False)))
     found = {key: value for key, value in conventions_of(table).items() if key in ("json_columns", "answer_form")}
-    if ambiguous_list(table):
-        found["answer_form"] = ACCEPTED_OR_JSON
+    if problem := ambiguous_list(table):
+        raise DataError(problem)
     if "json_columns" in found:  # objects in JSON are read alike either way, and the output copies the cells
         first = {name: contents.filled_rows(table.rows, name)[:1] for name in table.answers}
         plain = {name for name, rows in first.items() for row in rows if _is_json_object(row[name])}

@@ -3,11 +3,10 @@
 from typing import Any
 
 from raflora.worker.config import DataConfig
-from raflora.worker.readers.decoding import as_json, decoded
+from raflora.worker.readers.decoding import decoded
 from raflora.worker.readers.rows import Row, replace_surrogates
 
 ACCEPTED = "accepted"
-ACCEPTED_OR_JSON = "accepted-or-json"  # only in predictions, because an export does not record how lists were trained
 LIST_ADVICE = (
     "if each text is an accepted answer: --set data.answer_form=accepted; to train such lists as JSON: "
     "--set data.answer_form=json"
@@ -31,11 +30,7 @@ def listed_answers(cell: Any) -> tuple[str, ...]:
 
 def other_answers(row: Row, config: DataConfig) -> tuple[str, ...]:
     """Return the answers that are right besides the record's reference."""
-    form = str(config.answer_form)
-    cell = row.values.get(config.response_column)
-    if form not in (ACCEPTED, ACCEPTED_OR_JSON) or not (answers := listed_answers(cell)):
-        return ()
-    return answers[1:] if form == ACCEPTED else (*answers[1:], as_json(decoded(cell)))
+    return listed_answers(row.values.get(config.response_column))[1:] if config.answer_form == ACCEPTED else ()
 
 
 def _text_of(entry: Any) -> Any:

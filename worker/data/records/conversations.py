@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeAlias
 
 from raflora.common.reports.preprocessing import fill_template, with_system_message
 from raflora.worker.config import DataConfig
-from raflora.worker.data.records.accepted_answers import ACCEPTED, ACCEPTED_OR_JSON, LIST_ADVICE, listed_answers
+from raflora.worker.data.records.accepted_answers import ACCEPTED, LIST_ADVICE, listed_answers
 from raflora.worker.data.records.answers import choices_of, options_in
 from raflora.worker.data.records.side_columns import HISTORY, OPTIONS, TOOLS, side_columns, side_values
 from raflora.worker.data.records.turns import (
@@ -329,10 +329,13 @@ def response_in(row: Row, column: str, form: str | None = None) -> str:
         if text := _only_text(turns, row, column):
             return text
         raise DataError(f"{row.where}: column {column!r} holds messages; a text or one plain answer is expected")
-    if form in (ACCEPTED, ACCEPTED_OR_JSON) and (accepted := listed_answers(cell)):
+    if form == ACCEPTED and (accepted := listed_answers(cell)):
         return accepted[0]
     if form == ACCEPTED and isinstance(decoded(cell), list | Mapping):
-        raise DataError(f"{row.where}: column {column!r} holds {cell!r:.{_SHOWN}}; list at least one accepted text")
+        raise DataError(
+            f"{row.where}: column {column!r} holds {cell!r:.{_SHOWN}}; list an accepted text, or skip and count such "
+            "records: --set data.skip_empty=true"
+        )
     return _written_response(row, column, form)
 
 
