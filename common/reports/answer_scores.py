@@ -99,6 +99,18 @@ def legacy_vector(values: Sequence[float], metric: str) -> tuple[float, ...]:
     return tuple(totals[place] if place[0] in (metric, STOPPED) else 0.0 for place in _LEGACY_PLACES)
 
 
+def with_earlier_baselines(values: Sequence[float], earlier: Sequence[float]) -> tuple[float, ...]:
+    """If the records have become fewer, keep the mean baselines, whose change would show the missing references."""
+    if len(values) != SIZE:
+        return tuple(values)
+    now, before = (dict(zip(_PLACES, each, strict=True)) for each in (values, earlier))
+    for metric in _SCORES:
+        count = (FIELD_F1 if metric == FIELD_F1 else EXACT_MATCH), _RECORDS
+        if now[count] < before[count]:
+            now[metric, _BASELINE] = before[metric, _BASELINE] * now[count] / before[count]
+    return tuple(now.values())
+
+
 def scores_from(values: Sequence[float], noise_variance: float | None = None, headline: str = "") -> list[AnswerScore]:
     """Return the metrics that have records. The first is `headline`, or else the one that the sites have chosen."""
     is_legacy = len(values) == LEGACY_SIZE

@@ -25,7 +25,8 @@ METRICS = "metrics/"  # the prefix of each metric's part
 CLASS_TOTALS = f"{DATA_SUMMARY.name}/classes"  # a part of its own, because a site may withhold only this
 OF_TEST_RECORDS = frozenset({CLASS_COUNTS.name, METRICS + TARGET_MEAN, METRICS + TARGET_SD})  # among the fixed parts
 FIXED = OF_TEST_RECORDS | {CLASS_TOTALS} | {name for name, one in QUANTITIES.items() if one.is_fixed}
-FIXED |= {METRICS + name for name in OF_REFERENCES}
+REFERENCE_PARTS = frozenset(METRICS + name for name in OF_REFERENCES)
+FIXED |= REFERENCE_PARTS
 _REACH = 4.4  # the bins are equally wide in asinh(log-odds), from about -40 to 40 in log-odds
 _NO_SCALE = TargetRange("", -2.0, 2.0)
 

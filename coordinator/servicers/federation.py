@@ -498,8 +498,9 @@ def evaluation_of(request: pb.SubmitEvaluationRequest, config: CoordinatorConfig
     sums = checked_sums(
         {one.name: one.values for one in request.sums}, request.num_examples, () if is_noised else wanted_sums(config)
     )
-    evaluation = Evaluation(request.num_examples, _metrics_of(request), test_version=request.test_version or None)
-    return replace(with_counts(evaluation, request.class_counts, request.counts_status, config), sums=sums)
+    evaluation = Evaluation(request.num_examples, _metrics_of(request))
+    evaluation = with_counts(evaluation, request.class_counts, request.counts_status, config)
+    return replace(evaluation, sums=sums, test_version=request.test_version or None)
 
 
 def message_of(task: MaskedTask) -> pb.MaskedTask:

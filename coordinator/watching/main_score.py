@@ -148,6 +148,16 @@ def site_scores(state: State, score: MainScore) -> list[MainScore]:
     return sorted(found, key=lambda each: each.estimate.value * (1 if each.rules.is_larger_better else -1))
 
 
+def exact_site_scores(state: State) -> list[MainScore]:
+    """Return the shares of wholly right answers at the sites that have chosen this metric, worst first."""
+    scoring = scoring_of(state)
+    chosen = (
+        (name, own) for name, values in (scoring.by_site if scoring else {}).items() for own in scores_from(values)[:1]
+    )
+    found = (_generated(state, own, frozenset({name})) for name, own in chosen if own.metric == EXACT_MATCH)
+    return sorted(found, key=lambda each: each.estimate.value)
+
+
 def score_in(state: State, number: int, rules: StoppingRules) -> MainScore | None:
     """Return a round's value of a metric beside that of round 0, or None if it was not measured."""
     record = state.record_of(number)
@@ -214,8 +224,8 @@ def _measured(record: RoundRecord | None, rules: StoppingRules) -> MainScore | N
         return MainScore(rules, record.number, estimate, chance=metrics.get(CHANCE), is_noised=True)
     count = counted_examples(record, rules)
     chance = metrics.get(TARGET_SD) if name == "rmse" else _BY_CHANCE.get(name)
-    if name in BASELINES and not isnan(constant := counted_value(record, replace(rules, metric=BASELINES[name]))):
-        chance = constant
+    if name in BASELINES:
+        chance = _constant_answer(record, rules)
     score = MainScore(rules, record.number, Estimate(value), count, chance)
     if pooled and pooled.report_json and name in (report := _parsed(pooled.report_json))["metrics"]:
         score = replace(score, chance=report["baseline"].get(name))
@@ -234,6 +244,14 @@ def _measured(record: RoundRecord | None, rules: StoppingRules) -> MainScore | N
         estimate = Estimate(value, max(0.0, value - half), value + half)
         return replace(score, estimate=estimate, is_approximate=round(num_records) != count)
     return score
+
+
+def _constant_answer(record: RoundRecord, rules: StoppingRules) -> float | None:
+    """Return a metric's baseline, unless it is known to lack some of the metric's records."""
+    own = replace(rules, metric=BASELINES[rules.metric])
+    value = counted_value(record, own)
+    is_complete = not record.withheld and counted_examples(record, own) == counted_examples(record, rules)
+    return value if is_complete and not isnan(value) else None
 
 
 @lru_cache(maxsize=4)

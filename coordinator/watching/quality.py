@@ -13,6 +13,7 @@ from raflora.coordinator.watching.main_score import (
     PERCENTAGES,
     MainScore,
     answer_scores,
+    exact_site_scores,
     score_in,
     scoring_of,
     site_scores,
@@ -84,12 +85,16 @@ def quality_of(state: State, evaluated: MainScore, *, has_head: bool) -> Answer:
     if state.statistics_in(0) and has_head:
         details.append("Round 0 already has a head that was computed from the sites' records.")
     details += [_source(state, score), *_caveats(state, score)]
+    if score.rules.metric == EXACT_MATCH and state.best and state.best.metric == ROUGE_L:
+        details.append(
+            'Word overlap chose this round. To choose by this score, set `evaluation.metric = "exact_match"`.'
+        )
     is_settled = state.has_finished or not score.is_gain_uncertain
     is_poor = score.round > 0 and ((score.has_not_improved and is_settled) or score.reaches_chance(score.estimate))
     headline = _headline(score)
     if _has_constant_baseline(score) and score.round and score.reaches_chance(score.estimate):
         headline += f", not clearly better than {_CONSTANT_ANSWER}"
-    is_poor = is_poor or bool(_at_chance(sites) or trivial_answers(state))
+    is_poor = is_poor or bool(_at_chance([*sites, *exact_site_scores(state)]) or trivial_answers(state))
     return Answer(headline, tuple(filter(None, details)), needs_attention=is_poor, more=more)
 
 
@@ -190,10 +195,7 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
             yield "Most answers run on past their length limit, and score 0."
         elif stopped.initial and stopped.initial.value < 0.5:
             yield "Before training, most answers ran on past their length limit, and scored 0."
-        if score.rules.metric == ROUGE_L:
-            right = (each for each in answer_scores(state) if each.rules.metric == EXACT_MATCH)
-            yield from (f"Word for word, {_headline(each)}." for each in right if each.chance is not None)
-            yield "Each site can check the facts in its `comparison.html`."
+        yield from _beside_word_overlap(state) if score.rules.metric == ROUGE_L else ()
         if score.chance is None:
             yield "Workers of an earlier release gave this score, which has no baseline."
     elif trivial := trivial_answers(state):
@@ -201,9 +203,19 @@ def _caveats(state: State, score: MainScore) -> Iterator[str]:
     elif (scoring := scoring_of(state)) is not None:
         why = "there are too few test records" if scoring.sums else scoring.withheld or "no site has sent one"
         yield f"The generated answers have no score: {why}."
+        if scoring.withheld and len({each.profile.software_version for each in state.enrolled_to_train}) > 1:
+            yield "The sites run different releases, whose scores may not add up. Upgrade all workers."
     elif state.known_rules.scores_answers and any(each.profile.scores_answers for each in state.clients.values()):
         is_pending = state.is_scoring or not state.has_finished
         yield "Generated answers are scored when training ends." if is_pending else "No generated answers were scored."
+
+
+def _beside_word_overlap(state: State) -> Iterator[str]:
+    right = (each for each in answer_scores(state) if each.rules.metric == EXACT_MATCH)
+    yield from (f"Word for word, {_headline(each)}." for each in right if each.chance is not None)
+    for worst in exact_site_scores(state)[:1]:
+        yield f"At {named_sites(state, worst.sites)}, whose references are not free texts, {_headline(worst)}."
+    yield "Each site can check the facts in its `comparison.html`."
 
 
 def _in_full(state: State, score: MainScore) -> str:

@@ -70,6 +70,8 @@ async def test_the_last_round_keeps_its_class_counts_and_their_totals(tmp_path, 
     tested = [{name: result.num_examples for name, _, result in record.evaluations} for record in (first, last)]
     assert tested[1].keys() == set("abcd")
     assert tested[1]["a"] < tested[0]["a"]
+    assert {name for name, _, result in last.evaluations if result.test_version} == {"a"}
+    assert stored(config).best.round == last.number
     *_, before, after = reports_of("a")
     assert after["with_earlier_totals"] == ["class_counts"]
     supports = [each["support"] for each in json.loads(last.pooled[0].report_json)["classes"]]

@@ -26,6 +26,7 @@ from raflora.coordinator.servicers.handshake import wanted_sums
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 from raflora.coordinator.watching.summary import summary_of
 from raflora.coordinator.watching.verdict import verdict_of
+from raflora.worker.agent.secure_aggregation.fixed_parts import with_earlier_totals
 from raflora.worker.scoring.totals import AnsweredRecord, exact_totals
 
 LABELS = ["yes", "no"] * 20
@@ -153,6 +154,21 @@ def test_an_evaluation_by_generation_shows_the_metric_that_suits_its_references(
     found = summary(answered(state, Evaluation(100, metrics | {"free_texts": free_texts})))
     assert (found.score.estimate.value, found.score.chance) == pytest.approx(figures)
     assert found.quality.needs_attention == (not free_texts)
+
+
+def test_word_overlap_does_not_hide_a_site_with_wrong_queries():
+    right, wrong = ([f"SELECT a FROM t WHERE b {sign} {number}" for number in range(40)] for sign in "<>")  # noqa: S608
+    found = quality(scored(ada=totals(TEXTS, TEXTS), bob=totals(right, wrong)))
+    assert "At bob, whose references are not free texts, 0 % of the answers are wholly right." in found.details
+    assert found.needs_attention
+
+
+@pytest.mark.parametrize(("labels", "baseline"), [(LABELS[1:], 0.5), (LABELS + ["no"] * 40, 0.75)])
+def test_a_summed_baseline_follows_added_records_but_not_an_opt_out(labels, baseline):
+    name = "metrics/exact_match_baseline"
+    now, earlier = ({ANSWER_SUMS.name: totals(one, one), name: (one.count("no"), len(one))} for one in (labels, LABELS))
+    sent = with_earlier_totals(now, earlier)
+    assert scores_from(sent[ANSWER_SUMS.name])[0].baseline == sent[name][0] / sent[name][1] == baseline
 
 
 def test_the_scores_of_an_earlier_release_are_shown_but_not_added_to_others():

@@ -30,6 +30,7 @@ KINDS = {
     "YAML": ("W0: W1\nW2: W3\nW4: N0\nok: yes", [("yes", "no")]),
     "XML": ("<case><sign>W0 W1</sign><dose>N0</dose></case>", [("W1", "W2")]),
     "tool call": ('<tool_call>\n{"name": "add", "arguments": {"W0": N0}}\n</tool_call>', [("add", "drop")]),
+    "call and sentence": ('{"name": "add", "arguments": {"W0": N0}} I have noted it.', [("add", "drop")]),
     "Python call": ('[book(ward="W0", reason="W1 W2", bed=N0)]', [("bed=", "bed=-")]),
     "SQL": ("SELECT name FROM cases WHERE sign = 'W0 a' AND age > N0", [(">", "<"), (">", ">="), (" a'", " A'")]),
     "code": ("for x in W0:\n    if x != N0:\n        y += x\n    print(y)", [("!=", "=="), ("    print", "print")]),
@@ -102,6 +103,7 @@ def test_another_spelling_is_wholly_right(reference, answer):
     [
         ("5 mg", "5 mg or 50 mg"),
         ("20", "2.0"),
+        ("5 mW", "5 MW"),
         ("37", "<37"),
         ("37", "37 %"),
         ("3.10", "3.1"),
@@ -158,6 +160,9 @@ def test_the_best_of_several_accepted_answers_counts():
 def test_the_last_number_decides_only_where_it_is_a_result():
     assert matches("last-number", ("It is 18.",), "That makes 18, all in all, for the ward.")
     assert matches("last-number", ("4",), "The pack is 6x4")
+    assert matches("last-number", ("3 + 4 = 7",), "7")
+    assert not matches("last-number", ("return x > 5",), "return x < 5")
+    assert not matches("last-number", ("1, 2, 3",), "2, 1, 3")
     assert not matches("last-number", ("SELECT a FROM t WHERE b > 6",), "SELECT a FROM t WHERE b < 6")
 
 

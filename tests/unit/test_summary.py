@@ -218,8 +218,8 @@ def test_a_leakage_test_counts_only_for_its_own_round_and_sites(shift: int, verd
     state = replace(finished("accuracy", 0.5, 0.9, 0.8), audits=(Audit(2, tuple(EVERYBODY)[:2], values),))
     found = summary(state)
     expected = (f"Leakage test of round 2 at 2 of 3 sites: {verdict}.", "Round 1 has not been tested.")
-    assert found.protection.details[2:4] == expected
-    assert found.protection.details[4].endswith("`raflora audit --config FILE --adapter FOLDER`.")
+    assert found.protection.details[3:5] == expected
+    assert found.protection.details[5].endswith("`raflora audit --config FILE --adapter FOLDER`.")
     assert found.next_step.command.split()[1] == command
 
 

@@ -23,6 +23,9 @@ _CODE_SYMBOL = re.compile(r"[=<>{}\[\]|_\\^]|&&|[a-zA-Z]\(|\s--?[a-zA-Z]|\s\.?/\
 _RESULT = re.compile(
     r"(?:####|\banswer is:?|\banswer:)([^\n]{1,60})\Z|\\boxed\{([^\n]{1,60})\}[\s$.\\\])]*\Z", re.IGNORECASE
 )
+_EQUALS_NUMBER = re.compile(r"(?<![<>=!])= ?-?\$?\d[\w .,]{0,20}\Z")
+_NUMBER_LIST = re.compile(r"-?[\d.]+([,;] -?[\d.]+)+")
+_MEGA = re.compile(r"(?<=\d)( ?)M(?=[A-Za-z]{0,2}\b)")  # in lower case, 5 MW would equal 5 mW
 _SEPARATOR = re.compile(r"[,;\t\n\u3001\uff0c\uff1b\u060c\u061b→]")
 _KEY = re.compile(r"[^:\uff1a]{1,40}[:\uff1a]")
 _FINAL_PERIOD = re.compile(r"[.\u3002\u0964\u06d4]\Z")  # also that of Chinese and Japanese, Hindi and Urdu
@@ -51,7 +54,7 @@ def kind_of(reference: str) -> AnswerKind:
     has_symbols = _WORDS_PER_SYMBOL * len(_CODE_SYMBOL.findall(text)) >= _num_words(text)
     fits = {
         AnswerKind.SQL: _SQL.match(text) and not is_sentence,
-        AnswerKind.JSON: not is_sentence and any(isinstance(part, frozenset) for part in split_json(text)),
+        AnswerKind.JSON: _is_json(text, is_sentence=is_sentence),
         AnswerKind.RESULT: _result_in(text),
         AnswerKind.CODE: is_fenced or (has_symbols and not is_sentence),
         AnswerKind.SHORT: _num_words(text) <= _SHORT_WORDS,
@@ -76,6 +79,15 @@ def normal_form(text: str, kind: AnswerKind) -> Hashable:
     return _plain_form(text)
 
 
+def may_end_with_result(reference: str) -> bool:
+    """Return whether a reference's last number may stand for all of it, as in a sentence or a calculation."""
+    kind = kind_of(reference)
+    text = bare_text(reference)
+    if kind in (AnswerKind.CODE, AnswerKind.LIST):
+        return bool(_EQUALS_NUMBER.search(text))
+    return kind not in (AnswerKind.SQL, AnswerKind.JSON) and not _NUMBER_LIST.fullmatch(text)
+
+
 def bare_text(text: str) -> str:
     """Return an answer without its reasoning, and without a code fence around all of it."""
     text = comparable_text(text).strip()
@@ -85,6 +97,14 @@ def bare_text(text: str) -> str:
 def _num_words(text: str) -> float:
     """Two characters of a script without spaces count as a word. A symbol counts as none."""
     return sum(0.5 if UNSPACED.match(word) else 1 for word in words_of(text) if word[0].isalnum())
+
+
+def _is_json(text: str, *, is_sentence: bool) -> bool:
+    """An explanation that quotes a little JSON is a free text."""
+    parts = split_json(text)
+    between = [part for part in parts if isinstance(part, str)]
+    is_mostly_text = is_sentence and 3 * sum(map(len, between)) > 2 * len(text)
+    return len(between) < len(parts) and not is_mostly_text
 
 
 def _result_in(text: str) -> str:
@@ -103,6 +123,7 @@ def _is_list(text: str, *, is_sentence: bool) -> bool:
 
 
 def _plain_form(text: str) -> str:
+    text = _MEGA.sub(r"\1mega", text)
     text = _FINAL_PERIOD.sub("", " ".join(text.lower().replace("\N{MINUS SIGN}", "-").split()))
     text = re.sub(r"\d", lambda digit: str(int(digit[0])), text)  # the digits of any script
     return number[1].replace(",", "") if (number := _WHOLE_NUMBER.fullmatch(text)) else text

@@ -6,7 +6,7 @@ from typing import TypeAlias
 
 from raflora.common.reports.answer_scores import EXACT_MATCH, FIELD_F1, ROUGE_L, Grade, headline_metric
 from raflora.worker.data.records.answers import normalize_answer
-from raflora.worker.scoring.answer_kinds import AnswerKind, bare_text, kind_of, normal_form
+from raflora.worker.scoring.answer_kinds import AnswerKind, bare_text, kind_of, may_end_with_result, normal_form
 from raflora.worker.scoring.json_values import fields_in, filled
 from raflora.worker.scoring.word_overlap import rouge_l
 from raflora.worker.trainer_protocol import LAST_NUMBER
@@ -56,8 +56,8 @@ def has_fields(accepted: Accepted) -> bool:
 
 
 def matches(match: str, accepted: Accepted, answer: str) -> bool:
-    """Compare as `evaluation.match` says. The last number of a query or of JSON is no result, so all of it counts."""
-    if match == LAST_NUMBER and kind_of(accepted[0]) in (AnswerKind.SQL, AnswerKind.JSON):
+    """Compare as `evaluation.match` says. The last number of code or structured data is no result."""
+    if match == LAST_NUMBER and not may_end_with_result(accepted[0]):
         return bool(score(EXACT_MATCH, accepted, answer))
     given = normalize_answer(match, answer)
     return given is not None and any(normalize_answer(match, reference) == given for reference in accepted)

@@ -9,10 +9,11 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
+from raflora.common.reports.answer_scores import with_earlier_baselines
 from raflora.common.reports.counts import CALIBRATION_BINS, ClassCounts
 from raflora.common.reports.quantities import CLASS_COUNTS
 from raflora.common.reports.sums import ANSWER_SCORES, Sums
-from raflora.common.reports.vectors import MAX_SUMMED_CLASSES, counts_vector
+from raflora.common.reports.vectors import MAX_SUMMED_CLASSES, REFERENCE_PARTS, counts_vector
 
 _SIZES = slice(CALIBRATION_BINS, CALIBRATION_BINS + 3)  # of records, of scored records, and whether counts were hidden
 
@@ -21,8 +22,13 @@ def with_earlier_totals(values: Sums, earlier: Sums) -> Sums:
     """Return the values, with everything that does not depend on the adapter as it is in the `earlier` fixed parts."""
     found = dict(values)
     for name, before in earlier.items():
-        # Earlier answer scores are those of another adapter.
-        if name != ANSWER_SCORES and len(values.get(name, ())) == len(before):
+        if len(values.get(name, ())) != len(before):
+            continue
+        if name == ANSWER_SCORES:
+            found[name] = with_earlier_baselines(values[name], before)
+        elif name in REFERENCE_PARTS:  # it ends with its number of records; added ones need a new baseline
+            found[name] = tuple(before if values[name][-1] < before[-1] else values[name])
+        else:
             found[name] = _rescaled_counts(values[name], before) if name == CLASS_COUNTS.name else tuple(before)
     return found
 

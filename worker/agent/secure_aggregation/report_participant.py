@@ -10,7 +10,7 @@ import numpy as np
 
 from raflora.common.reports.quantities import REQUESTED
 from raflora.common.reports.sums import Sums
-from raflora.common.reports.vectors import FIXED, OF_TEST_RECORDS
+from raflora.common.reports.vectors import FIXED, OF_TEST_RECORDS, REFERENCE_PARTS
 from raflora.common.secure_aggregation.messages import read_offer
 from raflora.common.secure_aggregation.report_roster import MAX_PARTS, PART_NAME, RESAMPLED, ReportRoster, tag_of
 from raflora.common.secure_aggregation.wide_sum import MAX_SUM
@@ -23,6 +23,7 @@ from raflora.worker.agent.secure_aggregation.vector import masked_wide_words
 
 GROUPS = "sum-groups.json"  # the tag of this site's group, by manifest and fixed part
 _MAX_EXAMPLES = "evaluation.max_examples"  # stored with the tags: it selected the records of the groups' first sum
+_OF_SAMPLE = OF_TEST_RECORDS | REFERENCE_PARTS  # the fixed parts that depend on it
 _VALUES = "report-sum.json"  # the offer and the values of the current sum, and the latest of each fixed part
 _VECTOR = "masked-report"
 
@@ -71,7 +72,7 @@ class ReportParticipant(Participant):
             own = np.array(stored["values"][part.name]) if self.client_id in part.members else np.zeros(part.size)
             if part.is_fixed and self.client_id in part.members:
                 tags[part.name] = tag_of(next(group for group in part.groups if self.client_id in group))
-                tags |= {_MAX_EXAMPLES: self.task.evaluation.max_examples} if part.name in OF_TEST_RECORDS else {}
+                tags |= {_MAX_EXAMPLES: self.task.evaluation.max_examples} if part.name in _OF_SAMPLE else {}
             # Only the loss of a diverged adapter is clipped, and it stays far above any other.
             pieces.append(masked_wide_words(own.clip(-most, most), kept, roster, frozenset(self._sealed), segment))
         write_durably(self.state_dir / GROUPS, json.dumps(groups).encode())
@@ -82,7 +83,7 @@ class ReportParticipant(Participant):
     def _tags(self) -> dict[str, Any]:
         tags = dict(_read(self.state_dir / GROUPS).get(self.task.manifest_digest, {}))
         if tags.get(_MAX_EXAMPLES) != self.task.evaluation.max_examples:
-            tags |= dict.fromkeys(tags.keys() & OF_TEST_RECORDS, RESAMPLED)
+            tags |= dict.fromkeys(tags.keys() & _OF_SAMPLE, RESAMPLED)
         return tags
 
     def _fixed_parts(self) -> dict[str, tuple[float, ...]]:

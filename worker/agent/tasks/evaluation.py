@@ -78,8 +78,8 @@ class SliceEvaluation(ReportKind):
         )
 
     async def _test_version(self, evaluated: Evaluated) -> int:
-        """A site that sends no metrics does not say when its records change either."""
-        if not reported_metrics(self._site.policy, evaluated.metrics):
+        """A site that sends no results does not say when its records change either."""
+        if not evaluated.counts and not reported_metrics(self._site.policy, evaluated.metrics):
             return 0
         digest = f"{evaluated.test_digest}/{evaluated.num_examples}"
         return await asyncio.to_thread(version_of, self._site.state_dir, digest)

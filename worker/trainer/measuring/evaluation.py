@@ -124,7 +124,8 @@ class TestData:
         references = self.data.references
         is_sample = 0 < plan.max_examples < len(self.data.test)
         records = f"{references.ordered_test_digest}/{plan.max_examples}" if is_sample else references.test_digest
-        return f"{records}/{plan.match}" if plan.method == GENERATION else records
+        decoding = f"{plan.match}/{plan.max_new_tokens}" if plan.method == GENERATION else ""
+        return f"{records}/{self.data.summary.max_length}/{decoding}"
 
 
 @dataclass(frozen=True)
