@@ -24,7 +24,13 @@ from raflora.worker.config import CUSTOM, DataConfig, ModelConfig
 from raflora.worker.data.columns.checks import CAUSAL_LM, Table, setting
 from raflora.worker.data.columns.contents import column_names, holds_text
 from raflora.worker.data.columns.conventions import named_options
-from raflora.worker.data.columns.detection import in_one_layout, usual_conventions, usual_settings, with_answer_column
+from raflora.worker.data.columns.detection import (
+    in_one_layout,
+    unclear_references,
+    usual_conventions,
+    usual_settings,
+    with_answer_column,
+)
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.loading import columns_of
 from raflora.worker.data.source import source_to_predict
@@ -56,6 +62,7 @@ class Export:
     origin: Origin
     config: DataConfig
     notes: tuple[str, ...]  # reasons why the input may not be prepared as in training
+    can_score: bool = True  # False: the meaning of the references is unclear, and a note says so
 
 
 def load(
@@ -175,15 +182,23 @@ def with_columns_of(file: Path, export: Export) -> Export:
     # The map extends the given one, and the export records only a placeholder for the name of a second text.
     placeholders = {key for key, name in config if (key, name) in _PLACEHOLDERS.items()}
     unset = {key: found[key] for key in found.keys() - (config.model_fields_set - placeholders - {"label_map"})}
+    unclear = (
+        unclear_references(Table(origin.task, origin.labels, rows, config.model_copy(update=unset))) if rows else ""
+    )
     unset |= usual_conventions(Table(origin.task, origin.labels, rows, config.model_copy(update=unset))) if rows else {}
-    notes = [unsaved_formulas(rows)]
+    notes = [unsaved_formulas(rows), unclear and f"nothing is scored: {unclear}"]
     if spec.target is Target.CLASS and "label_column" in unset:
         notes.append(f"the labels are read from column {unset['label_column']!r}; if it holds none, pass --no-metrics")
     if spec.input is Input.PROMPT and rows:  # an image or a context under an unusual name would not be missed
         notes += _unread_notes(
             in_one_layout(Table(origin.task, (), rows, config.model_copy(update=unset)), needs_answer=False)
         )
-    export = replace(export, config=config.model_copy(update=unset), notes=(*export.notes, *filter(None, notes)))
+    export = replace(
+        export,
+        config=config.model_copy(update=unset),
+        notes=(*export.notes, *filter(None, notes)),
+        can_score=not unclear,
+    )
     return _with_only_text(rows, export) if has_text else export
 
 

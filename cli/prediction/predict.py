@@ -104,11 +104,12 @@ def predict(
         _check_comparable(export)
     inference = inference_of(export, base, batch_size=options.batch_size, max_new_tokens=options.max_new_tokens)
     silence_libraries()
-    survey = _checked(inference, file, given, reads_labels=not options.no_metrics)
+    scores = export.can_score and not options.no_metrics
+    survey = _checked(inference, file, given, reads_labels=scores)
     for note in export.notes:
         stderr_console().print(f"warning: {plain(note)}", soft_wrap=True)
     if compare or out is None:
-        compared = inference.compare(inference.rows_in(file), reads_references=not options.no_metrics)
+        compared = inference.compare(inference.rows_in(file), reads_references=scores)
         answers = list(_with_progress(compared, "comparing", survey.num_records))
         report_comparison(answers, survey, out, is_json=format == "json")
         return

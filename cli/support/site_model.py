@@ -6,6 +6,7 @@ from pathlib import Path
 from raflora.cli.results.origin import RECORD_FILE, read_origin
 from raflora.cli.support.formatting import plain
 from raflora.common.errors import ConfigError
+from raflora.worker.agent.auth.identity import has_had_worker
 from raflora.worker.agent.personalization.export import GLOBAL_COPY, HOME
 from raflora.worker.agent.personalization.history import read_history
 
@@ -15,7 +16,7 @@ def adapter_in(folder: Path) -> Path:
 
     Raises ConfigError if the site has none yet.
     """
-    if (folder / RECORD_FILE).is_file():
+    if not has_had_worker(folder):
         return folder
     past = read_history(folder)
     places = [folder / HOME, *sorted(folder.glob(f"{GLOBAL_COPY}*"), reverse=True)]
@@ -24,8 +25,6 @@ def adapter_in(folder: Path) -> Path:
         origins = {
             place: each for place, each in origins.items() if each.manifest_digest == past.federation.manifest_digest
         }
-    if not origins and past is None:
-        return folder
     if not origins:
         raise ConfigError(
             f"{folder}: this site has no model yet; wait until the federation has finished, or run "

@@ -207,13 +207,16 @@ def usual_settings(table: Table) -> Mapping[str, Any]:
     return {key: value for key, value in found.items() if value and value != getattr(config, key)}
 
 
+def unclear_references(table: Table) -> str:
+    """Return why the references of records to predict cannot be scored without a setting, or else ""."""
+    return ambiguous_list(with_answer_column(_with_pairs_only(in_one_layout(table, needs_answer=False))))
+
+
 def usual_conventions(table: Table) -> dict[str, Any]:
     """Return the conventions of records to predict. The export decides whether prompts have options and reasoning."""
     config = table.config
     table = with_answer_column(_with_pairs_only(in_one_layout(table, needs_answer=False)))
     found = {key: value for key, value in conventions_of(table).items() if key in ("json_columns", "answer_form")}
-    if problem := ambiguous_list(table):
-        raise DataError(problem)
     if "json_columns" in found:  # objects in JSON are read alike either way, and the output copies the cells
         first = {name: contents.filled_rows(table.rows, name)[:1] for name in table.answers}
         plain = {name for name, rows in first.items() for row in rows if _is_json_object(row[name])}
