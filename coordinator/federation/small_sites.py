@@ -30,7 +30,7 @@ def may_skip(rules: Rules, training: Training, clients: Sequence[Client]) -> set
     rank = shared_rank(rules, clients) if rules.masks_updates else 0
     by_size = sorted(clients, key=lambda client: (-client.profile.num_examples, client.client_id))
     organizations: set[str] = set()
-    found = set()
+    found: set[str] = set()
     for place, client in enumerate(by_size):
         profile = client.profile
         hides_others = len(organizations) < fewest and client.rank >= rank

@@ -81,12 +81,11 @@ def test_the_chat_tutorial_ends_with_a_served_model(tmp_path):
     assert "Close Account" in (tmp_path / "runs/chat/bank-c/comparison.html").read_text()
 
 
-def test_the_quickstart_trains_and_exports(tmp_path):
+def test_the_quickstart_ends_with_a_chat_with_the_sites_own_model(tmp_path):
     section = (ROOT / "README.md").read_text(encoding="utf-8").partition("## Quickstart")[2].partition("\n## ")[0]
     commands = blocks(section, "sh")[0].removeprefix(". .venv/bin/activate\n")
-    afterwards = re.findall(r"`(raflora export [^`]+|kill [^`]+)`", section)
+    afterwards = re.findall(r"`(kill [^`]+)`", section)
 
     output = run_in_bash(commands + "\n".join([*afterwards, "wait"]), tmp_path)
 
-    assert "5 of 5 rounds" in output
-    assert (tmp_path / "runs/adapter/adapter_model.safetensors").is_file()
+    assert "Change PIN" in output.partition("using bank-a/home")[2]

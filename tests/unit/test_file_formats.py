@@ -209,8 +209,9 @@ def test_predict_reads_a_list_of_accepted_answers(tokens, tmp_path):
         config = export_for(file, **settings).config
         assert predicted(file, tokens, **settings)[0][1] == "a"
         assert other_answers(next(read_rows(file)), config) == ("b",)
-        with pytest.raises(DataError, match="answer_form=accepted"):
-            export_for(file)
+        unclear = export_for(file)
+        assert not unclear.can_score
+        assert any("answer_form=accepted" in note for note in unclear.notes)
 
 
 def test_a_question_without_an_accepted_answer_can_be_skipped(read, tmp_path):

@@ -129,7 +129,7 @@ def record_result(state_dir: Path, result: FinalAdapter) -> None:
 def record_best(state_dir: Path, result: FinalAdapter | None) -> None:
     """Record the adapter in BEST, from which a local pass starts, or that there is none."""
     if (past := read_history(state_dir)) is not None:
-        best = result and ReceivedAdapter(result.adapter, result.remainder, result.lora_rank, result.scaling)
+        best = ReceivedAdapter(result.adapter, result.remainder, result.lora_rank, result.scaling) if result else None
         _write(state_dir, replace(past, best=best))
 
 
