@@ -22,6 +22,7 @@ from benchmarks.common.processes import Coordinator, Program
 from benchmarks.common.report import print_table
 from benchmarks.common.usage import MIB, forget_peak, tree_cpu_seconds, usage_of
 from benchmarks.run_traffic import BLOCKS, config_of, spec_of
+from raflora.cli.planning.round_time import coding_seconds, merge_seconds
 from raflora.common.recipe.defaults import RECIPE_5
 
 _WARM_UP_ROUNDS = 3
@@ -49,11 +50,27 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for mode in given.modes:
         ours = _measure(sys.executable, mode, given)
         other = _measure(given.beside, mode, given) if given.beside else {}
+        ours |= _planned(mode, given)
         rows = []
         for name, value in ours.items():
             beside = (f"{other[name]:.1f}", f"{value / other[name]:.2f}") if name in other else ("", "")
             rows.append([name, f"{value:.1f}", *beside])
         print_table((f"{mode}, from {given.blocks} of {BLOCKS} blocks", "this release", "the other", "ratio"), rows)
+
+
+def _planned(mode: str, given: argparse.Namespace) -> dict[str, float]:
+    """Return the estimates of `raflora plan` for one core, which compare with CPU seconds."""
+    config = config_of(RECIPE_5, is_masked=mode == "secure")
+    if given.method and mode == "plain":
+        config = config.model_copy(
+            update={"aggregation": config.aggregation.model_copy(update={"method": given.method})}
+        )
+    spec = spec_of(BLOCKS)
+    planned = {"plan: aggregation, CPU s": merge_seconds(config, spec, sum(given.ranks), 1)}
+    for rank in given.ranks:
+        seconds = coding_seconds(spec, rank=rank, global_rank=config.adapter.global_rank, cores=1)
+        planned[f"plan: rank-{rank} agent, CPU s"] = seconds
+    return planned
 
 
 def _measure(python: str, mode: str, given: argparse.Namespace) -> dict[str, float]:

@@ -2,7 +2,7 @@
 
 Nothing is trained. Sizes and rounds are those of `raflora plan` for Llama 3.1 8B with the settings of `raflora init`.
 Six equal sites make three passes, three at rank 4 and three at the global rank. The rounds depend on speeds and links.
-At the lowest speed, only the number of records limits them, which is the worst case.
+At the lowest speed, only the number of records limits them, which is the worst case. Each machine has eight cores.
 """
 
 import argparse
@@ -12,6 +12,7 @@ from itertools import product
 from benchmarks.common.report import print_table
 from raflora.cli.planning.cost import Links, PlanInputs, PlannedSite, plan_federation, site_traffic
 from raflora.cli.planning.footprint import BaseFacts, StepSetting
+from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.recipe.defaults import LANGUAGE_MODEL, RECIPE_5, Defaults
@@ -70,7 +71,8 @@ def _runs(config: CoordinatorConfig, records: int, speed: float, mbit: float) ->
     )
     setting = StepSetting(1, 256, extra_core_rank=global_rank)
     links = Links(mbit, _SITES * mbit)
-    inputs, _ = with_planned_rounds(PlanInputs(config, spec_of(BLOCKS), BaseFacts(), setting, sites, links))
+    given = PlanInputs(config, spec_of(BLOCKS), BaseFacts(), setting, sites, links, cores=Cores(8, 8))
+    inputs, _ = with_planned_rounds(given)
     for level in plan_federation(inputs).levels:
         yield level.rank, num_rounds_of(inputs.config), sum(site_traffic(inputs, level))
 

@@ -177,6 +177,7 @@ class CoordinatorContext:
             await asyncio.wait([self._storing[1]])  # one adapter in memory at a time
             self._storing = None
         if self._storing is None:
+            log.info("computing the initial adapter", modules=len(manifest.spec.modules))
             work = self.on_disk(store_initial_state, manifest, self.blobs, self._given)
             self._storing = manifest.digest, asyncio.create_task(work)
         try:
@@ -321,7 +322,7 @@ def check_settings(config: CoordinatorConfig) -> None:
     check_download(config.adapter.download, config.aggregation.options)
     check_momentum(config.aggregation.momentum, config.aggregation.options)
     if config.adapter.core:
-        check_core(config.adapter.download, config.aggregation.options, masked=config.aggregation.masked)
+        check_core(config.adapter.download, config.aggregation.options)
     check_ranks(config)
     if config.aggregation.protection is Protection.PRIVATE:
         check_private(config)

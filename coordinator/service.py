@@ -74,6 +74,7 @@ from raflora.coordinator.stores.replay import Replayed
 
 MAX_POLL_SECONDS = 45.0
 MAX_FAILURE_CHARS = 500
+_NO_BLOB = f"{UnknownBlob.reason}:"  # how a site's report of that failure starts
 _LARGE_COHORT = 100
 _SHORTEST_LIMIT_SECONDS = 1e-3  # for a task whose time is already over, since 0 stands for no limit
 
@@ -326,7 +327,8 @@ class CoordinatorService:
         await self.known_member(client_id, enrol_key)
         failure = plain(failure, MAX_FAILURE_CHARS)
         has_waited = self.engine.lacks_room and is_upload  # the site gave up waiting for the coordinator's storage
-        transition = await self.change(Fail(client_id, lease_token, failure, has_waited))
+        may_retry = has_waited or _asks_for_exact_slice(self.engine.state, client_id, failure)
+        transition = await self.change(Fail(client_id, lease_token, failure, may_retry))
         if transition.outcome is Outcome.ACCEPTED:
             log.warning("task failed", client=client_id, failure=failure)
         opened = transition.state.open
@@ -550,11 +552,18 @@ class CoordinatorService:
         return await asyncio.to_thread(sum_request, self.context.known_manifest, state, opened, whitening)
 
 
+def _asks_for_exact_slice(state: State, client_id: str, failure: str) -> bool:
+    """Return whether a site has failed only because its slice was not built."""
+    assignment = state.open.assignment_of(client_id) if state.open else None
+    return assignment is not None and failure.startswith(_NO_BLOB) and not _needs_exact_slice(state, assignment)
+
+
 def _needs_exact_slice(state: State, assignment: Assignment) -> bool:
-    """Return whether a site that is offered a replica has asked for its slice, has got it, or could not ask again."""
-    has_asked = assignment.failure.startswith(f"{UnknownBlob.reason}:")
+    """Return whether a task that has a replica must also name the exact slice."""
     has_got = assignment.slice_digest not in ("", state.start_digest)
-    return has_asked or has_got or state.known_rules.max_failures == 1
+    # A site allows one secure sum of evaluations per slice, so that digest must never change.
+    may_be_summed = state.phase is Phase.EVALUATING and state.known_rules.masks_updates
+    return assignment.failure.startswith(_NO_BLOB) or has_got or may_be_summed
 
 
 def _unbuilt_slice(manifest: Manifest, adapter_digest: str, rank: int) -> tuple[BlobReference, BlobReference | None]:

@@ -22,13 +22,13 @@ def check_download(download: str, method: MethodOptions) -> None:
 
 
 def check_core(download: str, method: MethodOptions, *, masked: bool = False) -> None:  # noqa: ARG001
-    """Raise ConfigError if core matrices cannot be trained alongside the rank slices."""
+    """Raise ConfigError if core matrices cannot be trained alongside the rank slices, `masked` or not."""
     if download != "whole":
         raise ConfigError(
             "adapter.core: a core matrix mixes all directions of the global adapter, but clients get only a slice; "
             'set adapter.download to "whole"'
         )
-    if make_method(method).merge_with_core is None:
+    if make_method(method).rule is None:
         raise ConfigError(
             f"adapter.core: {method.name} cannot aggregate core matrices; remove the setting, or use the method raflora"
         )

@@ -1,5 +1,6 @@
 """What a site sees before it consents: the counts of its own data, and everything that will leave it."""
 
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -64,6 +65,7 @@ async def length_and_data_lines(config: WorkerConfig, handshake: HandshakeResult
     survey = None
     try:
         if truncates_texts(handshake.model.task) and check_model(config.model).verdict is not Verdict.FAILED:
+            _announce("Loading the libraries and the tokenizer, and measuring the records' lengths")
             with suppress(TaskFailed):  # `data_lines` or the worker reports it
                 survey = (await trainer.preview(replace(_request(config, handshake), is_survey=True))).survey
         if survey is None or not (survey.lengths or config.policy.privacy):
@@ -74,6 +76,10 @@ async def length_and_data_lines(config: WorkerConfig, handshake: HandshakeResult
         return length, [*await data_lines(config, handshake, trainer), chosen]
     finally:
         await trainer.stop()
+
+
+def _announce(step: str) -> None:
+    print(f"{step} ...", file=sys.stderr, flush=True)
 
 
 def _request(config: WorkerConfig, handshake: HandshakeResult) -> Preview:
@@ -93,6 +99,7 @@ async def data_lines(
         return ["not counted, because a custom training script reads the data"]
     if (check := check_model(config.model)).verdict is Verdict.FAILED:
         return [f"{NOT_COUNTED}: {plain(check.found)}"]
+    _announce("Preparing and counting the records")
     try:
         found = await (trainer or TrainerProcess(config.policy.max_task_seconds)).preview(_request(config, handshake))
     except TaskFailed as error:

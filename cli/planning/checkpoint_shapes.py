@@ -5,6 +5,7 @@ No weights are read. tests/integration/test_plan_without_torch.py compares the r
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from fnmatch import fnmatchcase
 from math import prod
 from typing import Any
@@ -13,6 +14,7 @@ from raflora.cli.planning.footprint import BaseFacts
 from raflora.cli.setup.model_files import (
     BLOCKS,
     DECODER_BLOCKS,
+    MetadataUnavailable,
     Shapes,
     attention_widths,
     config_number,
@@ -31,6 +33,15 @@ from raflora.worker.layer_names import is_bypassed, is_in_language_model, is_in_
 
 # config.json determines the matrices of these families, which helps with a gated or quantized checkpoint.
 _LIKE_LLAMA = families_in("gemma gemma2 gemma3_text llama mistral qwen2 qwen3 smollm3")
+_SIZES = (
+    "hidden_size",
+    "intermediate_size",
+    "num_hidden_layers",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "vocab_size",
+)
+_UNUSUAL = ("attention_bias", "mlp_bias", "quantization_config", "quantization", "auto_map")
 _UNTIED_BY_DEFAULT = families_in("llama mistral qwen2 qwen3")
 _TRANSPOSED = families_in("gpt2 gpt-sw3 imagegpt openai-gpt")  # their weights are [in, out]
 _TWO_LAYER_CLASSIFIER = families_in("camembert electra longformer mpnet roberta xlm-roberta")
@@ -77,6 +88,30 @@ def estimate_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec,
         is_estimated=True,
     )
     return AdapterSpec(modules, tuple(TensorShape(*each) for each in trained.items())), base
+
+
+def exact_shapes(config: CoordinatorConfig, model: str) -> tuple[AdapterSpec, BaseFacts] | None:
+    """Return what building the model would give, if config.json alone decides it. That saves importing torch."""
+    if (config.model.task, config.adapter.target_modules) != (
+        "causal-lm",
+        ALL_LINEAR,
+    ) or config.adapter.modules_to_save:
+        return None
+    try:
+        settings = read_json(model, "config.json")
+    except MetadataUnavailable:
+        return None
+    family = str(settings.get("model_type"))
+    needed = (*_SIZES, "head_dim") if family.startswith(("gemma", "qwen3")) else _SIZES
+    is_complete = all(config_number(settings, name) for name in needed)
+    if family not in _LIKE_LLAMA or not is_complete or any(map(settings.get, _UNUSUAL)):
+        return None
+    spec, base = estimate_shapes(config, model)
+    width, queries, grouped = attention_widths(settings)
+    vectors = (4 if family in ("gemma2", "gemma3_text") else 2) * width  # a block's norms and biases
+    vectors += 2 * config_number(settings, "head_dim") if family in ("gemma3_text", "qwen3") else 0
+    vectors += queries + 2 * (grouped or queries) if family == "qwen2" else 0
+    return spec, replace(base, parameters=base.parameters + base.layers * vectors + width, is_estimated=False)
 
 
 def _is_linear(name: str, *, has_tower: bool) -> bool:

@@ -4,7 +4,7 @@ Pure arithmetic on settings, layer shapes and a list of sites. It uses no files,
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from math import ceil, inf, prod
 
 from raflora.cli.planning.footprint import (
@@ -15,6 +15,7 @@ from raflora.cli.planning.footprint import (
     footprint_of,
     trained_spec,
 )
+from raflora.cli.planning.round_time import Cores, coding_seconds, merge_seconds
 from raflora.common.changes.replica import ReplicaLayout, patch_bytes
 from raflora.common.changes.upload import ChangeLayout
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape, count_parameters
@@ -54,8 +55,6 @@ from raflora.worker.config import SitePolicy
 AGGREGATION_FLOPS = 10e9
 _FLOPS_OF_VALUES = 8 / 3  # the singular values of an n x n matrix cost this factor times n^3
 _HALF_PASSES = 4  # needed by the iterative SVD on trained factors; the FLOP rate already covers its panels
-_PATCH_SECONDS = 48e-9  # per value; this and the next are from `python -m benchmarks.run_traffic --time`
-_DECODING_SECONDS = 14e-9
 FEW_OWNERS = 2  # a rank partition with fewer sites than this causes a warning
 MAX_SITES = 100_000
 
@@ -94,6 +93,7 @@ class PlanInputs:
     sites: tuple[PlannedSite, ...]
     links: Links = Links()
     records_per_person: float = 1.0
+    cores: Cores = field(default_factory=Cores)
 
     @property
     def trained_spec(self) -> AdapterSpec:
@@ -130,6 +130,12 @@ class LevelPlan:
     sketch_host_bytes: int = 0  # the host memory in which the sketch is computed; estimated
     replica_bytes: int = 0  # the first download, if changes are transferred; exact
     patch_bytes: int = 0  # each later one; exact
+    coding_seconds: float = 0.0  # per round, to decode a patch and to code a change; estimated
+
+    @property
+    def overhead_seconds(self) -> float:
+        """What a round takes at a site besides its training."""
+        return self.transfer_seconds + self.coding_seconds
 
     @property
     def download_bytes(self) -> int:
@@ -192,11 +198,11 @@ def plan_federation(inputs: PlanInputs) -> FederationPlan:
     cohort_bytes = (_cohort_bytes(inputs, cohort, _download_bytes), _cohort_bytes(inputs, cohort, _update_bytes))
     levels = tuple(_level(inputs, rank, cohort_bytes) for rank in ranks)
     aggregation = aggregation_seconds(inputs, cohort)
-    slowest = max((level.transfer_seconds + level.training_seconds for level in levels), default=0.0)
+    slowest = max((level.overhead_seconds + level.training_seconds for level in levels), default=0.0)
     is_known = all(level.training_seconds for level in levels)
     round_seconds = slowest + aggregation if is_known else 0.0  # requires the speed at every rank
     longest = max(
-        level.transfer_seconds + min(level.training_seconds, _allowed_seconds(inputs, level)) for level in levels
+        level.overhead_seconds + min(level.training_seconds, _allowed_seconds(inputs, level)) for level in levels
     )
     by_rank = {level.rank: level for level in levels}
     paces = [_pace(inputs, site, by_rank[site.rank], cohort) for site in sites if site.knows_examples]
@@ -220,7 +226,7 @@ def _allowed_seconds(inputs: PlanInputs, level: LevelPlan) -> float:
     rules = rules_of(inputs.config)
     limit = rules.round_deadline_seconds + rules.max_wait_seconds
     limit = min(limit, rules.finish_in_seconds / rules.num_rounds or inf)
-    left = limit - level.transfer_seconds
+    left = limit - level.overhead_seconds
     fewest = level.training_seconds / MAX_EPOCH_PARTS if inputs.config.aggregation.masked else 0.0
     allowed = max(fewest, partial_training.training_seconds(limit, left=left, upload_seconds=0.0))
     return inf if inputs.setting.is_private else allowed
@@ -232,7 +238,7 @@ def _pace(inputs: PlanInputs, site: PlannedSite, level: LevelPlan, cohort: int) 
         return None
     examples = min(seconds, _allowed_seconds(inputs, level)) * site.profile.examples_per_second
     rounds = num_rounds_of(config) * cohort / len(inputs.sites)
-    return SitePace(site.name, seconds + level.transfer_seconds, rounds * examples / site.profile.num_examples)
+    return SitePace(site.name, seconds + level.overhead_seconds, rounds * examples / site.profile.num_examples)
 
 
 def _cohort_bytes(inputs: PlanInputs, cohort: int, size_of: Callable[[PlanInputs, int], int]) -> int:
@@ -354,6 +360,7 @@ def _level(inputs: PlanInputs, rank: int, cohort_bytes: tuple[int, int]) -> Leve
         measured_bytes=max((each.base_bytes + rank * each.bytes_per_rank for each in measured), default=0),
         memory_bytes=min(memories, default=0),
         transfer_seconds=links.seconds(_download_bytes(inputs, rank), all_down) + links.seconds(update_bytes, all_up),
+        coding_seconds=_coding_seconds(inputs, rank),
         training_seconds=slowest_training(inputs.config, sites),
     )
 
@@ -385,21 +392,21 @@ def aggregation_seconds(inputs: PlanInputs, cohort: int) -> float:
     """Estimate the time for one round's decompositions of all modules, divided among the aggregation processes."""
     # The widest possible stack comes from the cohort with the largest ranks.
     width = sum(sorted((site.rank for site in inputs.sites), reverse=True)[:cohort])
+    if transfers_changes(inputs.config):
+        return merge_seconds(inputs.config, inputs.spec, width, inputs.cores.coordinator)
     rank = inputs.config.adapter.global_rank
     total = sum(_aggregation_flops(module, width, rank) for module in inputs.trained_spec.modules)
     if inputs.setting.trained_parts is TrainedParts.CORE:  # only the singular values are computed, for the report
         total = _FLOPS_OF_VALUES * rank**3 * len(inputs.spec.modules)
-    return total / AGGREGATION_FLOPS / max(1, inputs.config.aggregation.processes) + _coding_seconds(inputs, width)
+    return total / AGGREGATION_FLOPS / max(1, inputs.config.aggregation.processes)
 
 
-def _coding_seconds(inputs: PlanInputs, uploaded_directions: int) -> float:
-    """Estimate the time in which one thread decodes a round's changes or their sum, and computes its patch."""
-    config = inputs.config
-    if not transfers_changes(config):
+def _coding_seconds(inputs: PlanInputs, rank: int) -> float:
+    if not transfers_changes(inputs.config):
         return 0.0
-    rank = config.adapter.global_rank
-    decoded = rank if config.aggregation.masked else uploaded_directions
-    return inputs.spec.per_rank * (rank * _PATCH_SECONDS + decoded * _DECODING_SECONDS)
+    return coding_seconds(
+        inputs.spec, rank=rank, global_rank=inputs.config.adapter.global_rank, cores=inputs.cores.site
+    )
 
 
 def _aggregation_flops(module: ModuleShape, width: int, rank: int) -> float:

@@ -15,18 +15,20 @@ from cyclopts.validators import Number
 from raflora.cli.manual import pages_folder
 from raflora.cli.planning.budget_costs import TABLE, utility_curve_for
 from raflora.cli.planning.census import Census, ResolvedSites, sites_of
-from raflora.cli.planning.checkpoint_shapes import estimate_shapes
+from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes
 from raflora.cli.planning.cost import Links, PlanInputs, plan_federation
 from raflora.cli.planning.dp_forecast import forecast_private
 from raflora.cli.planning.dp_screen import private_json, private_screen, private_sentence
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.image_tokens import image_tokens_note
+from raflora.cli.planning.round_time import Cores
 from raflora.cli.planning.rounds import with_planned_rounds
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.setup.init import Passes, UpdateOptions, proposed_settings
 from raflora.cli.setup.init_model import ModelOptions
 from raflora.cli.setup.model_files import MetadataUnavailable, local_copy, read_metadata
+from raflora.cli.support.libraries import load_libraries
 from raflora.cli.support.output import Format, print_screen
 from raflora.cli.support.roles import settings_of
 from raflora.common.errors import ConfigError, RafloraError, WrongRank
@@ -88,12 +90,16 @@ class SiteStep:
 @Parameter(name="*")
 @dataclass(frozen=True)
 class Bandwidth:
-    """Options for the network bandwidth."""
+    """Options for the network bandwidth, and for the CPUs that code and merge changes."""
 
     mbit: PositiveFloat = 100.0
     """The bandwidth of each site, in Mbit/s in each direction."""
     coordinator_mbit: PositiveFloat = 1000.0
     """The bandwidth of the coordinator in Mbit/s, shared by all sites."""
+    cores: PositiveInt = Cores.site
+    """The CPU cores of each site."""
+    coordinator_cores: PositiveInt = Cores.coordinator
+    """The CPU cores of the coordinator."""
 
 
 @Parameter(name="*")
@@ -195,6 +201,7 @@ def plan(
         sites=census.sites,
         links=Links(links.mbit, links.coordinator_mbit),
         records_per_person=promised.records_per_person,
+        cores=Cores(links.coordinator_cores, links.cores),
     )
     if config.model.task == IMAGE_TEXT:
         size = worker.data.image_size if worker else None
@@ -342,7 +349,9 @@ def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) ->
         if find_spec("torch") is None or find_spec("transformers") is None:
             spec, base = estimate_shapes(config, _source_of(model, offline=offline))
         else:
-            spec, base = _built_shapes(config, model, offline=offline)
+            source = local_copy(model)
+            known = exact_shapes(config, source) if Path(source).is_dir() or not offline else None
+            spec, base = known or _built_shapes(config, model, offline=offline)
         check_rank(spec, config.adapter.global_rank)
     except MetadataUnavailable as error:
         raise ConfigError(f"{error}; {_FROM_FOLDER}") from None
@@ -354,9 +363,7 @@ def _shapes_of_model(config: CoordinatorConfig, model: str, *, offline: bool) ->
 
 
 def _built_shapes(config: CoordinatorConfig, model: str, *, offline: bool) -> tuple[AdapterSpec, BaseFacts]:
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
-    silence_libraries()  # must run before the next imports load them
+    load_libraries("list the model's layers")
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow and optional
     from raflora.worker.trainer_protocol import ModelOrder  # noqa: PLC0415
 

@@ -26,7 +26,7 @@ def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]
     if not all(seconds.values()):
         return inputs, (_UNKNOWN,)
     whole = plan_federation(inputs)
-    overhead = whole.aggregation_seconds + max(level.transfer_seconds for level in whole.levels)
+    overhead = whole.aggregation_seconds + max(level.overhead_seconds for level in whole.levels)
     clients = [
         Client(site.name, "", replace(site.profile, min_round_examples=1), site.rank, 0) for site in inputs.sites
     ]

@@ -158,6 +158,7 @@ def _level_json(level: LevelPlan) -> dict[str, Any]:
         "framework_bytes": FRAMEWORK_BYTES,
         "memory_bytes": footprint.total_bytes or None,
         "least_memory_bytes": level.least_bytes or None,
+        "coding_seconds": level.coding_seconds or None,
         "transfer_seconds": level.transfer_seconds,
     }
     (exact if footprint.is_base_exact else estimated)["base_bytes"] = footprint.base_bytes or None
@@ -273,6 +274,7 @@ def _rows(assumed: PlanAssumptions) -> tuple[_Row, ...]:
         _Row("device memory", lambda level: _size(level.memory_bytes), MEASURED),
         _Row("host memory, sketch", lambda level: _size(level.sketch_host_bytes), ESTIMATED),
         _Row("training per round", lambda level: _time(level.training_seconds), speed_basis),
+        _Row("coding per round", lambda level: _time(level.coding_seconds), ESTIMATED),
         _Row("transfers per round", lambda level: _time(level.transfer_seconds), ESTIMATED),
     )
 
@@ -336,6 +338,11 @@ def _notes(plan: FederationPlan, assumed: PlanAssumptions) -> list[str]:
         rank = plan.levels[-1].rank
         extra = _size(FLOAT32_BYTES * inputs.spec.per_rank * rank)
         notes.append(f'Personalization needs up to {extra} more at rank {rank}, unless a site sets home = "off".')
+    if plan.levels[0].coding_seconds:
+        notes.append(
+            f"Coding and aggregation: {inputs.cores.site} CPU cores at every site (--cores), and "
+            f"{inputs.cores.coordinator} at the coordinator (--coordinator-cores)."
+        )
     if inputs.base.is_estimated:
         notes.append(
             "Without torch, the layers are estimated from the model's files. `raflora spec` lists them exactly."

@@ -8,6 +8,7 @@ from typing import Any
 
 from raflora.cli.setup.model_files import has_only_pickled_weights, read_settings
 from raflora.cli.support.formatting import named
+from raflora.cli.support.libraries import load_libraries
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.reports.preprocessing import MAX_CHAT_TEMPLATE_CHARACTERS
 from raflora.common.text.languages import LANGUAGE_CODE
@@ -123,9 +124,7 @@ def _known_tokens(model: str) -> set[str]:
 
 
 def _check_languages(model: str, languages: Sequence[str]) -> None:
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
-    silence_libraries()  # must run before the import below loads the libraries
+    load_libraries("check the languages")
     from raflora.worker.trainer.tasks.language.translation import check_languages  # noqa: PLC0415 - slow to import
 
     try:

@@ -32,6 +32,7 @@ from raflora.cli.setup.model_layers import (
     layers_by_width,
 )
 from raflora.cli.support.formatting import named, percent, plain
+from raflora.cli.support.libraries import load_libraries
 from raflora.cli.support.output import stderr_console
 from raflora.common.errors import ConfigError, RafloraError
 from raflora.common.tasks import IMAGE_TEXT, SEQ2SEQ, TASKS, Input, Target, task_spec
@@ -222,9 +223,7 @@ def _wide_layers(model: str, order: ModelOrder, about: ModelMetadata) -> Adapted
     is_usual = about.family in PLAIN_FAMILIES and (bool(head_of_family(order.task, about.family)) or is_decoder)
     if order.task == CUSTOM or not about.family or is_usual or not _has_torch():
         return layers_by_family(about)
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
-    silence_libraries()  # must run before the import below loads the libraries
+    load_libraries("list the model's layers")
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow to import
 
     try:
@@ -340,9 +339,7 @@ def _has_pooler(model: str) -> bool:
 
 
 def _head_by_torch(model: str, task: str, labels: Sequence[str]) -> tuple[str, ...]:
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
-    silence_libraries()  # must run before the import below loads the libraries
+    load_libraries("find the model's head")
     from raflora.worker.trainer.model.shapes import head_of  # noqa: PLC0415 - torch is slow to import
 
     order = ModelOrder(task, tuple(labels), ("all-linear",), (), lora_rank=1, seed=0)

@@ -14,6 +14,7 @@ from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.setup.conventions import check_output_layer, check_vocabulary, languages_in, read_chat_template
 from raflora.cli.setup.init_model import ModelOptions, ModelSections, model_sections
 from raflora.cli.setup.model_files import MetadataUnavailable, read_metadata
+from raflora.cli.support.libraries import load_libraries
 from raflora.common.errors import AdapterMismatch, ConfigError, NotFinite, RafloraError
 from raflora.common.lora.adapter import AdapterSpec, MixedRankAdapter, ModuleShape, TensorShape
 from raflora.common.tasks import task_spec
@@ -146,9 +147,7 @@ def _spec_of(config: CoordinatorConfig, model: str) -> AdapterSpec | None:
         return None
     if _labels_of_checkpoint(model) is None:
         return None
-    from raflora.worker.trainer.quiet import silence_libraries  # noqa: PLC0415
-
-    silence_libraries()  # must run before the import below loads the libraries
+    load_libraries("compare the adapter with the model")
     from raflora.worker.trainer.model.shapes import shapes_of  # noqa: PLC0415 - torch is slow to import
 
     adapter = config.adapter

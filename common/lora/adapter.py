@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from raflora.common.errors import AdapterMismatch, InvalidRequest, WrongRank
 from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.threads import in_threads
 
 Array = NDArray[np.float32]
 
@@ -233,13 +234,13 @@ def initial_adapter(spec: AdapterSpec, rank: int, seed: int) -> Adapter:
 
 
 def _initial_factors(spec: AdapterSpec, rank: int, seed: int) -> dict[str, Factors]:
-    modules = {}
-    for module in spec.modules:
+    def factors_of(module: ModuleShape) -> tuple[str, Factors]:
         gaussian = _generator(seed, module.name).standard_normal((module.in_features, rank))
         orthonormal, triangle = np.linalg.qr(gaussian)
         rows = (orthonormal * np.sign(np.diag(triangle))).T
-        modules[module.name] = Factors(rows.astype(np.float32), np.zeros((module.out_features, rank), dtype=np.float32))
-    return modules
+        return module.name, Factors(rows.astype(np.float32), np.zeros((module.out_features, rank), dtype=np.float32))
+
+    return dict(in_threads(factors_of, spec.modules, num_values=rank * spec.per_rank))
 
 
 def initial_tensors(spec: AdapterSpec, seed: int) -> dict[str, Array]:

@@ -12,14 +12,14 @@ from threadpoolctl import ThreadpoolController
 _controller = cache(ThreadpoolController)  # creating one inspects every loaded library
 
 _lock = threading.Lock()
-_limits: list[Any] = []  # one entry per open context; all are the limit that the first one has set
+_limits: list[Any] = []  # one entry per open context; the first has the original limit
 
 
 @contextmanager
 def single_threaded_blas() -> Iterator[None]:
     """Limit BLAS to one thread. The limit is that of the process, so it lasts until the last thread has left."""
     with _lock:
-        _limits.append(_limits[0] if _limits else _controller().limit(limits=1, user_api="blas"))
+        _limits.append(_controller().limit(limits=1, user_api="blas"))  # with OpenMP, each thread must set it
     try:
         yield
     finally:

@@ -117,7 +117,7 @@ class Fail:
     client_id: str
     lease_token: int
     failure: str
-    is_for_want_of_room: bool = False  # caused by the coordinator's full disk, so not held against the client
+    is_for_want_of_room: bool = False  # the coordinator's disk is full or a slice is not built, so never final
 
     @property
     def is_no_evaluation(self) -> bool:

@@ -171,7 +171,7 @@ async def test_a_change_needs_room_to_expand_only_if_its_norms_are_checked(tmp_p
 
 async def test_the_exact_slice_is_built_only_for_a_site_that_cannot_use_the_replica(tmp_path):
     adapter = {"target_modules": ["query"], "global_rank": 4, "download": "whole", "transfer": "changes"}
-    rounds = {"num_rounds": 2, "min_clients": 1, "evaluate_every": 0}
+    rounds = {"num_rounds": 2, "max_failures": 1, "min_clients": 1, "evaluate_every": 0}
     config = config_of(tmp_path, adapter=adapter, rounds=rounds, training__optimizer="muon")
     async with serving(config) as address:
         marker = tmp_path / "ada/state/changes/unusable"
@@ -197,7 +197,7 @@ async def test_the_phases_of_a_round_survive_a_restart_and_are_listed(tmp_path, 
         [summary] = (await list_rounds(connection)).rounds
         await print_rounds(connection=connection)
     phases = {phase.name: phase.seconds for phase in summary.phases}
-    assert phases.keys() >= {"upload", "other", "checks", "merge", "store"}
+    assert phases.keys() >= {"download", "upload", "other", "checks", "merge", "store"}
     assert 0 < phases["checks"] + phases["merge"] + phases["store"] <= summary.aggregation_seconds + 1e-3
     assert "evaluation" not in phases
     assert re.search(rf"merging +{phases['merge']:.1f} ", capsys.readouterr().out)

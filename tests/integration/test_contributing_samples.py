@@ -1,4 +1,4 @@
-"""The sample quantity and training rule of CONTRIBUTING.md work when they are added to a copy of the source."""
+"""The sample quantity, training rule and merge rule of CONTRIBUTING.md work on a copy of the source."""
 
 import re
 
@@ -17,7 +17,16 @@ def test_each_sample_takes_two_files_and_works_in_every_mode(tmp_path):
     source = copy_source(tmp_path)
     add_quantity(source)
     add_training_rule(source)
-    assert "7 passed" in run_on_copy(tmp_path, "sample_quantity.py", "sample_training_rule.py")
+    add_merge_rule(source)
+    assert "9 passed" in run_on_copy(tmp_path, "sample_quantity.py", "sample_training_rule.py", "sample_merge_rule.py")
+
+
+def add_merge_rule(source):
+    methods = source / "coordinator/aggregation/methods"
+    [block] = re.findall(r"```python\n(.*?)```", section_of("Add a merge rule"), re.DOTALL)
+    (methods / "half_step.py").write_text(block)
+    listed = (methods / "__init__.py").read_text().replace("        CORE,\n", "        CORE,\n        HALF_STEP,\n")
+    (methods / "__init__.py").write_text(f"from .half_step import HALF_STEP\n{listed}")
 
 
 def add_quantity(source):

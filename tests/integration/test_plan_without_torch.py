@@ -10,7 +10,8 @@ import pytest
 import transformers
 
 from raflora.cli.main import main
-from raflora.cli.planning.checkpoint_shapes import estimate_shapes
+from raflora.cli.planning.checkpoint_shapes import estimate_shapes, exact_shapes
+from raflora.cli.planning.footprint import BaseFacts
 from raflora.cli.setup.init import UpdateOptions, proposed_settings
 from raflora.cli.setup.init_model import ModelOptions
 from raflora.cli.setup.model_files import MetadataUnavailable
@@ -77,6 +78,18 @@ def test_the_estimated_shapes_are_those_of_the_built_model(case: str, tmp_path: 
     assert count_parameters(spec, 4) == count_parameters(built.spec, 4)
     assert base.parameters == pytest.approx(built.base["parameters"], rel=0.01)
     assert (base.layers, base.tokens) == (built.base["layers"], built.base["tokens"])
+
+
+@pytest.mark.parametrize("family", ["gemma", "gemma2", "gemma3_text", "llama", "mistral", "qwen2", "qwen3", "smollm3"])
+def test_a_usual_decoder_is_planned_exactly_without_building_it(family: str, tmp_path: Path) -> None:
+    transformers.AutoConfig.for_model(family, **SIZES, **DECODER).save_pretrained(tmp_path)
+    proposed = proposed_settings(ModelOptions(str(tmp_path), task="causal-lm"), UpdateOptions())
+    config = CoordinatorConfig.model_validate(proposed)
+    order = ModelOrder("causal-lm", (), config.adapter.target_modules, (), 1, 0)
+    built = shapes_of(ModelConfig(path=str(tmp_path), device="cpu"), order)
+    assert exact_shapes(config, str(tmp_path)) == (built.spec, BaseFacts.from_json(built.base, family))
+    change_json(tmp_path / "config.json", attention_bias=True)
+    assert exact_shapes(config, str(tmp_path)) is None
 
 
 def test_the_separate_output_layer_of_flan_t5_is_counted(tmp_path: Path) -> None:

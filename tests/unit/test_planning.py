@@ -29,6 +29,7 @@ from raflora.cli.planning.footprint import (
     count_trained_parameters,
     footprint_of,
 )
+from raflora.cli.planning.round_time import coding_seconds
 from raflora.common.errors import ConfigError
 from raflora.common.lora.adapter import AdapterSpec, ModuleShape
 from raflora.common.lora.codec import Layout, WireDtype
@@ -285,6 +286,17 @@ def test_more_processes_and_fewer_sites_aggregate_sooner() -> None:
     alone = planned(sites, spec, **changes).aggregation_seconds
     assert planned(sites, spec, aggregation__processes=4, **changes).aggregation_seconds == pytest.approx(alone / 4)
     assert 0 < planned(sites[:3], spec, **changes).aggregation_seconds < alone
+
+
+def test_a_round_of_changes_includes_the_coding_at_the_sites() -> None:
+    spec = llama("q")
+    ada = site("ada", 4)
+    ada = replace(ada, profile=replace(ada.profile, examples_per_second=2.0))
+    plan = planned([ada], spec, adapter__download="whole", adapter__transfer="changes", training__optimizer="muon")
+    [level] = plan.levels
+    assert 0 < level.coding_seconds < coding_seconds(spec, rank=4, global_rank=8, cores=1)
+    at_site = level.training_seconds + level.transfer_seconds + level.coding_seconds
+    assert plan.round_seconds == pytest.approx(at_site + plan.aggregation_seconds)
 
 
 def test_the_work_of_an_aggregation_is_counted_by_hand() -> None:

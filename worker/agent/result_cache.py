@@ -12,6 +12,7 @@ from itertools import islice
 from pathlib import Path
 
 from raflora.common.lora.training_plan import fields_after
+from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.messages import Blob, Task
@@ -123,7 +124,10 @@ def checkpoint_name(work: str, config: WorkerConfig, num_examples: int) -> str:
     """Return a name that changes with the settings and the opt-outs, even if the data has no stamp."""
     listed = file_of(config.data.opt_out.expanduser()) if config.data.opt_out else None
     listed_at = listed.stat().st_mtime_ns if listed and listed.exists() else 0
-    settings = config.model_dump_json(include={"model": True, "data": True, "policy": {"privacy"}})
+    unset = {key for key in ("split_column", "include", "exclude") if not getattr(config.data, key)}  # 0.7.0 lacks them
+    settings = config.model_dump_json(
+        include={"model": True, "data": True, "policy": {"privacy"}}, exclude={"data": unset}
+    )
     return hashlib.sha256(f"{work} {num_examples} {listed_at} {settings}".encode()).hexdigest()
 
 
@@ -137,5 +141,4 @@ def keep_checkpoints(state_dir: Path, work: str, *, kind: str = "") -> str:
 
 def blob_of(path: Path) -> Blob:
     """Return the digest and size of a file."""
-    with path.open("rb") as file:
-        return Blob(hashlib.file_digest(file, "sha256").hexdigest(), path.stat().st_size)
+    return Blob(digest_of_file(path), path.stat().st_size)
