@@ -4,7 +4,7 @@ import { el } from "./dom.js";
 import { table } from "./lists.js";
 import { capital, count, counted, known, measure, NOTHING, scoreFigure, share } from "./words.js";
 
-const MAX_SITES = 8; // more would not fit on the page
+const MAX_SITES = 6; // more would not fit on the page
 const TASKS = { "causal-lm": "text generation", dpo: "text generation from preferences", seq2seq: "text-to-text generation" };
 const GAIN_TITLES = { exact_match: "Wholly right answers", rouge_l: "Word overlap from 0 to 1", token_accuracy: "Right tokens, not whole answers" };
 
