@@ -81,9 +81,8 @@ def warn_of_listed_words(task: str, *, is_masked: bool, num_sites: int = 1, num_
         return ""
     source = "each secure sum" if is_masked else "each site's update"
     return (
-        "Words of the training records, including names that occur only once, can be listed: by the operator from "
-        f"{source}, and by every site from each round's change of the adapter. That finds most names in a round of "
-        "a hundred short records, and fewer in a larger one. Only a site's own privacy budget bounds it."
+        f"The operator can list words and names of the records from {source}, and every site can from each round's "
+        "adapter. Only a privacy budget bounds this."
     )
 
 

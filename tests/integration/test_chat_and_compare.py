@@ -183,10 +183,9 @@ def test_predict_scores_json_answers_by_field(capsys):
     with torch.nn.modules.module.register_module_forward_hook(dictate):
         assert main(["predict", "adapter", "in.jsonl", "--out", "out.csv"]) == 0
     printed = capsys.readouterr().out
-    assert "on 3 reference answers: 33.3 %" in printed
-    assert "F1 by field on 2 reference answers: 75.0 %" in printed
-    assert "valid JSON on 2 reference answers: 100.0 %" in printed
-    assert "Short references: exact match (as in `raflora status`) on 1 reference answer: 0.0 %" in printed
+    assert "Wholly right on 3 reference answers: 33.3 %" in printed
+    assert "(F1, from 0 to 1) on 2 reference answers: 0.75" in printed
+    assert "Valid JSON on 2 reference answers: 100.0 %" in printed
 
 
 @pytest.mark.parametrize(

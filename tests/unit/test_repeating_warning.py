@@ -43,6 +43,7 @@ def test_a_site_that_trains_without_a_budget_consents_to_it(federation, site, is
     handshake = HandshakeResult(1, "chats", ModelRequest("tiny", "", "causal-lm", (), ("q",), (), 8, 0), **federation)
     lines = [*upload_lines(config, handshake), *privacy_lines(config, handshake)]
     assert warnings_in(*lines) == [ALL] * is_warned
+    assert any("can list words and names" in line for line in lines) == is_warned
     assert ("never your records" in lines) != is_warned
 
 
@@ -52,7 +53,9 @@ def test_the_status_says_it_unless_every_site_has_a_budget(num_budgets, expected
     for name in list(EVERYBODY)[:num_budgets]:
         client = state.clients[name]
         state = state.with_client(replace(client, profile=replace(client.profile, privacy=PrivacyClaim(8, 1e-5))))
-    assert warnings_in(*summary_of(state, config_of(), verdict_of(state, 0.1)).protection.details) == expected
+    details = summary_of(state, config_of(), verdict_of(state, 0.1)).protection.details
+    assert warnings_in(*details) == expected
+    assert any("can list words and names" in each for each in details) == bool(expected)
 
 
 @BY_BUDGETS

@@ -66,6 +66,11 @@ def site_page(
         f"{len(adapters) + 1} models on {len(found)} of this site's {len(rows)} test records, with answers "
         f"of at most {limit} tokens. This page quotes the records, so protect it as you protect them.",
     ]
+    if not others:
+        notes.append(
+            "Any personalized adapter (the folder `home`) is not shown. "
+            "For its page, run `raflora predict FOLDER FILE --compare --out PAGE.html`."
+        )
     if num_left_out := count - len(found):
         notes.append(f"Left out for lack of a separate prompt within data.max_length: {num_left_out}.")
     return comparison_page(found, notes, title=last, others=others)
