@@ -121,6 +121,7 @@ nav:
       - Python API: reference/python-api.md
       - gRPC API: reference/grpc.md
       - reference/aggregation.md
+      - reference/recipes.md
       - reference/protocol.md
       - Status and dashboard: reference/status.md
       - Estimates of a plan: reference/plan.md

@@ -130,7 +130,7 @@ class UpdateOptions:
     """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task."""
     recipe: RecipeChoice = "5"
     """How the rank slices of a language model (causal-lm) are trained. Recipe 4 suits a few hundred records, and
-    workers up to 0.6.0 (`raflora docs language-models`). Other tasks, and private federations, have only one recipe."""
+    workers up to 0.6.0 (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
 
 
 def init(
