@@ -177,7 +177,7 @@ async def test_a_round_that_cannot_be_published_warns_and_waits_for_space(tmp_pa
 
     def watch(step: str) -> None:
         nonlocal is_full
-        is_full = is_full or step == "adapter.merged"
+        is_full = is_full or step == "round.merging"
         if is_full and step in WRITES:
             raise OSError(ENOSPC, os.strerror(ENOSPC))
 
@@ -232,7 +232,7 @@ async def test_on_a_disk_without_a_byte_nothing_is_lost_and_everything_goes_on_w
             assert entries_of(config) == before
             filler.unlink()
             # Fill the disk again once the round has closed, so that there is no space for its adapter.
-            failpoints.arm(partial(fill_at, "adapter.merged", disk))
+            failpoints.arm(partial(fill_at, "round.merging", disk))
             assert await run(lambda: send(bob, tasks[1], contents[1])) is Outcome.ACCEPTED
             await until(observer, lambda status: any("not yet published" in line for line in status.warnings))
             failpoints.arm(None)
