@@ -120,7 +120,7 @@ class WatchedSite(Site):
         own = {self.state_dir.name, "pid", "mishaps", "gate", f"{CANARY}-patients.jsonl"}
         assert {path.name for path in self.folder.iterdir()} <= own
         allowed = {"enrol-key", "alive", "egress.jsonl", "refusals.jsonl", "slices", "identity"}
-        allowed |= {"update.safetensors", "update.json", "home-work"}
+        allowed |= {"update.safetensors", "update.json", "home-work", "test-versions.txt"}
         assert {path.name for path in self.state_dir.iterdir()} <= allowed
 
 

@@ -165,6 +165,7 @@ async def test_a_join_sends_the_documented_profile_and_nothing_else(site: Watche
     (join,) = site.hostile.joins
     told = {field.name for field, _ in join.ListFields()}
     assert told == {
+        "knows_token_layers",
         "protocol",
         "client_id",
         "enrol_key",

@@ -139,7 +139,7 @@ async def test_a_site_keeps_its_class_prior_as_a_stock_peft_folder_if_that_score
             (told,) = (await observer.status.ListClients(status_pb2.ListClientsRequest())).clients
 
     home = config.state_dir / "home"
-    assert said[-1] == f"to use this site's personalized adapter, run `raflora predict {home} FILE`"
+    assert said[-1] == f"to use this site's personalized adapter, run `raflora predict {home.parent} FILE`"
     gain = await request_personalization(config.state_dir)
     assert (gain.kept, gain.personalization, told.gain.kept) == ("home", "class-prior", "home")
     assert f"lack 1 of 2 classes ({SIDES[0]})" in gain.sentence
