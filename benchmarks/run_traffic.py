@@ -58,7 +58,7 @@ def config_of(row: Defaults, *, is_masked: bool) -> CoordinatorConfig:
     settings["adapter"]["global_rank"] = _GLOBAL_RANK
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "llama-3.1-8b", "task": "causal-lm"}
-    settings["rounds"] = {"min_clients": _SITES, "passes": 3}
+    settings["rounds"] = {"min_clients": _SITES, "passes": 3, "min_records": row.min_round_records}
     return CoordinatorConfig.model_validate(settings)
 
 
