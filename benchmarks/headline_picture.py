@@ -1,52 +1,46 @@
-"""Plot the results of data_sizes.py: `python -m benchmarks.headline_picture docs/images/headline.png`."""
+"""Plot the results of site_models.py: `python -m benchmarks.headline_picture docs/images/headline.png`."""
 
 import json
 import sys
 from pathlib import Path
 
+from benchmarks.site_model_tables import Sites, global_adapter, mean, settings_in
 from raflora.simulation.report.plotting import FAINT, Plot, new_figure, styles_for, write_png
 
-RESULTS = Path(__file__).resolve().parent.parent / "docs/results/data-sizes.jsonl"
-TITLES = {
-    "alone": "Each site alone",
-    "fedavg": "FedAvg at the smallest rank",
-    "recipe-4": "raFLoRA, recipe 4",
-    "recipe-5": "raFLoRA, default",
-    "pooled": "Pooled training",
-}
-
-Setting = tuple[int, str, str, tuple[int, ...]]  # the records, the model, the source and the sites' ranks
+RESULTS = Path(__file__).resolve().parent.parent / "docs/results/site-models.jsonl"
+_OURS = "raFLoRA, each site's model"
+_SOURCES = {"e2e": "Sites share a task (E2E)", "multidogo": "Different industries (MultiDoGO)"}
 
 
-def losses_by_setting() -> dict[Setting, dict[str, float]]:
-    """Return the test loss of each kind of arm. A baseline has the learning rate with the lowest validation loss."""
-    rows = map(json.loads, RESULTS.read_text(encoding="utf-8").splitlines())
-    found: dict[Setting, dict[str, float]] = {}
-    for row in sorted(rows, key=lambda row: row["validation"]):
-        kind = row["arm"] if row["arm"].startswith("recipe") else row["arm"].split()[0]
-        setting = row["records"], row["model"], row["source"], tuple(row["ranks"])
-        found.setdefault(setting, {}).setdefault(kind, row["test"])
-    pooled = {setting[:-1]: losses["pooled"] for setting, losses in found.items() if "pooled" in losses}
-    for setting, losses in found.items():
-        if setting[:-1] in pooled:  # it does not depend on the sites' ranks
-            losses.setdefault("pooled", pooled[setting[:-1]])
-    return found
+def models_by_source() -> dict[str, dict[str, Sites]]:
+    """Return the sites' figures with each kind of model, for the most records that each source was run with."""
+    rows = [json.loads(line) for line in RESULTS.read_text(encoding="utf-8").splitlines()]
+    return {
+        source: {
+            "Each site alone": setting.alone,
+            "raFLoRA, global adapter": global_adapter(setting.arms["default"]["sites"]),
+            _OURS: setting.arms["default"]["sites"],
+            "Pooled training": setting.best("pooled"),
+        }
+        for (source, _), setting in settings_in(rows).items()
+    }
 
 
 def main(picture: str) -> None:
-    """Draw the largest setting in which every kind of arm has run."""
-    complete = {setting: losses for setting, losses in losses_by_setting().items() if losses.keys() >= TITLES.keys()}
-    records, model, *_ = setting = max(complete)
-    figure, (axis,) = new_figure(7.0, 2.2)
+    """Draw one panel for each source."""
+    sources = models_by_source()
+    figure, axes = new_figure(8.4, 2.4, 1, len(sources), shares_axes=False)
     colour = styles_for(["default"], ())["default"].colour
-    colours = [colour if kind == "recipe-5" else FAINT for kind in TITLES]
-    bars = axis.barh(list(TITLES.values()), [complete[setting][kind] for kind in TITLES], color=colours)
-    axis.bar_label(bars, fmt=" %.2f")
-    axis.invert_yaxis()
-    axis.margins(x=0.1)
-    axis.grid(visible=False)
-    axis.set(title=f"Test loss of {Path(model).name} on {records:,} records (lower is better)")
-    write_png(Plot("headline", "The recipes beside their alternatives", "", figure), Path(picture))
+    for axis, (source, models) in zip(axes, sources.items(), strict=True):
+        colours = [colour if title == _OURS else FAINT for title in models]
+        bars = axis.barh(list(models), [mean(sites, "test") for sites in models.values()], color=colours)
+        axis.bar_label(bars, fmt=" %.2f")
+        axis.invert_yaxis()
+        axis.margins(x=0.2)
+        axis.grid(visible=False)
+        axis.tick_params(labelleft=axis is axes[0])
+        axis.set(title=_SOURCES[source], xlabel="test loss (lower is better)")
+    write_png(Plot("headline", "What a site gets", "", figure), Path(picture))
 
 
 if __name__ == "__main__":

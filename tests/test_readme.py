@@ -6,7 +6,8 @@ import re
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.headline_picture import losses_by_setting
+from benchmarks.headline_picture import models_by_source
+from benchmarks.site_model_tables import mean
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
@@ -23,6 +24,21 @@ def table_rows(page, first_heading):
     table = re.search(rf"(?m)^\| {first_heading} .*\n(\|.*\n)+", (ROOT / page).read_text(encoding="utf-8"))[0]
     _, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
     return rows
+
+
+def losses_by_setting():
+    """Return the test loss of each kind of arm. A baseline has the learning rate with the lowest validation loss."""
+    rows = map(json.loads, (ROOT / "docs/results/data-sizes.jsonl").read_text(encoding="utf-8").splitlines())
+    found = {}
+    for row in sorted(rows, key=lambda row: row["validation"]):
+        kind = row["arm"] if row["arm"].startswith("recipe") else row["arm"].split()[0]
+        setting = row["records"], row["model"], row["source"], tuple(row["ranks"])
+        found.setdefault(setting, {}).setdefault(kind, row["test"])
+    pooled = {setting[:-1]: losses["pooled"] for setting, losses in found.items() if "pooled" in losses}
+    for setting, losses in found.items():
+        if setting[:-1] in pooled:  # it does not depend on the sites' ranks
+            losses.setdefault("pooled", pooled[setting[:-1]])
+    return found
 
 
 def figure_of(row):
@@ -44,6 +60,14 @@ def test_the_table_of_small_federations_has_every_experiment_with_a_pooled_refer
 
     assert [row[1:] for row in table_rows(RESULTS, "Model, sites and metric")] == [
         cells(name) for name, arm in rows if arm == "default" and (name, "pooled") in rows
+    ]
+
+
+def test_the_table_of_what_a_site_gets_has_the_figures_of_its_file():
+    assert [row[1:] for row in table_rows(RESULTS, "Task and metric")[:4]] == [
+        [f"{mean(sites, figure):.3f}" for sites in models.values()]
+        for models in models_by_source().values()
+        for figure in ("test", "others")
     ]
 
 

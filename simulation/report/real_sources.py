@@ -65,7 +65,7 @@ def curves_plot(comparisons: Sequence[tuple[ExperimentConfig, Results]]) -> Plot
     styles = styles_for(_PLOTTED, (POOLED,))
     for axis, (experiment, results) in zip(axes, comparisons, strict=False):
         is_score = task_spec(experiment.model.task).has_head
-        last = max((run.rounds for run in results.runs), default=experiment.fewest_rounds)
+        last = max([experiment.fewest_rounds, *(run.rounds for run in results.runs)])
         key, unit = ("score", 100) if is_score else ("loss", 1)
         finals = {row["arm"]: row[key] for row in benchmark_rows(experiment, results)}
         ends: list[tuple[float, float, str, Style]] = []

@@ -15,6 +15,7 @@ from raflora.worker.trainer_protocol import UNFINISHED, Evaluated
 
 _LIMIT = "max_personalization_seconds"
 SHORTENED = f"The local pass took only {{}} of its {{}} steps, because of {_LIMIT}."
+FEWER_PASSES = "The personalized adapter has had one more pass over your records than the local-only one."
 WARM_START = "The gain includes the federation's warm start, since the local-only adapter started from the base model."
 NO_TIME = f"The local-only baseline did not fit into {_LIMIT}, so the gain over training alone is not known."
 

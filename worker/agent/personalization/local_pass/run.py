@@ -66,10 +66,9 @@ class LocalPass:
         choice = await self._add_baselines(alone, choice)
         scores = {}
         if self._compares:
-            self._progress.begin("scoring the models on the test records", [len(self._located)])
             for name, located in self._located.items():
+                self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
                 scores[name] = await self._candidates.score(located, TEST)
-                self._progress.at(0, len(scores))
         gain = report.gain_of(choice, scores, self._context.loaded.num_test_examples, self._notes)
         await asyncio.to_thread(self._export, choice.kept, gain.sentence)
         shown = {title: self._located[name] for name, title in TITLES.items() if name in self._located.keys() - {BASE}}
@@ -119,6 +118,7 @@ class LocalPass:
         update = await self._train(Kept.ALONE, start, stage, "training alone, to compare") if stage else None
         if update is None:
             return choice
+        self._notes.append(report.FEWER_PASSES)
         if self._context.past.federation.is_warm:
             self._notes.append(report.WARM_START)
         located = await self._store(Kept.ALONE, start, update, 1.0)
