@@ -176,7 +176,8 @@ def _download(folder: Path, manifest: Manifest) -> Train:
     path = folder / "slice.download"
     rest = folder / "remainder.download"
     path.write_bytes(encode(manifest.first_adapter() if manifest.trains_core else own, adapter.wire_dtype))
-    plan = replace(manifest.plan(2, "site"), local_steps=2, local_epochs=0.0)
+    # The few measured layers stand for those of all blocks, so none is frozen.
+    plan = replace(manifest.plan(2, "site"), local_steps=2, local_epochs=0.0, freezes_token_layers=False)
     request = Train(str(path), str(folder / "update"), rank, manifest.scaling(rank), adapter.wire_dtype.value, plan)
     request = replace(request, trains_core=manifest.trains_core, extra_core_rank=manifest.extra_core_rank)
     if not manifest.remainder_bytes(rank):

@@ -124,7 +124,9 @@ def _findings(score: MainScore) -> Iterator[str]:
     """Yield what follows from round 0 and the baseline. A gain that a trivial model would have too is no finding."""
     is_trivial = score.round > 0 and score.reaches_chance(score.estimate)
     if score.has_not_improved:
-        yield "Training has not improved on round 0."
+        yield (
+            "This score has not improved on round 0." if score.is_generated else "Training has not improved on round 0."
+        )
         if score.is_below_initial and score.is_gain_uncertain:
             yield "The difference is within the uncertainty."
     elif score.is_gain_uncertain:
@@ -151,6 +153,10 @@ def _worst_site(state: State, score: MainScore, sites: Sequence[MainScore]) -> I
     metric = "" if worst.rules.metric == score.rules.metric else f"{title_of(worst)} "
     figure = f"{metric}{_figure(worst, worst.estimate.value)} on {worst.num_examples:,} test records"
     yield f"Worst site{among}: {named_sites(state, worst.sites)}, with {figure}."
+    if tied := frozenset(
+        name for each in sites[1:] if each.estimate.value == worst.estimate.value for name in each.sites
+    ):
+        yield f"The score is the same at {named_sites(state, tied)}."
     yield from _sites_at_chance(state, score, sites)
 
 

@@ -11,6 +11,7 @@ from torch.nn import functional
 from raflora.cli.diagnosis.checks import Verdict
 from raflora.cli.diagnosis.self_test import checks_in
 from raflora.cli.main import main
+from raflora.worker.trainer.optim.muon import orthogonalized
 from raflora.worker.trainer.self_test.cases import cases_for, run_case
 from raflora.worker.trainer.self_test.models import save_models
 
@@ -53,7 +54,7 @@ def test_a_wrong_gradient_fails_its_case(models: Path, monkeypatch: pytest.Monke
         ("DP classifier", "dp.clipped_gradients.clip_factors", lambda norms, _: torch.ones_like(norms)),
         ("DP noise", "dp.dp_sgd.normal", lambda count, _: torch.zeros(count).double().numpy()),
         ("Muon", "optim.muon.orthogonalized.__defaults__", (2,)),
-        ("recipe 5 in float32", "optim.adapter_muon._ITERATIONS", 2),
+        ("recipe 5 in float32", "optim.adapter_muon.orthogonalized", lambda each, _: orthogonalized(each, 2)),
         ("recipe 5 in bfloat16", "optim.weight_scale.exp", lambda _: 1.0),
         ("whitening", "training.moment_sums", lambda _: {}),
         ("drift correction", "optim.step.core_drifts", lambda _: []),

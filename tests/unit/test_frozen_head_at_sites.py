@@ -84,6 +84,8 @@ def test_members_agree_on_the_plan_with_workers_that_lack_its_newer_fields() -> 
             "part_number",
             "uses_adapter_muon",
             "omits_step_weights",
+            "freezes_token_layers",
+            "skips_rounds",
         )
     }
     expected = hashlib.sha256(json.dumps(older, sort_keys=True).encode()).hexdigest()

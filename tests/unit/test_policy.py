@@ -195,6 +195,7 @@ LOOSE_AND_STRICT: dict[str, tuple[Any, Any, Any]] = {  # two values, and the str
     "min_examples": (1, 100, 100),
     "max_new_tokens": (4096, 64, 64),
     "may_send_metrics": (True, False, False),
+    "may_train_token_layers": (True, False, False),
     "may_send_gain": (True, False, False),
     "may_send_head_statistics": (True, False, False),
     "may_send_input_moments": (True, False, False),
