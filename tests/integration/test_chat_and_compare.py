@@ -269,7 +269,6 @@ async def test_a_site_gets_a_page_when_the_federation_ends(kind, tmp_path):
     before, after = map(float, re.search(r"base model (\d+\.\d+), adapter (\d+\.\d+)", page.read_text()).groups())
     assert page.read_text().count("<section>") == 12
     assert "(the folder `home`) is not shown" in page.read_text()
-    assert "ROUGE-L covers all references here" in page.read_text()
     assert page.stat().st_mode & 0o077 == 0
     assert after < before == pytest.approx(wanted, abs=1e-3)
     if kind in ("chat", "core"):

@@ -3,10 +3,9 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from raflora.worker.data.records.accepted_answers import other_answers
-
 from raflora.common.errors import ConfigError
 from raflora.worker.config import DataConfig
+from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.data.records.conversations import (
     MESSAGES,
     PROMPT_RESPONSE,

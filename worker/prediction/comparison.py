@@ -4,9 +4,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from raflora.worker.data.records.accepted_answers import other_answers
-
 from raflora.common.reports.answer_scores import ROUGE_L
+from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.prediction.answers import AnswerRecords
 from raflora.worker.prediction.compared import ComparedRecord, ScoredAnswer
 from raflora.worker.readers.rows import Row

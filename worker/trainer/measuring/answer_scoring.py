@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from random import Random, SystemRandom
 
 import structlog
-from raflora.worker.data.records.accepted_answers import other_answers
 
+from raflora.worker.data.records.accepted_answers import other_answers
 from raflora.worker.readers.rows import DataError, Row
 from raflora.worker.scoring.grading import Accepted
 from raflora.worker.scoring.totals import AnsweredRecord, bounded_totals, exact_totals

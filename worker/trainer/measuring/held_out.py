@@ -6,11 +6,10 @@ from functools import partial
 from math import ceil
 from random import Random
 
-from raflora.worker.scoring.baseline import baseline_total
-from raflora.worker.scoring.grading import score, site_metric
-
 from raflora.common.telemetry.metric_names import CHANCE
 from raflora.worker.data.loading import LocalData
+from raflora.worker.scoring.baseline import baseline_total
+from raflora.worker.scoring.grading import score, site_metric
 from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
 from raflora.worker.trainer.model.adapter import AdaptedModel
