@@ -32,7 +32,7 @@ from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import FEW_RECORDS
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.supervision.process import TaskFailed
-from raflora.worker.trainer_protocol import TEST, VALIDATION, Evaluate
+from raflora.worker.trainer_protocol import TEST, VALIDATION, Evaluate, Evaluated
 
 
 class LocalPass:
@@ -64,7 +64,7 @@ class LocalPass:
         await asyncio.to_thread(self._export, choice.kept, ready)
         self._progress.answer(ready)
         choice = await self._add_baselines(alone, choice)
-        scores = {}
+        scores: dict[str, Evaluated] = {}
         if self._compares:
             for name, located in self._located.items():
                 self._progress.answer(f"Scoring model {len(scores) + 1} of {len(self._located)} on the test records.")
