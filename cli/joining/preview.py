@@ -267,7 +267,10 @@ def _listed_words(config: WorkerConfig, handshake: HandshakeResult) -> Iterator[
     warning = disclosure.warn_of_listed_words(handshake.model.task, is_masked=handshake.protection.is_masked)
     if not warning or config.evaluator:
         return
-    yield f"! {warning} In a round of a hundred short records, most names are found, even if they occur only once."
+    yield (
+        f"! {warning} Every site gets each round's adapter. In a round of a hundred short records, most names are "
+        "found, even if they occur only once."
+    )
     if not freezes_token_layers(config.policy, handshake) and handshake.protection is not Protection.PRIVATE:
         yield (
             "! this federation also trains the layers that see only the token, from which words are listed most "

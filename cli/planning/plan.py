@@ -179,12 +179,7 @@ def plan(
     # Environment overrides are meant for a coordinator or worker on this machine, not for that site.
     worker = None if step.worker is None else with_policy_file(settings_of(WorkerConfig, step.worker, environ={}))
     budget = _budget_of(worker, promised)
-    if federation is None:
-        config = _new_config(subject, budget, set_, offline=offline)
-    elif subject != PlannedModel(subject.model):
-        raise ConfigError(f"{federation} already sets the options of `raflora init`; leave it out, or use --set")
-    else:
-        config = settings_of(CoordinatorConfig, federation, overrides=set_)
+    config = _planned_config(federation, subject, budget, set_, offline=offline)
     spec, base = _shapes(config, subject.model, offline=offline)
     if budget is None and config.aggregation.epsilon:
         budget = PrivacyPolicy(epsilon=config.aggregation.epsilon)
@@ -208,6 +203,22 @@ def plan(
         note = image_tokens_note(subject.model or config.model.base_model, size, inputs.setting.tokens, offline=offline)
         census = replace(census, notes=(*census.notes, note))
     _print_plan(inputs, census, budget, format)
+
+
+def _planned_config(
+    federation: Path | None,
+    subject: PlannedModel,
+    budget: PrivacyPolicy | None,
+    set_: tuple[str, ...],
+    *,
+    offline: bool,
+) -> CoordinatorConfig:
+    """Return the settings in the file, or else those that `raflora init` would write. Raises ConfigError."""
+    if federation is None:
+        return _new_config(subject, budget, set_, offline=offline)
+    if subject != PlannedModel(subject.model):
+        raise ConfigError(f"{federation} already sets the options of `raflora init`; leave it out, or use --set")
+    return settings_of(CoordinatorConfig, federation, overrides=set_)
 
 
 def _new_config(

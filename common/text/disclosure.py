@@ -81,8 +81,8 @@ def warn_of_listed_words(task: str, *, is_masked: bool, num_sites: int = 1, num_
         return ""
     source = "each secure sum" if is_masked else "each site's update"
     return (
-        f"The operator can list words and names of the records from {source}, and every site or holder of an export "
-        "can from the adapter. Only a privacy budget bounds this."
+        f"The operator can list words and names from {source}, and so can anyone from the adapter. "
+        "Only a privacy budget bounds this."
     )
 
 
