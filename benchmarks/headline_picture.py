@@ -22,7 +22,7 @@ def models_by_source() -> dict[str, dict[str, Sites]]:
             _OURS: setting.arms["default"]["sites"],
             "Pooled training": setting.best("pooled"),
         }
-        for (source, _), setting in settings_in(rows).items()
+        for (_, source, _), setting in settings_in(rows).items()
     }
 
 

@@ -2,10 +2,14 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
+from operator import itemgetter
 from statistics import fmean
 from typing import Any
 
 from benchmarks.common.report import print_table
+
+CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 Row = Mapping[str, Any]
 Sites = Mapping[str, Row]  # each site's figures
@@ -32,10 +36,11 @@ class Setting:
         return [row["sites"] for arm, row in self.arms.items() if arm.startswith(kind)]
 
 
-def settings_in(rows: Sequence[Row]) -> dict[tuple[str, int], Setting]:
-    """Group the rows by source and number of records."""
-    keys = sorted({(row["source"], row["records"]) for row in rows})
-    return {key: Setting({row["arm"]: row for row in rows if (row["source"], row["records"]) == key}) for key in keys}
+def settings_in(rows: Sequence[Row]) -> dict[tuple[str, str, int], Setting]:
+    """Group the rows by model, source and number of records."""
+    key_of = itemgetter("model", "source", "records")
+    groups = groupby(sorted(rows, key=key_of), key_of)
+    return {key: Setting({row["arm"]: row for row in group}) for key, group in groups}
 
 
 def mean(sites: Sites, figure: str) -> float:
@@ -51,7 +56,7 @@ def global_adapter(sites: Sites) -> Sites:
 def print_tables(rows: Sequence[Row]) -> None:
     """Print each setting's means, and each site's test loss over its loss alone."""
     figures = ("validation", "test", "others", "right")
-    for (source, records), setting in settings_in(rows).items():
+    for (model, source, records), setting in settings_in(rows).items():
         alone = setting.alone
         shown = {"alone, each site's best": alone} if alone else {}
         for arm, row in sorted(setting.arms.items()):
@@ -62,4 +67,4 @@ def print_tables(rows: Sequence[Row]) -> None:
         for title, sites in shown.items():
             ratios = [f"{sites[name]['test'] / each['test']:.2f}" for name, each in alone.items()]
             table.append([title, *(f"{mean(sites, figure):.3f}" for figure in figures), " ".join(ratios)])
-        print_table((f"{source}, {records} records", *figures, "test over alone, largest site first"), table)
+        print_table((f"{model}, {source}, {records} records", *figures, "test over alone, largest site first"), table)

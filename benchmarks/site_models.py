@@ -26,9 +26,10 @@ import numpy as np
 
 from benchmarks import testbed
 from benchmarks.common.resumable_arms import run_missing_arms
+from benchmarks.common.unpadded_work import UnpaddedWork
 from benchmarks.data_sizes import PASSES, federate, manifest_of, pairs_by_site, trained_alone
 from benchmarks.real_sources import SOURCES
-from benchmarks.site_model_tables import print_tables
+from benchmarks.site_model_tables import CHAT_MODEL, print_tables
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
@@ -41,17 +42,17 @@ from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, pl
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SIZE_RATIO = 10
-_HELD_OUT = (80, 150)  # the most validation and test records of a site
+_HELD_OUT = {testbed.MODEL: (80, 150), CHAT_MODEL: (24, 150)}  # the most validation and test records of a site
 _CHOOSING_SHARE = 1 / 30  # a site chooses by as few validation records as its default holdout would give it
 _MIN_CHOOSING = 4
-_FROM_EACH_OTHER = 20  # test records
-_SETTING = ("source", "records")
+_SETTING = ("model", "source", "records")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the arms, and print all results of the file."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path, help="the folder that holds the data sets")
+    parser.add_argument("--model", choices=_HELD_OUT, default=testbed.MODEL)
     parser.add_argument("--source", choices=SOURCES, default="multidogo")
     parser.add_argument("--records", type=int, default=2000, help="at all sites together")
     parser.add_argument("--arms", nargs="*", default=["pooled 5e-4", "alone 1e-3", "alone-muon 1e-3", "default"])
@@ -59,7 +60,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     given = parser.parse_args(arguments)
     silence_libraries()
     set_up_logs("text", "error")
-    setting = {"model": testbed.MODEL, **{name: getattr(given, name) for name in _SETTING}}
+    setting = {name: getattr(given, name) for name in _SETTING}
     with TemporaryDirectory() as folder:
         bed = _load(given, Path(folder))
         print_tables(run_missing_arms(given.results, setting, given.arms, lambda arm: run(bed, arm)))
@@ -123,7 +124,8 @@ def _widened(bed: Testbed, adapter: Adapter) -> Adapter:
 
 
 def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter) -> dict[str, float]:
-    others = np.concatenate([each.test[:_FROM_EACH_OTHER] for each in bed.sites if each is not site])
+    count = max(len(each.validation) for each in bed.sites) // 4
+    others = np.concatenate([each.test[:count] for each in bed.sites if each is not site])
     splits = {"validation": site.validation, "test": site.test, "others": others}
     scores = {name: SimulatedSite(bed.work, site).scores(model, examples) for name, examples in splits.items()}
     means = {name: np.mean(each.losses) for name, each in scores.items()} | {"right": scores["test"].outcomes.mean()}
@@ -131,11 +133,14 @@ def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter) -> dict[st
 
 
 def _load(given: argparse.Namespace, folder: Path) -> Testbed:
-    train, *held_out = (pairs_by_site(testbed.MODEL, records) for records in SOURCES[given.source](given.data))
+    train, *held_out = (pairs_by_site(given.model, records) for records in SOURCES[given.source](given.data))
     sizes = site_sizes({name: len(pairs) for name, pairs in train.items()}, given.records)
     splits = [train[name][:size] for name, size in sizes.items()]
-    splits += [split[name][:most] for split, most in zip(held_out, _HELD_OUT, strict=True) for name in sizes]
-    return load_splits(splits, dict(zip(sizes, cycle((GLOBAL_RANK, GLOBAL_RANK // 8)))), folder)
+    splits += [
+        split[name][:most] for split, most in zip(held_out, _HELD_OUT[given.model], strict=True) for name in sizes
+    ]
+    ranks = dict(zip(sizes, cycle((GLOBAL_RANK, GLOBAL_RANK // 8))))
+    return load_splits(splits, ranks, folder, given.model, work=UnpaddedWork)
 
 
 if __name__ == "__main__":

@@ -58,6 +58,8 @@ def load_splits(
     folder: Path,
     base_model: str = testbed.MODEL,
     targets: Sequence[str] = (),
+    *,
+    work: type[TorchWork] = TorchWork,
 ) -> Testbed:
     """Save the model in `folder`, and load it. `splits` has the sites' training, then validation, then test records."""
     pairs = [pair for split in splits for pair in split]
@@ -75,7 +77,7 @@ def load_splits(
     assert len(examples) == len(pairs), "the sites are ranges of the records"
     ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, splits)]))]
     sites = [SimulatedClient(name, ranks[name], *ranges[number :: len(ranks)]) for number, name in enumerate(ranks)]
-    return Testbed(TorchWork(model, Examples(examples, (), preparation.collator)), sites)
+    return Testbed(work(model, Examples(examples, (), preparation.collator)), sites)
 
 
 def default_config(rounds: Mapping[str, Any]) -> CoordinatorConfig:
