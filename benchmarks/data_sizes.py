@@ -178,11 +178,11 @@ def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -
 
 
 def trained_alone(
-    bed: Testbed, site: SimulatedClient, rate: float, *, passes: int = PASSES, core_rank: int = 0
+    bed: Testbed, site: SimulatedClient, rate: float, *, steps: int = 0, core_rank: int = 0
 ) -> SiteAdapter:
     """Train one site from the base model: plain LoRA with AdamW or, with a `core_rank`, the default's task."""
     task = manifest_of(bed, "recipe-5", (), core_rank or site.rank).plan(1, "")
-    stage = single_run(replace(task, seed=0), rate, passes * ceil(site.num_examples / _BATCH_SIZE))
+    stage = single_run(replace(task, seed=0), rate, steps or PASSES * ceil(site.num_examples / _BATCH_SIZE))
     return SimulatedSite(bed.work, site).train_alone(stage if core_rank else local_only(stage), core_rank or site.rank)
 
 

@@ -1,7 +1,7 @@
 """The model that each site takes home, beside training alone and pooled: `python -m benchmarks.site_models DATA`.
 
 The real sites of a source train the testbed (testbed.py). The largest has ten times the records of the smallest, and
-every second one, including the smallest, has an eighth of the global rank. Every arm makes four passes in all:
+every second one, including the smallest, has an eighth of the global rank. Every arm makes the same passes in all:
 
   pooled RATE       one machine with all records at the global rank, with AdamW
   alone RATE        each site with its own records at its own rank, with AdamW
@@ -16,6 +16,7 @@ Results are appended to a file as they arrive, and a later run omits those that 
 import argparse
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import cycle
 from math import ceil
 from pathlib import Path
@@ -33,16 +34,18 @@ from benchmarks.site_model_tables import CHAT_MODEL, print_tables
 from benchmarks.testbed_sites import GLOBAL_RANK, Testbed, load_splits
 from raflora.common.lora.adapter import Adapter, Factors
 from raflora.common.lora.core_matrix import with_remainder
+from raflora.common.recipe.defaults import RECIPE_5
+from raflora.common.recipe.epoch_parts import parts_of
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.data.population import SimulatedClient, pooled_client
 from raflora.simulation.engine.local_pass import SimulatedSite
 from raflora.simulation.engine.personalization import rounds_of
-from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, plan_for, untrained
+from raflora.worker.agent.personalization.local_pass.plan import SiteAdapter, local_steps, plan_for, untrained
 from raflora.worker.trainer.quiet import silence_libraries
 
 _SIZE_RATIO = 10
-_HELD_OUT = {testbed.MODEL: (80, 150), CHAT_MODEL: (24, 150)}  # the most validation and test records of a site
+_HELD_OUT = {testbed.MODEL: (80, 150), CHAT_MODEL: (20, 100)}  # the most validation and test records of a site
 _CHOOSING_SHARE = 1 / 30  # a site chooses by as few validation records as its default holdout would give it
 _MIN_CHOOSING = 4
 _SETTING = ("model", "source", "records")
@@ -71,9 +74,13 @@ def run(bed: Testbed, arm: str) -> dict[str, Any]:
     kind, *words = arm.split()
     if kind in ("default", "fedavg"):
         return _federated(bed, kind, words)
-    learners = [pooled_client(bed.sites)] if kind == "pooled" else bed.sites
-    core_rank = GLOBAL_RANK if kind == "alone-muon" else 0
-    models = [trained_alone(bed, each, float(words[0]), passes=PASSES + 1, core_rank=core_rank) for each in learners]
+    rate = float(words[0])
+    steps = [_total_steps(site) for site in bed.sites]
+    if kind == "pooled":
+        models = [trained_alone(bed, pooled_client(bed.sites), rate, steps=sum(steps))]
+    else:
+        train = partial(trained_alone, bed, rate=rate, core_rank=GLOBAL_RANK if kind == "alone-muon" else 0)
+        models = [train(site, steps=own) for site, own in zip(bed.sites, steps, strict=True)]
     return {"sites": {site.client_id: _figures(bed, site, model) for site, model in zip(bed.sites, cycle(models))}}
 
 
@@ -87,6 +94,14 @@ def site_sizes(available: Mapping[str, int], total: int) -> dict[str, int]:
         if (sizes := np.minimum(most, scale * shares).astype(int)).sum() >= total:
             return dict(zip(names, sizes.tolist(), strict=True))
     raise SystemExit(f"with these sizes, the source has {most.sum()} short records, but {total} are needed")
+
+
+def _total_steps(site: SimulatedClient) -> int:
+    """Return the site's steps with the default. Records that are too few for all parts of an epoch are repeated."""
+    records = site.num_examples
+    size = RECIPE_5.batch_size
+    passes = PASSES * RECIPE_5.parts / len(parts_of(records, RECIPE_5.parts, size))
+    return round(passes * ceil(records / size)) + local_steps(records, size)
 
 
 def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:

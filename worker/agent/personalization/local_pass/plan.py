@@ -22,6 +22,10 @@ from raflora.worker.agent.personalization.selection import mean_difference, shar
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
 _PASS_RATE = 0.5  # of the learning rate in the site's first round
+_MIN_STEPS = (
+    128  # a small site has had little weight in the global adapter, and one short pass does not make up for that
+)
+_MAX_PASSES = 2
 
 
 @dataclass(frozen=True)
@@ -67,11 +71,17 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     """Return the plan after these rounds, which have their numbers of steps and no skew factor."""
     rate = max(plan.learning_rate for plan in rounds)
     task = replace(rounds[-1], seed=0, part_number=0)
-    one_pass = max(1, int(min(ceil(num_examples / task.batch_size), max_pass_steps)))
+    steps = max(1, int(min(local_steps(num_examples, task.batch_size), max_pass_steps)))
     return LocalPlan(
-        own=single_run(task, _PASS_RATE * rate, one_pass),
-        alone=single_run(task, rate, max(one_pass, sum(plan.local_steps for plan in rounds))),
+        own=single_run(task, _PASS_RATE * rate, steps),
+        alone=single_run(task, rate, max(steps, sum(plan.local_steps for plan in rounds))),
     )
+
+
+def local_steps(num_examples: int, batch_size: int) -> int:
+    """Return the steps of the local pass, in which a small site repeats its records."""
+    one_pass = ceil(num_examples / batch_size)
+    return max(one_pass, min(_MIN_STEPS, _MAX_PASSES * one_pass))
 
 
 def untrained(spec: AdapterSpec, *, rank: int, global_rank: int) -> SiteAdapter:
