@@ -137,6 +137,18 @@ def test_unread_files_are_counted_anew_without_rebuilding_the_copy(site):
         assert [int(each["why"][0]) for each in logs if each["event"] == "files are not read"] == [number]
 
 
+def test_a_folder_with_both_splits_warns_only_of_the_files_that_neither_reads(site):
+    parts = site.folder / "parts"
+    parts.mkdir()
+    lines = (site.folder / "a.jsonl").read_text().splitlines()
+    for name, own in {"train": lines[:10], "test": lines[10:20], "validation": lines[20:]}.items():
+        (parts / f"{name}.jsonl").write_text("\n".join(own))
+    with capture_logs() as logs:
+        site.start(train=str(parts), test=str(parts / ".." / "parts"))
+    warnings = [each["why"] for each in logs if each["event"] == "files are not read"]
+    assert warnings == ["1 file(s) not read, held out by their names: validation.jsonl"]
+
+
 def test_what_a_kill_leaves_at_any_step_is_not_used(site):
     site.start(max_length=41)
     numbers = count()

@@ -2,7 +2,6 @@
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 from raflora.worker.data.progress import with_progress
@@ -41,8 +40,7 @@ def inventory_lines(train: Source, test: Source | None, asked: frozenset[str]) -
     lines[_MAX_GROUPS:] = [f"and {len(lines) - _MAX_GROUPS:,} more groups"] if lines[_MAX_GROUPS:] else []
     if test is None and listing.held_out:
         lines.append("the test split is drawn from the training records; to test on held-out files, set data.test")
-    unlisted = {why: [file for file in files if file not in roles] for why, files in listing.skipped.items()}
-    notes = replace(listing, skipped=unlisted).notes
+    notes = listing.notes_except(roles)
     return [*lines, *(f"! {note}" for note in (*notes, *problems[:_MAX_GROUPS]))]
 
 

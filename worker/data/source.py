@@ -144,7 +144,9 @@ class Source:
     @property
     def notes(self) -> tuple[str, ...]:
         """The counts of the files that are not read, and of what `rows` has left out."""
-        return (*(self.listing.notes if self.listing else ()), *self.reading_notes)
+        if self.listing is None or (self.role is Role.TEST and self._is_trained_on):  # the training data counts them
+            return self.reading_notes
+        return (*self.listing.notes_except(self._own_test_files()), *self.reading_notes)
 
     @property
     def reading_notes(self) -> tuple[str, ...]:
@@ -218,6 +220,14 @@ class Source:
         if not (is_selected and self._obeys_columns and self._has_columns):
             return None
         return SplitColumn(self.config, self._split_names)
+
+    def _own_test_files(self) -> set[Path]:
+        """Return the files of the test split, if data.test names this training folder or pattern too."""
+        if self.role is Role.TRAINING and self.config.test:
+            test = replace(self, name=self.config.test, split=self.config.test_split, role=Role.TEST)
+            with suppress(DataError):  # reading the test data reports it
+                return set(replace(test, name=self.name).files if test._is_trained_on else ())
+        return set()
 
     @property
     def _has_columns(self) -> bool:

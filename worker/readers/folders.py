@@ -3,7 +3,7 @@
 import glob
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -70,6 +70,11 @@ class Listing:
             for why, paths in self.skipped.items()
             if paths
         )
+
+    def notes_except(self, read: Container[Path]) -> tuple[str, ...]:
+        """Return the `notes` without these files, which are read for another purpose."""
+        unread = {why: [file for file in files if file not in read] for why, files in self.skipped.items()}
+        return Listing(self.root, self.files, unread).notes
 
     def without(self, files: Iterable[Path], why: str) -> "Listing":
         """Return the listing with those of the files that it reads moved to `skipped`."""
