@@ -193,10 +193,11 @@ def test_a_template_error_is_reported_with_its_location(folder: Path, base: Any)
         prepared(folder, base).example(row(messages=CHAT))
 
 
-def test_messages_without_a_chat_template_are_rejected_with_advice(llama: Path, tmp_path: Path, base: Any) -> None:
+@pytest.mark.parametrize("turns", [CHAT, [{"from": "human", "value": "2 + 3?"}, {"from": "gpt", "value": "5"}]])
+def test_messages_without_a_chat_template_are_rejected_with_advice(turns: Any, tmp_path: Path, base: Any) -> None:
     save_bpe(tmp_path, chat_template=False)
-    with pytest.raises(ModelError, match=r"no chat template.*chat_template\.jinja.*data\.chat = false"):
-        prepared(tmp_path, base).example(row(messages=CHAT))
+    with pytest.raises(ModelError, match=r"no chat template.*operator.*chat variant.*chat_template\.jinja.*--model"):
+        prepared(tmp_path, base).example(row(messages=turns))
     assert texts(prepared(tmp_path, base), row(prompt="2 + 3?", response="5"))[1] == f"5{EOS}"
 
 

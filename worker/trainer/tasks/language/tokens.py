@@ -289,9 +289,10 @@ class Tokens:
     def _load_template(self, conversation: Conversation, where: str) -> Template:
         if not self.tokenizer.chat_template:
             raise ModelError(
-                f"{self._folder}: the tokenizer has no chat template, which messages and data.chat need ({where}); "
-                "put the chat_template.jinja of the model's chat variant into the folder, or use prompt and response "
-                "columns with data.chat = false"
+                f"{self._folder}: the tokenizer has no chat template, which conversations need ({where}). Ask the "
+                "operator for a federation on the model's chat variant, often named -Instruct. To keep this model, "
+                "all sites add the same chat_template.jinja to a copy of it, and pass that folder with --model. "
+                "Only records with a prompt and a response column need no template, with data.chat = false"
             )
         try:
             return template_of(self.tokenizer, conversation.tools)
