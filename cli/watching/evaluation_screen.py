@@ -86,24 +86,24 @@ def best_line(status: status_pb2.FederationStatus) -> Text:
 
 
 def evaluations_table(summaries: Iterable[status_pb2.RoundSummary]) -> Table | None:
-    """Return one row per evaluated round, or None if this table would add nothing to the table of rounds."""
+    """Return the scores by rank and those of the evaluators, which the table of rounds lacks, or None."""
     evaluated = [summary for summary in summaries if summary.evaluations]
-    if not any(len(s.rank_levels) > 1 or s.central_metrics for s in evaluated):
+    has_ranks = any(len(summary.rank_levels) > 1 for summary in evaluated)
+    has_evaluators = any(summary.central_metrics for summary in evaluated)
+    if not (has_ranks or has_evaluators):
         return None
+    name = _common_name([level for summary in evaluated for level in summary.rank_levels])
+    columns = {}
+    if has_ranks:
+        columns[f"{name} by rank"] = [_levels(summary.rank_levels, name) for summary in evaluated]
+    if has_evaluators:
+        columns["central evaluators"] = [_format_metrics(summary.central_metrics) for summary in evaluated]
     table = open_table()
-    for heading in ("evaluated", "federated", "loss"):
-        table.add_column(heading, justify="right", no_wrap=True)
-    for heading in ("by rank", "central"):
+    table.add_column("round", justify="right", no_wrap=True)
+    for heading in columns:
         table.add_column(heading)
-    for summary in evaluated:
-        name = _common_name(summary.rank_levels)
-        table.add_row(
-            str(summary.round),
-            headline(summary)[1],
-            eval_loss(summary),
-            _levels(summary.rank_levels, name) or NOTHING,
-            _format_metrics(summary.central_metrics) or NOTHING,
-        )
+    for summary, *cells in zip(evaluated, *columns.values(), strict=True):
+        table.add_row(str(summary.round), *(cell or NOTHING for cell in cells))
     return table
 
 

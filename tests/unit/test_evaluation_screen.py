@@ -97,9 +97,17 @@ def test_the_table_of_evaluations_fits_a_narrow_terminal() -> None:
         many.rank_levels.add(lora_rank=rank, metrics={"accuracy": 0.875})
     lines = drawn(evaluations_table([summary(1), evaluated(3), many]) or "")
     assert all(len(line) <= 80 for line in lines)
-    assert lines[0].split() == ["evaluated", "federated", "loss", "by", "rank", "central"]
-    assert lines[2].split()[:4] == ["3", "62.5", "%", "0.750"]
+    assert lines[0].split() == ["round", "accuracy", "by", "rank", "central", "evaluators"]
+    assert lines[2].split()[:4] == ["3", "2:", "50.0", "%,"]
     assert "64: 87.5 %" in " ".join(" ".join(lines).split())
+
+
+def test_a_table_of_losses_by_rank_names_its_metric_and_has_no_empty_column() -> None:
+    found = summary(1)
+    for rank in (4, 8):
+        found.rank_levels.add(lora_rank=rank, metrics={"eval_loss": 1 / rank})
+    lines = drawn(evaluations_table([found]) or "")
+    assert [" ".join(line.split()) for line in lines] == ["round eval_loss by rank", "1 4: 0.250, 8: 0.125"]
 
 
 def test_where_there_is_one_rank_and_no_evaluator_there_is_no_second_table() -> None:
