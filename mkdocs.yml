@@ -122,6 +122,7 @@ nav:
       - gRPC API: reference/grpc.md
       - reference/aggregation.md
       - reference/recipes.md
+      - reference/round-planning.md
       - reference/protocol.md
       - Status and dashboard: reference/status.md
       - Estimates of a plan: reference/plan.md
