@@ -112,6 +112,7 @@ def test_the_compute_dtype_of_a_quantized_model_is_one_that_the_device_supports(
 ) -> None:
     for has_kernels, expected in ((True, "bfloat16"), (False, "float32")):
         monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda has=has_kernels: has)
+        monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: True)
         assert half_precision_of(torch.device("cpu")) == expected
     for has_bfloat16, expected in ((True, "bfloat16"), (False, "float16")):
         monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda *, has=has_bfloat16, **_: has)
@@ -327,3 +328,10 @@ def test_new_dropout_layers_inherit_the_mode_of_the_model(llama: Path) -> None:
     plain = logits(model)
     set_dropout(model, 0.9)
     torch.testing.assert_close(model.live(input_ids=TOKENS).logits, plain, atol=0, rtol=0)
+
+
+def test_a_cpu_whose_kernels_only_convert_bfloat16_computes_in_float32(monkeypatch):
+    monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda: True)
+    monkeypatch.setattr(torch.cpu, "_is_avx512_supported", lambda: True)
+    monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: False)
+    assert half_precision_of(torch.device("cpu")) == "float32"

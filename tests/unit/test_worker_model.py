@@ -337,6 +337,7 @@ def test_bfloat16_is_upcast_where_it_is_only_emulated(
     folder = save_vit(tmp_path)
     AutoModelForImageClassification.from_pretrained(folder, dtype="bfloat16").save_pretrained(folder)
     monkeypatch.setattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", lambda: has_kernels)
+    monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_kernels)
     frozen = {p.dtype for p in load(folder, VIT_ORDER).live.parameters() if not p.requires_grad}
     assert frozen == {expected}
     chosen = load_model(ModelConfig(path=str(folder), dtype="bfloat16", device="cpu"), VIT_ORDER)

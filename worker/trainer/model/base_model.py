@@ -105,7 +105,7 @@ def half_precision_of(device: torch.device) -> str:
 def emulates_bfloat16(device: torch.device) -> bool:
     """Return whether the device emulates bfloat16, which is many times slower than other dtypes.
 
-    This applies to GPUs before Ampere (T4, RTX 20) and to CPUs without torch kernels for it (most without AVX-512).
+    This applies to GPUs before Ampere (T4, RTX 20) and to CPUs without bfloat16 instructions.
     """
     if device.type == "cuda":
         return not torch.cuda.is_bf16_supported(including_emulation=False)
@@ -114,7 +114,9 @@ def emulates_bfloat16(device: torch.device) -> bool:
     if device.type == "mps":
         return not torch.backends.mps.is_macos_or_newer(14, 0)
     has_kernels = getattr(torch.ops.mkldnn, "_is_mkldnn_bf16_supported", None)
-    return device.type == "cpu" and not (has_kernels and has_kernels())
+    # With plain AVX-512, torch has kernels too, but they convert every value to float32.
+    converts = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
+    return device.type == "cpu" and (converts or not (has_kernels and has_kernels()))
 
 
 def resolve_folder(config: ModelConfig, *, with_weights: bool = True) -> Path:
