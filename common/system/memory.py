@@ -12,6 +12,8 @@ not affected.
 import ctypes
 import gc
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 _MIB = 1 << 20
 # Constants from glibc's <malloc.h>. The first value is the largest that glibc accepts.
@@ -40,3 +42,13 @@ def freeze_imports() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@contextmanager
+def paused_collection() -> Iterator[None]:
+    """Collect no garbage within the context. Importing torch and transformers would scan their objects many times."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()

@@ -39,6 +39,7 @@ from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.common.settings import disable_native_jit, share_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
+from raflora.common.system.memory import paused_collection
 from raflora.common.tasks import task_spec
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.worker.config import WorkerConfig, client_id_of
@@ -752,8 +753,9 @@ def _config_from(text: str) -> WorkerConfig:
         raise ConfigError(f"trainer: the worker's settings cannot be read: {error}") from None
 
 
+@paused_collection()
 def _set_up_libraries(config: WorkerConfig) -> None:
-    """Apply the thread count and offline mode from the settings, and silence the libraries."""
+    """Import and silence the libraries, and apply the thread count and offline mode from the settings."""
     import torch  # noqa: PLC0415
     from huggingface_hub import constants  # noqa: PLC0415
 
@@ -762,3 +764,4 @@ def _set_up_libraries(config: WorkerConfig) -> None:
     if config.model.offline:
         constants.HF_HUB_OFFLINE = True
     silence_libraries()
+    import raflora.worker.trainer.model.adapter  # noqa: F401, PLC0415 - with PEFT and the Trainer

@@ -59,6 +59,7 @@ async def write_compared_answers(
         log.info(_NO_PAGE, why="there is no test split; set data.test or data.holdout")
         return
     path = config.state_dir.absolute() / PAGE_FILE
+    log.info("generating answers to compare", to_skip="set compared_prompts = 0")
     try:
         async with trainer.turn("home"):
             await trainer.collect(Compare(adapters, str(path)), lambda _: None)
