@@ -272,12 +272,20 @@ class CoordinatorService:
     # ------------------------------------------------------------ tasks
 
     async def next_task(
-        self, client_id: str, enrol_key: str, wait_seconds: float, session: str = "", takes_configured: bool = False
+        self,
+        client_id: str,
+        enrol_key: str,
+        wait_seconds: float,
+        session: str = "",
+        takes_configured: bool = False,
+        *,
+        takes_unbuilt: bool = False,
     ) -> Task | None:
         """Wait for the client's next task and lease it. Returns None on timeout, or if the federation has finished.
 
         Raises IdentityConflict if the client has a newer session, or if one starts during the wait.
-        `takes_configured` says whether the worker decodes the remainder at the configured precision.
+        `takes_configured` says whether the worker decodes the remainder at the configured precision, and
+        `takes_unbuilt` whether it needs no exact slice beside a replica.
         """
         await self.known_member(client_id, enrol_key)
         self.sessions.hear(client_id, session, self.engine.now)
@@ -292,7 +300,7 @@ class CoordinatorService:
             opened = self.engine.state.open
             assignment = self.engine.state.takeable_by(client_id)
             if opened is not None and assignment is not None:
-                task = await self._claim(opened, assignment, session, takes_configured)
+                task = await self._claim(opened, assignment, session, takes_configured, takes_unbuilt=takes_unbuilt)
                 if task is not None:
                     return task
             left = deadline - self.engine.now
@@ -457,7 +465,7 @@ class CoordinatorService:
             log.error("the global adapter is damaged, so no slice can be made of it", why=str(error))
 
     async def _claim(
-        self, opened: OpenRound, assignment: Assignment, session: str, takes_configured: bool
+        self, opened: OpenRound, assignment: Assignment, session: str, takes_configured: bool, *, takes_unbuilt: bool
     ) -> Task | None:
         manifest = self.context.known_manifest
         client_id = assignment.client_id
@@ -467,7 +475,8 @@ class CoordinatorService:
             self._check_rate_limit(client_id)
         state = self.engine.state
         transfer = await self._transfer(state, opened, client_id)
-        if transfer is None or _needs_exact_slice(state, assignment):
+        may_be_unbuilt = takes_unbuilt or assignment.slice_digest == state.start_digest  # a task keeps its digest
+        if transfer is None or not may_be_unbuilt or _needs_exact_slice(state, assignment):
             reference, remainder = await self._exact_slice(state, opened, assignment.rank, takes_configured)
         else:
             reference, remainder = _unbuilt_slice(manifest, state.start_digest, assignment.rank)

@@ -180,7 +180,12 @@ class FederationServicer(federation_pb2_grpc.FederationServiceServicer):
     async def PollTask(self, request: pb.PollTaskRequest, context: _Context) -> pb.PollTaskResponse:
         """Return the client's next task as soon as there is one (long poll)."""
         task = await self._service.next_task(
-            request.client_id, request.enrol_key, request.wait_seconds, request.session, self._takes_configured(request)
+            request.client_id,
+            request.enrol_key,
+            request.wait_seconds,
+            request.session,
+            self._takes_configured(request),
+            takes_unbuilt=request.takes_unbuilt_slice,
         )
         message = None if task is None else self._message_of(task)
         if message is not None:

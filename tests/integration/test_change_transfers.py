@@ -31,6 +31,7 @@ from raflora.v1 import admin_pb2, federation_pb2, federation_pb2_grpc
 from raflora.worker.agent.change_store import ChangeStore
 from raflora.worker.agent.guard.validation import check_task
 from raflora.worker.agent.messages import JoinDetails, Outcome, RankProfile
+from raflora.worker.agent.transport.downloads import SliceCache
 from raflora.worker.agent.transport.replicas import ReplicaCache
 from raflora.worker.agent.transport.retry import Clock, Retrier
 
@@ -74,14 +75,14 @@ class Site:
 
 
 @asynccontextmanager
-async def federation(folder, **changes):
+async def federation(folder, rank=8, **changes):
     adapter = {"target_modules": ["query"], "global_rank": 8, "download": "whole", "transfer": "changes"}
     rounds = {"num_rounds": 20, "min_clients": 1, "evaluate_every": 0}
     config = config_of(folder, adapter=adapter, rounds=rounds, training__optimizer="muon", **changes)
     async with serving(config) as address, observing(address) as observer:
-        client = NumpyClient(address, "ada", 8)
+        client = NumpyClient(address, "ada", rank)
         try:
-            await client.rpc.join(JoinDetails(PROTOCOL, RankProfile(8, "cpu", 1 << 30, 10), BASE_MODEL, LAYOUT.spec))
+            await client.rpc.join(JoinDetails(PROTOCOL, RankProfile(rank, "cpu", 1 << 30, 10), BASE_MODEL, LAYOUT.spec))
             yield Site(folder, client, observer.admin)
         finally:
             await client.rpc.close()
@@ -186,6 +187,15 @@ async def test_the_exact_slice_is_built_only_for_a_site_that_cannot_use_the_repl
     exact = encode(manifest.slice_of(manifest.first_adapter(), 2))
     expected = [digest_of(encode(manifest.first_adapter())), digest_of(exact), listed.rounds[0].adapter_digest]
     assert [json.loads(body)["slice_digest"] for (body,) in rows] == expected
+
+
+async def test_a_client_of_an_earlier_release_downloads_its_slice_and_remainder_at_the_first_try(tmp_path):
+    async with federation(tmp_path, rank=2) as site:
+        task = await site.client.fetch_task()
+        cache = SliceCache(tmp_path / "slices", site.client.rpc, Retrier(tmp_path, Clock()))
+        assert task.transfer is not None
+        assert (await cache.fetch(task.adapter)).read_bytes().startswith(replace(LAYOUT, rank=2).header)
+        assert (await cache.fetch(task.remainder)).stat().st_size == task.remainder.size_bytes
 
 
 async def test_the_phases_of_a_round_survive_a_restart_and_are_listed(tmp_path, capsys):

@@ -368,7 +368,7 @@ class Agent:
         """Run tasks one at a time. Raises UnknownClient when the coordinator no longer knows this client."""
         retrier = self._context.retrier
         clock = self._context.clock
-        poll = partial(self._context.client.poll_task, wants_result=True)
+        poll = partial(self._context.client.poll_task, wants_result=True, takes_unbuilt_slice=True)
         failures = 0
         while True:
             polled_at = clock.now()

@@ -392,7 +392,7 @@ class JoinResponse(_message.Message):
     def __init__(self, lora_rank: _Optional[int] = ..., manifest_digest: _Optional[str] = ..., heartbeat_seconds: _Optional[float] = ..., lease_ttl_seconds: _Optional[float] = ..., chunk_bytes: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., status_sentence: _Optional[str] = ..., rank_reason: _Optional[str] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PollTaskRequest(_message.Message):
-    __slots__ = ("client_id", "enrol_key", "wait_seconds", "session", "wants_result", "takes_fine_remainder", "takes_ternary_remainder", "takes_rotated_remainder")
+    __slots__ = ("client_id", "enrol_key", "wait_seconds", "session", "wants_result", "takes_fine_remainder", "takes_ternary_remainder", "takes_rotated_remainder", "takes_unbuilt_slice")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ENROL_KEY_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
@@ -401,6 +401,7 @@ class PollTaskRequest(_message.Message):
     TAKES_FINE_REMAINDER_FIELD_NUMBER: _ClassVar[int]
     TAKES_TERNARY_REMAINDER_FIELD_NUMBER: _ClassVar[int]
     TAKES_ROTATED_REMAINDER_FIELD_NUMBER: _ClassVar[int]
+    TAKES_UNBUILT_SLICE_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     enrol_key: str
     wait_seconds: float
@@ -409,7 +410,8 @@ class PollTaskRequest(_message.Message):
     takes_fine_remainder: bool
     takes_ternary_remainder: bool
     takes_rotated_remainder: bool
-    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., session: _Optional[str] = ..., wants_result: bool = ..., takes_fine_remainder: bool = ..., takes_ternary_remainder: bool = ..., takes_rotated_remainder: bool = ...) -> None: ...
+    takes_unbuilt_slice: bool
+    def __init__(self, client_id: _Optional[str] = ..., enrol_key: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., session: _Optional[str] = ..., wants_result: bool = ..., takes_fine_remainder: bool = ..., takes_ternary_remainder: bool = ..., takes_rotated_remainder: bool = ..., takes_unbuilt_slice: bool = ...) -> None: ...
 
 class PollTaskResponse(_message.Message):
     __slots__ = ("task", "finished", "status_sentence", "result", "best")

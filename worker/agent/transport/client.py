@@ -177,7 +177,9 @@ class CoordinatorClient:
         self._wire_dtype = answer.wire_dtype
         return wire.join_result_of(answer)
 
-    async def poll_task(self, wait_seconds: float = POLL_SECONDS, *, wants_result: bool = False) -> PollResult:
+    async def poll_task(
+        self, wait_seconds: float = POLL_SECONDS, *, wants_result: bool = False, takes_unbuilt_slice: bool = False
+    ) -> PollResult:
         """Long-poll for a task."""
         request = pb.PollTaskRequest(
             **self._me,
@@ -187,6 +189,7 @@ class CoordinatorClient:
             takes_fine_remainder=True,
             takes_ternary_remainder=True,
             takes_rotated_remainder=True,
+            takes_unbuilt_slice=takes_unbuilt_slice,
         )
         answer = await self._answer(
             self._connection.federation.PollTask(request, timeout=wait_seconds + _POLL_GRACE_SECONDS)
