@@ -29,6 +29,7 @@ from collections import defaultdict
 from contextlib import chdir, closing
 from functools import cache
 from hashlib import sha256
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -39,6 +40,7 @@ from safetensors.numpy import load_file
 from statistics_trainer import SPEC
 from trainer_fork_server import without_torch
 
+from raflora.common.secure_aggregation import narrow_words
 from raflora.common.version import software_version
 from raflora.coordinator.stores.blobs import FileBlobs
 
@@ -48,7 +50,7 @@ pytestmark = pytest.mark.search
 BY_CHANCE = {"time", "aggregation_seconds", "lease_token", "previous", "signature", "sum_key"}
 BY_CHANCE |= {"rounds_contributed"}  # of a site that joins again, before or after the open round has closed
 BY_ROUNDING = {"adapter_digest", "slice_digest", "replica"}
-COMPRESSED = {"recipe-5-plain": 0.01, "recipe-5-secure": 0.15}  # tolerances; 8-bit words are rounded at random
+COMPRESSED = {"recipe-5-plain": 0.01, "recipe-5-secure": 1e-3}  # tolerances; 0.7.0 expands a change to bfloat16
 RESULTS = ("HeadComputed", "AdapterPublished")
 UNMASKING = "open"  # the last step of a secure sum
 CONFIRMING = "confirm"  # the consistency round of a sum with shared noise
@@ -62,7 +64,7 @@ def release_at(tmp_path_factory):
 
 
 @pytest.mark.parametrize("mode", [mode for mode in MODES if mode != "language-secure"])
-def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_path):
+def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_path, monkeypatch):
     revision, version = origin_of(mode)
     for copy in ("stored", "then", "today"):
         with tarfile.open(archive_of(mode)) as archive:
@@ -70,6 +72,8 @@ def test_a_stored_federation_goes_on_to_the_same_result(mode, release_at, tmp_pa
     archived = tmp_path / "then" / TRAINER.name  # it must draw the same numbers as today's trainer
     by_size = "repr([len(x) if type(x) is bytes else x for x in inputs])"
     archived.write_text(archived.read_text().replace("repr(inputs)", by_size))
+    if mode == "recipe-5-secure":
+        round_to_nearest(release_at(revision), monkeypatch)
     run(release_at(revision), tmp_path / "then" / PROGRAM.name, "finish", mode, tmp_path / "then")
     finish_today(mode, tmp_path / "today")
 
@@ -117,6 +121,14 @@ def test_a_secure_language_model_goes_on_without_sending_what_the_earlier_releas
         assert senders <= {"bob", LATE_SITE}, "one sends no moments, and the other had not trained yet"
     for site in RANKS.keys() - {"bob"}:  # which has a privacy budget
         assert (tmp_path / "head" / site / "state/basis-sketch.safetensors").exists(), "it was computed again"
+
+
+def round_to_nearest(release, monkeypatch):
+    """Take chance out of the 8-bit words. The two releases draw other thresholds, whose noise would hide a change."""
+    source = release.source / "common/secure_aggregation/narrow_words.py"
+    drawn = "shake_128(sha256(steps.data).digest()).digest(steps.size)"
+    source.write_text(source.read_text().replace(drawn, "bytes([128]) * steps.size"))
+    monkeypatch.setattr(narrow_words, "MaskStream", lambda *_: SimpleNamespace(add_to=lambda words: words.fill(128)))
 
 
 def results_in(folder, start):
