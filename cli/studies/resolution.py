@@ -4,7 +4,6 @@ This module only reads settings and never imports torch.
 """
 
 import math
-import os
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from pydantic import ValidationError
 
 from raflora.common.errors import ConfigError
 from raflora.common.settings import environment_keys, load_settings
+from raflora.common.system.cores import usable_cores
 from raflora.common.tasks import task_spec
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.schedule import first_plans
@@ -142,7 +142,7 @@ def number_of_runs(experiment: ExperimentConfig) -> int:
 
 def jobs_for(experiment: ExperimentConfig) -> int:
     """Return the default number of processes: one per available CPU core, and at most one per run."""
-    return max(1, min(len(os.sched_getaffinity(0)), number_of_runs(experiment)))
+    return max(1, min(usable_cores(), number_of_runs(experiment)))
 
 
 def rough_seconds(experiment: ExperimentConfig) -> float:

@@ -1,12 +1,12 @@
 """An ordered map in threads, for NumPy work whose result must not depend on their number."""
 
-import os
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
 
 from raflora.common.system.blas import single_threaded_blas
+from raflora.common.system.cores import usable_cores
 
 MAX_THREADS = 8  # each holds one layer's matrices, and all share the GIL between NumPy's calls
 _MIN_VALUES = 1 << 15  # per item; smaller ones spend their time in Python
@@ -17,8 +17,7 @@ _Result = TypeVar("_Result")
 
 def num_threads() -> int:
     """Return the number of threads that this process can keep busy."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return min(MAX_THREADS, cores or 1)
+    return min(MAX_THREADS, usable_cores())
 
 
 def in_threads(function: Callable[[_Item], _Result], items: Iterable[_Item], *, num_values: int) -> Iterator[_Result]:

@@ -5,7 +5,6 @@ A submission always follows the same order: validate it, make its bytes durable,
 
 import asyncio
 import math
-import os
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +23,7 @@ from raflora.common.errors import (
     TooBusy,
     UnknownBlob,
 )
+from raflora.common.system.cores import usable_cores
 from raflora.common.system.failpoints import reach
 from raflora.common.telemetry.metric_names import SHARES
 from raflora.common.transport.prefetch import OneBehind
@@ -49,7 +49,7 @@ from raflora.coordinator.stores.uploads import ChunkReceiver, Upload
 
 MAX_METRICS = 64
 # Chunks hashed and written concurrently. More threads than this, or than CPU cores, would starve the event loop.
-MAX_WRITES = min(4, os.cpu_count() or 1)
+MAX_WRITES = min(4, usable_cores())
 MAX_SMALL_WRITES = 32
 SMALL_CHUNK_BYTES = 64 << 10
 _METRIC_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")

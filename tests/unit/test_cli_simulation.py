@@ -2,7 +2,6 @@
 
 import io
 import math
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -24,6 +23,7 @@ from raflora.cli.studies.resolution import (
 from raflora.cli.studies.screen import SimulationScreen
 from raflora.cli.studies.tables import findings_screen, outcome_json, outcome_screen
 from raflora.common.errors import ConfigError
+from raflora.common.system.cores import usable_cores
 from raflora.simulation.engine.run import RunProgress
 from raflora.simulation.experiment import ExperimentConfig
 from raflora.simulation.results import Results, write_results
@@ -356,7 +356,7 @@ def test_the_environment_wins_over_the_variant_for_a_cpu(tmp_path: Path, monkeyp
 
 
 def test_the_default_is_one_job_per_cpu_core_and_at_most_one_per_run(settings: str) -> None:
-    cores = len(os.sched_getaffinity(0))
+    cores = usable_cores()
     assert jobs_for(resolve_experiment("methods").config) == cores
     assert jobs_for(resolve_experiment(settings, ExperimentOptions((0,), ("raflora",))).config) == 1
 

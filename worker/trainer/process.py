@@ -37,6 +37,7 @@ from raflora.common.privacy.queries import Query, SumRequest
 from raflora.common.recipe.cursor import round_blocks
 from raflora.common.reports.sums import ANSWER_SCORES, LEAKAGE
 from raflora.common.settings import disable_native_jit, share_cores
+from raflora.common.system.cores import usable_cores
 from raflora.common.system.durable import write_durably
 from raflora.common.system.failpoints import reach
 from raflora.common.system.memory import paused_collection
@@ -761,6 +762,8 @@ def _set_up_libraries(config: WorkerConfig) -> None:
 
     if config.threads:
         torch.set_num_threads(config.threads)
+    elif torch.get_num_threads() > usable_cores():  # torch ignores a container's CPU quota
+        torch.set_num_threads(usable_cores())
     if config.model.offline:
         constants.HF_HUB_OFFLINE = True
     silence_libraries()
