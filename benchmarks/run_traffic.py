@@ -22,10 +22,11 @@ from raflora.coordinator.federation.state import Profile
 from raflora.coordinator.manifest import num_rounds_of
 
 BLOCKS = 32
+HIDDEN_SIZE = 4096
 _BLOCK = ((4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096), (14336, 4096), (14336, 4096), (4096, 14336))
 _SITES = 6
 _LOW_RANK = 4
-_GLOBAL_RANK = 64  # recipe 5's, for both recipes
+GLOBAL_RANK = 64  # recipe 5's, for both recipes
 _COLUMNS = ("records/s", "Mbit/s", "mode", "rank", "rounds 4", "rounds 5", "GB 4", "GB 5", "ratio")
 
 
@@ -46,16 +47,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print_table(_COLUMNS, rows)
 
 
-def spec_of(blocks: int) -> AdapterSpec:
-    """Return the linear layers of so many blocks."""
-    return AdapterSpec(tuple(ModuleShape(f"layer.{number}", *shape) for number, shape in enumerate(_BLOCK * blocks)))
+def spec_of(blocks: int, hidden_size: int = HIDDEN_SIZE) -> AdapterSpec:
+    """Return the linear layers of so many blocks, scaled to this hidden size."""
+    shapes = ([side * hidden_size // HIDDEN_SIZE for side in sides] for sides in _BLOCK * blocks)
+    return AdapterSpec(tuple(ModuleShape(f"layer.{number}", *shape) for number, shape in enumerate(shapes)))
 
 
-def config_of(row: Defaults, *, is_masked: bool) -> CoordinatorConfig:
+def config_of(row: Defaults, *, is_masked: bool, hidden_size: int = HIDDEN_SIZE) -> CoordinatorConfig:
     """Return the settings that `raflora init` writes for the whole model."""
-    spec = spec_of(BLOCKS)
+    spec = spec_of(BLOCKS, hidden_size)
     settings = parsed(render(row, masked=is_masked, narrowest_layer=spec.largest_rank, per_rank=spec.per_rank))
-    settings["adapter"]["global_rank"] = _GLOBAL_RANK
+    settings["adapter"]["global_rank"] = GLOBAL_RANK
     settings["adapter"]["target_modules"] = ["all-linear"]
     settings["model"] = {"base_model": "llama-3.1-8b", "task": "causal-lm"}
     settings["rounds"] = {"min_clients": _SITES, "passes": 3, "min_records": row.min_round_records}

@@ -16,6 +16,15 @@ class PhaseTimer:
 
     def __init__(self) -> None:
         self.seconds: dict[str, float] = {}
+        self._process_started = time.process_time()
+        self._thread_started = time.thread_time()
+
+    def cpu_seconds(self) -> dict[str, float]:
+        """Return log fields with the CPU time since this thread created the timer: the process's, and its own."""
+        return {
+            "cpu_seconds": round(time.process_time() - self._process_started, 3),
+            "thread_cpu_seconds": round(time.thread_time() - self._thread_started, 3),
+        }
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:

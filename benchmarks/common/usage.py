@@ -67,6 +67,11 @@ def tree_cpu_seconds(pid: int) -> float:
     return ticks / _TICKS
 
 
+def main_thread_cpu_seconds(pid: int) -> float:
+    """Return the user and system time of a process's first thread."""
+    return sum(_ticks(f"{pid}/task/{pid}")[:2]) / _TICKS
+
+
 @dataclass(frozen=True)
 class Observed:
     """The resource usage of another process during a piece of work."""
@@ -111,7 +116,7 @@ async def _look(pid: int, seen: list[Usage]) -> None:
             seen.append(usage_of(pid))
 
 
-def _ticks(pid: int) -> list[int]:
+def _ticks(pid: int | str) -> list[int]:
     """User and system time, its own and that of its children that have ended."""
     return [int(field) for field in Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]]
 

@@ -391,11 +391,11 @@ def training_seconds(config: CoordinatorConfig, site: PlannedSite) -> float:
 def aggregation_seconds(inputs: PlanInputs, cohort: int) -> float:
     """Estimate the time for one round's decompositions of all modules, divided among the aggregation processes."""
     # The widest possible stack comes from the cohort with the largest ranks.
-    width = sum(sorted((site.rank for site in inputs.sites), reverse=True)[:cohort])
+    ranks = sorted((site.rank for site in inputs.sites), reverse=True)[:cohort]
     if transfers_changes(inputs.config):
-        return merge_seconds(inputs.config, inputs.spec, width, inputs.cores.coordinator)
+        return merge_seconds(inputs.config, inputs.spec, ranks, inputs.cores.coordinator)
     rank = inputs.config.adapter.global_rank
-    total = sum(_aggregation_flops(module, width, rank) for module in inputs.trained_spec.modules)
+    total = sum(_aggregation_flops(module, sum(ranks), rank) for module in inputs.trained_spec.modules)
     if inputs.setting.trained_parts is TrainedParts.CORE:  # only the singular values are computed, for the report
         total = _FLOPS_OF_VALUES * rank**3 * len(inputs.spec.modules)
     return total / AGGREGATION_FLOPS / max(1, inputs.config.aggregation.processes)

@@ -3,6 +3,7 @@
 The constants are CPU seconds per value of a factor, fitted to `python -m benchmarks.round_cost` on a 2 GHz Xeon.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raflora.common.lora.adapter import AdapterSpec
@@ -54,8 +55,9 @@ _REMAINDER = Work(33e-9, 3e-9)
 _SLICE = Work(55e-9, 17e-9)
 
 
-def merge_seconds(config: CoordinatorConfig, spec: AdapterSpec, uploaded_directions: int, cores: int) -> float:
-    """Estimate the time from the last update to the next patch."""
+def merge_seconds(config: CoordinatorConfig, spec: AdapterSpec, ranks: Sequence[int], cores: int) -> float:
+    """Estimate the time from the last update to the next patch. `ranks` has one entry per update."""
+    uploaded_directions = sum(ranks)
     rank = config.adapter.global_rank
     is_summed = make_method(config.aggregation.options).reads_only_sums
     upload = _MASKED_UPLOAD if config.aggregation.masked else _SUMMED_UPLOAD if is_summed else _STACKED_UPLOAD

@@ -167,7 +167,7 @@ def merge(
     if command.measures_change:
         change = relative_change(blobs.open(command.previous_digest), aggregated.adapter, manifest)
     merged = MergedRound(aggregated.adapter, digest, report, seconds, train_loss, change, replica, timer.seconds)
-    _log_round(command, merged, modules)
+    _log_round(command, merged, modules, timer)
     return merged
 
 
@@ -283,7 +283,7 @@ def _store_adapter(
     return digest, modules
 
 
-def _log_round(command: Aggregate, merged: MergedRound, modules: Iterable[FinishedModule]) -> None:
+def _log_round(command: Aggregate, merged: MergedRound, modules: Iterable[FinishedModule], timer: PhaseTimer) -> None:
     report = merged.report
     log.info(
         "aggregated",
@@ -297,6 +297,7 @@ def _log_round(command: Aggregate, merged: MergedRound, modules: Iterable[Finish
         seconds=round(merged.seconds, 3),
         phases=merged.phases,
         jobs_cpu_seconds=round(sum(each.cpu_seconds for each in modules), 3),
+        **timer.cpu_seconds(),
     )
 
 
