@@ -7,17 +7,20 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
 from math import inf, nextafter, sqrt
 from pathlib import Path, PurePath
 from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError, safe_open
-from safetensors.numpy import load, save
+from safetensors.numpy import load
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors
-from raflora.common.system.durable import write_durably
+from raflora.common.lora.tensor_file import TensorFile
+from raflora.common.system.durable import durable_file, write_durably
 from raflora.common.tasks import task_spec
 
 CONFIG_FILE = "adapter_config.json"
@@ -36,6 +39,25 @@ _MORE_THAN_LORA = (
 _INITS_THAT_KEEP_BASE = frozenset({"true", "false", "none", "gaussian", "eva", "orthogonal", "mica", "nora"})
 _BY_LAYER = ("rank_pattern", "alpha_pattern")  # never set in adapters that raFLoRA exports
 _SHOWN = 3  # maximum number of names in an error message
+
+
+@dataclass(frozen=True)
+class _WeightsLayout(TensorFile):
+    """The layout of WEIGHTS_FILE. safetensors' own `save` would copy all weights in memory."""
+
+    state: Mapping[str, Array]
+
+    dtype_code = "F32"
+    number_bytes = 4
+    whats = "a PEFT adapter"
+
+    @cached_property
+    def shapes(self) -> Mapping[str, tuple[int, ...]]:
+        return {key: array.shape for key, array in self.state.items()}
+
+    @property
+    def metadata(self) -> Mapping[str, str]:
+        return {"format": "pt"}
 
 
 def key_of_lora_A(module: str) -> str:
@@ -213,10 +235,12 @@ def write_peft_folder(
 
 def write_files(folder: Path, adapter: Adapter, config: Mapping[str, Any]) -> None:
     """Write the two files of a PEFT folder: the adapter's weights, unchanged, and the given config."""
-    state = {key: np.ascontiguousarray(array) for key, array in sorted(to_state(adapter).items())}
+    state = {key: np.ascontiguousarray(array, "<f4") for key, array in sorted(to_state(adapter).items())}
     folder.mkdir(parents=True, exist_ok=True)
     # Each file is replaced atomically, so a reader never sees a partial file.
-    write_durably(folder / WEIGHTS_FILE, save(state, metadata={"format": "pt"}))
+    with durable_file(folder / WEIGHTS_FILE) as file:
+        file.write(_WeightsLayout(state).header)
+        file.writelines(array.data for array in state.values())
     write_durably(folder / CONFIG_FILE, (json.dumps(config, indent=2) + "\n").encode())
 
 

@@ -26,6 +26,7 @@ from raflora.common.system.durable import sweep_parts
 from raflora.common.system.failpoints import arm_as_planned
 from raflora.common.system.memory import freeze_imports, keep_memory_flat
 from raflora.common.system.processes import raise_limit
+from raflora.common.system.threads import in_threads
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.coordinator.config import CoordinatorConfig
 from raflora.coordinator.server import run_coordinator
@@ -98,10 +99,11 @@ def _export(folder: Path, published: "PublishedAdapter", asked: Sequence[str] = 
     def rounded(values: Array, name: str) -> Array:
         return from_wire(to_wire(values, dtype, name), dtype, name, "the global adapter").reshape(values.shape)
 
-    modules = {
-        name: Factors(rounded(factors.lora_A, name), rounded(factors.lora_B / np.float32(scaling), name))
-        for name, factors in published.adapter.modules.items()
-    }
+    def rounded_module(name: str) -> tuple[str, Factors]:
+        factors = published.adapter.modules[name]
+        return name, Factors(rounded(factors.lora_A, name), rounded(factors.lora_B / np.float32(scaling), name))
+
+    modules = dict(in_threads(rounded_module, published.adapter.modules, num_values=rank * manifest.spec.per_rank))
     adapter = Adapter(modules, {name: rounded(values, name) for name, values in published.adapter.tensors.items()})
     adapter = with_temperature(adapter, len(manifest.model.labels), published.temperature)
     sweep_parts(folder)  # left by an export that a crash interrupted

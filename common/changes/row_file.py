@@ -28,7 +28,7 @@ from raflora.common.lora.codec import (
     to_wire,
 )
 from raflora.common.lora.core_matrix import name_of_core
-from raflora.common.lora.remainder import Codes
+from raflora.common.lora.remainder import Codes, limited
 from raflora.common.lora.tensor_file import TensorFile, check_header, start_bytes
 from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.adapter_steps import Role
@@ -148,12 +148,12 @@ class RowFile:
         return from_wire(self.codes(name).data, self.layout.ordinary.dtype, name, self.whose)
 
     def as_ordinary(self, layout: Layout, rows_of: Callable[[Matrix], Array]) -> Iterator[Piece]:
-        """Yield an ordinary file with these rows, and with this file's fully trained tensors."""
+        """Yield an ordinary file with these rows, which it may overwrite, and this file's fully trained tensors."""
 
         def piece_of(name: str) -> Piece:
             matrix = self.layout.matrices.get(name)
-            values = matrix.oriented(rows_of(matrix)) if matrix else self.tensor(name)
-            return to_wire(np.clip(values, -MAX_MAGNITUDE, MAX_MAGNITUDE, order="C"), layout.dtype, name)
+            values = matrix.oriented(limited(rows_of(matrix))) if matrix else self.tensor(name)
+            return to_wire(np.ascontiguousarray(values), layout.dtype, name)
 
         yield layout.header
         yield from in_threads(piece_of, layout.shapes, num_values=layout.rank * layout.spec.per_rank)
@@ -172,8 +172,10 @@ def to_integers(rows: Array, dtype: str, min_scales: Array | float = 0.0) -> Cod
     scales = np.maximum(largest / np.float32(np.iinfo(dtype).max), min_scales)
     scales[scales < _SMALLEST_SCALE] = 0.0
     steps = rows / np.where(scales > 0, scales, np.float32(1))
-    integers = np.rint(steps, out=steps).astype(dtype, order="C")
-    return np.hstack([scales.astype("<f4").view(np.uint8), integers.view(np.uint8)])
+    codes = np.empty((len(rows), SCALE_BYTES + rows.shape[1] * np.dtype(dtype).itemsize), np.uint8)
+    codes[:, :SCALE_BYTES].view("<f4")[:] = scales
+    codes[:, SCALE_BYTES:].view(dtype)[:] = np.rint(steps, out=steps)
+    return codes
 
 
 def from_integers(codes: Codes, dtype: str, whose: str) -> tuple[Array, Array]:

@@ -14,11 +14,12 @@ import numpy as np
 from raflora.common.changes.replica import Replica, ReplicaLayout
 from raflora.common.changes.row_file import Content, Matrix, Piece, RowFile, RowLayout, from_integers, to_integers
 from raflora.common.lora.adapter import Adapter, Array
-from raflora.common.lora.codec import MAX_MAGNITUDE, Layout, StoredAdapter, name_of_lora_A, name_of_lora_B, tensor_in
+from raflora.common.lora.codec import Layout, StoredAdapter, name_of_lora_A, name_of_lora_B, tensor_in
 from raflora.common.lora.remainder import (
     Codes,
     check_rows,
     dequantize_rows,
+    limited,
     quantize_rotated,
     quantized_row_bytes,
     rotate,
@@ -26,6 +27,7 @@ from raflora.common.lora.remainder import (
 )
 from raflora.common.lora.transposing import contiguous
 from raflora.common.recipe.adapter_steps import Role
+from raflora.common.system.blas import single_threaded_blas
 from raflora.common.system.threads import in_threads
 
 _ERROR_VALUE = "i1"  # an error's file has the layout of a replica, and its rows are rotated too
@@ -59,6 +61,7 @@ class EncodedChange:
     error: list[Piece]
 
 
+@single_threaded_blas()
 def encode_change(
     began: Adapter | StoredAdapter, ended: Adapter | StoredAdapter, layout: Layout, carried: CarriedError | None
 ) -> EncodedChange:
@@ -77,7 +80,7 @@ def encode_change(
             scales, rows = from_integers(earlier_errors.codes(matrix.name), _ERROR_VALUE, earlier_errors.whose)
             rows = rows if carried.is_rotated else rotate(rows)
             change += _no_larger(_in_current_directions(scales, rows, matrix, cosines), than=change)
-        codes, sent = quantize_rotated(change.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=change))
+        codes, sent = quantize_rotated(limited(change))
         change -= sent
         errors[matrix.name] = to_integers(change, _ERROR_VALUE)
         return codes

@@ -313,7 +313,7 @@ def extreme_of(block: np.ndarray[Any, np.dtype[Any]]) -> float:
     numbers = block.astype(np.float32, copy=False)
     with np.errstate(invalid="ignore"):  # treat a signaling NaN like any other NaN, without a warning
         # Both max and min are NaN if any value is.
-        return float(np.maximum(numbers.max(initial=0.0), -numbers.min(initial=0.0)))
+        return max(float(numbers.max(initial=0.0)), -float(numbers.min(initial=0.0)))
 
 
 def _are_within(content: bytes | memoryview, layout: Layout, most: float) -> bool:

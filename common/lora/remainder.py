@@ -295,7 +295,7 @@ def _quantize(matrix: Array, precision: Precision = "coarse") -> Codes:
     blocks = _Blocks(width, precision)
     quantized = np.empty((rows, blocks.count, blocks.size_bytes // blocks.count), np.uint8)
     step = max(1, _NUMBERS_AT_ONCE // width)
-    numbers = np.zeros((min(step, rows), blocks.count * blocks.numbers), np.float32)
+    numbers = np.empty((min(step, rows), blocks.count * blocks.numbers), np.float32)
     for start in range(0, rows, step):
         part = matrix[start : start + step]
         numbers[: len(part), :width] = part
@@ -313,7 +313,8 @@ def _pack(blocks: Array, code: _Code, quantized: Codes) -> None:
     """Write the scale and the codes of every block to the output array. Overwrites `blocks`."""
     scales, codes = _ternary_codes(blocks) if code is _THREE_LEVELS else _six_level_codes(blocks)
     quantized[:, :, :_SCALE_BYTES] = scales.view(np.uint8)
-    *lower, packed = np.split(codes, code.per_byte, axis=2)
+    # NumPy is several times slower on interleaved views of one array than on contiguous ones.
+    *lower, packed = codes.reshape(*codes.shape[:2], code.per_byte, -1).transpose(2, 0, 1, 3).copy()
     for part in reversed(lower):
         packed *= code.levels
         packed += part
@@ -379,7 +380,7 @@ def rotate(rows: Array) -> Array:
     for part in _row_groups(rows):
         target = np.multiply(rows[part], _signs(rows.shape[1]), out=rotated[part])
         _hartley(target, out=target)
-        target.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=target)
+        limited(target)
     return rotated
 
 
@@ -390,6 +391,13 @@ def rotate_back(rows: Array) -> Array:
         _hartley(rows[part], out=original[part])
         original[part] *= _signs(rows.shape[1])
     return original
+
+
+def limited(values: Array) -> Array:
+    """Clip contiguous values to MAX_MAGNITUDE in place. Their length is faster to compute, and nearly always less."""
+    if not np.vdot(values, values) < MAX_MAGNITUDE**2 / 2:
+        values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
+    return values
 
 
 def _row_groups(rows: Array) -> list[slice]:

@@ -42,6 +42,11 @@ class TensorFile(ABC):
     def whats(self) -> str:
         """A description of the file's content for error messages."""
 
+    @property
+    def metadata(self) -> Mapping[str, str]:
+        """The header's free entries. No file on the wire has any."""
+        return {}
+
     @cached_property
     def offsets(self) -> Mapping[str, int]:
         """The offset of each tensor from the start of the file."""
@@ -55,7 +60,7 @@ class TensorFile(ABC):
     @cached_property
     def header(self) -> bytes:
         """The header as safetensors writes it: a length, then JSON padded with spaces to a multiple of eight bytes."""
-        entries = {}
+        entries: dict[str, object] = {"__metadata__": self.metadata} if self.metadata else {}
         offset = 0
         for name, shape in self.shapes.items():
             end = offset + self._size_of(shape)

@@ -20,7 +20,7 @@ from raflora.common.errors import InvalidRequest
 KEY_BYTES = 32
 SEAL_BYTES = 16  # the size of the authentication tag that encryption adds
 _NONCE = bytes(12)  # a fixed nonce is safe because each key encrypts only one message
-_COUNTER = bytes(16)  # the initial counter of every stream; each stream has its own key
+BLOCK_BYTES = 16  # of AES; every stream has its own key, and counts its blocks from zero
 _PIECE_BYTES = 1 << 19  # mask bytes generated at a time, so that they stay in the CPU cache
 _ZEROS = memoryview(bytes(_PIECE_BYTES))
 
@@ -50,9 +50,9 @@ def derive_shared_key(key: bytes, other: bytes, purpose: bytes) -> bytes:
 class MaskStream:
     """A sequential stream of uniform mask words of any width, derived from a seed and a segment index."""
 
-    def __init__(self, seed: bytes, segment: int) -> None:
+    def __init__(self, seed: bytes, segment: int, *, first_block: int = 0) -> None:
         key = HKDF(SHA256(), KEY_BYTES, None, b"segment %d" % segment).derive(seed)
-        self._cipher = Cipher(algorithms.AES256(key), modes.CTR(_COUNTER)).encryptor()
+        self._cipher = Cipher(algorithms.AES256(key), modes.CTR(first_block.to_bytes(BLOCK_BYTES))).encryptor()
 
     def add_to(self, words: NDArray[np.unsignedinteger[Any]]) -> None:
         """Add the next words of the stream to a contiguous array, in place."""

@@ -73,12 +73,12 @@ def from_narrow_words(words: Words, width: int, bound: float) -> Array:
 def narrow_square(words: Words, width: int, bound: float) -> float:
     """Return the sum of the squares of `from_narrow_words`, which the rotation does not change."""
     steps = _steps_in(words, width)
-    return float(np.einsum("ij,ij->i", steps, steps).sum(dtype=np.float64)) * _step(bound, width) ** 2
+    return float(np.vecdot(steps, steps).sum(dtype=np.float64)) * _step(bound, width) ** 2
 
 
 def _steps_in(words: Words, width: int) -> Array:
     # A negative first value has borrowed 1 from the second.
-    pairs = np.asarray(words + (words & 0x80) * 2, "<u2")
+    pairs = np.asarray((words + 0x80) ^ 0x80, "<u2")
     return pairs.view(np.int8).reshape(-1, 2 * narrow_words_of(width))[:, :width].astype(np.float32)
 
 

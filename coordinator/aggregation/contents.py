@@ -13,7 +13,7 @@ from raflora.common.lora.codec import Layout, name_of_lora_A, name_of_lora_B, re
 from raflora.common.lora.core_matrix import name_of_core
 from raflora.common.lora.moments import name_of_moments
 from raflora.common.lora.remainder import dequantize_rows, squared_lengths
-from raflora.coordinator.aggregation.clipping import clipped_factors, squares_by_factor
+from raflora.coordinator.aggregation.clipping import clipped_factors, square_of, squares_by_factor
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.stored import ChangePart, ClippedPart, StoredPart
 from raflora.coordinator.aggregation.updates import InMemoryPart, Part
@@ -36,6 +36,10 @@ class UpdateContent(ABC):
     def squares(self, module: str, started: Callable[[], Factors]) -> Matrix:
         """Return the site's part of `squares_by_factor`, [2, at least its rank]."""
         return squares_by_factor(started(), [self.part(module, started(), None)], [self.scaling])[:, 0]
+
+    def tensor_square(self, name: str, previous: Array) -> float:
+        """Return the squared change of a fully trained tensor or a core matrix."""
+        return float(square_of(previous, [self.tensor(name)])[0])
 
     def only(self, module: str) -> "UpdateContent":  # noqa: ARG002
         """See RoundInputs."""
@@ -106,3 +110,9 @@ class ChangeFile(UpdateContent):
             for name in (name_of_lora_A(module), name_of_lora_B(module))
         )
         return np.stack([of_lora_A + of_lora_B, of_lora_A])
+
+    def tensor_square(self, name: str, previous: Array) -> float:
+        """See UpdateContent. A core matrix starts at zero, so its codes suffice."""
+        if core := self.file.layout.matrices.get(name):
+            return float(squared_lengths(self.file.codes(name), core.width).sum())
+        return super().tensor_square(name, previous)

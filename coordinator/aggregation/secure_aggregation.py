@@ -4,7 +4,7 @@ Only sums are ever unmasked. A segment sent by too few organizations stays maske
 previous directions. Core matrices are in the first segment, to which every site contributes.
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from hashlib import sha256
@@ -53,6 +53,8 @@ from raflora.coordinator.aggregation.summed_changes import SummedChanges, Summed
 from raflora.coordinator.aggregation.terms import ModuleRound
 
 Word = TypeVar("Word", np.uint16, np.uint32, np.uint64)
+
+_UNMASKED_WORDS = 1 << 19  # in one job; a whole number of AES blocks
 
 
 @dataclass(frozen=True)
@@ -296,22 +298,28 @@ class _Unmasking:
         """Return the unmasked sum of one segment over its senders. It starts at word `offset` of every vector."""
         total = np.zeros(count, word)
         arrived = self._inputs.vectors
-        for member in self._roster.owners(segment):
-            if member.client_id not in arrived:
-                continue
-            total += np.memmap(arrived[member.client_id], f"<u{total.itemsize}", "r", offset * total.itemsize, (count,))
-            crypto.MaskStream(self._seed(member.client_id, segment), segment).subtract_from(total)
-            for lost, key in self._lost_keys.items():
-                if self._roster.member(lost).rank < self._roster.segments[segment][1]:
-                    continue
-                pad = crypto.MaskStream(
-                    crypto.derive_shared_key(key, member.mask_key, b"mask" + self._roster.digest), segment
-                )
-                if member.client_id < lost:  # the client with the smaller id added the pairwise mask
-                    pad.subtract_from(total)
-                else:
-                    pad.add_to(total)
+        senders = [member for member in self._roster.owners(segment) if member.client_id in arrived]
+        masks = [mask for member in senders for mask in self._masks(member, segment)]
+
+        def unmask(start: int) -> None:
+            part = total[start : start + _UNMASKED_WORDS]
+            size = total.itemsize
+            for member in senders:
+                part += np.memmap(arrived[member.client_id], f"<u{size}", "r", (offset + start) * size, part.shape)
+            for seed, was_added in masks:
+                stream = crypto.MaskStream(seed, segment, first_block=start * size // crypto.BLOCK_BYTES)
+                (stream.subtract_from if was_added else stream.add_to)(part)
+
+        list(in_threads(unmask, range(0, count, _UNMASKED_WORDS), num_values=count))
         return total
+
+    def _masks(self, member: Member, segment: int) -> Iterator[tuple[bytes, bool]]:
+        """Yield the seed of each of a sender's masks that does not cancel, and whether the sender added it."""
+        yield self._seed(member.client_id, segment), True
+        for lost, key in self._lost_keys.items():
+            if self._roster.member(lost).rank >= self._roster.segments[segment][1]:
+                seed = crypto.derive_shared_key(key, member.mask_key, b"mask" + self._roster.digest)
+                yield seed, member.client_id < lost
 
     @cached_property
     def _lost_keys(self) -> Mapping[str, bytes]:

@@ -22,7 +22,6 @@ from raflora.coordinator.aggregation.clipping import (
     KeptFractions,
     clip,
     scale_change,
-    square_of,
 )
 from raflora.coordinator.aggregation.contents import HeldUpdate, UpdateContent
 from raflora.coordinator.aggregation.low_rank import Matrix
@@ -154,7 +153,7 @@ def _module_squares(merge: RoundMerge, sites: Sequence[SiteUpdate], rank: int, n
 
 def _tensor_squares(merge: RoundMerge, sites: Sequence[SiteUpdate], cores: frozenset[str], name: str) -> Matrix:
     previous = _NO_CORE if name in cores else tensor_in(merge.previous, name)
-    return square_of(previous, (site.content.tensor(name) for site in sites))
+    return np.array([site.content.tensor_square(name, previous) for site in sites])
 
 
 def _size_of(updates: Sequence[Factors], index: int) -> float:

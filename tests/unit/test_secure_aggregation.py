@@ -28,6 +28,7 @@ from raflora.common.secure_aggregation.quantization import from_words, limit_of,
 from raflora.common.secure_aggregation.roster import Attempt, Roster, threshold_of
 from raflora.common.secure_aggregation.shamir import PRIME, recover, split_secret
 from raflora.common.secure_aggregation.vectors import METERS, pieces_of, segment_words, vector_bytes
+from raflora.coordinator.aggregation import secure_aggregation
 from raflora.coordinator.aggregation.method import MethodOptions
 from raflora.coordinator.aggregation.round import EffectiveUpdate, aggregate_adapters
 from raflora.coordinator.aggregation.secure_aggregation import MaskedInputs, MaskedJob, aggregate_masked, mean_change
@@ -109,8 +110,9 @@ def test_the_sum_does_not_overflow_with_all_members_at_the_limit() -> None:
     ids=["everybody", "one lost", "two lost", "three lost", "one lost and two late"],
 )
 def test_the_unmasked_sum_is_bit_identical_to_the_plain_sum(
-    tmp_path: Path, lost: tuple[int, ...], silent: tuple[int, ...]
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lost: tuple[int, ...], silent: tuple[int, ...]
 ) -> None:
+    monkeypatch.setattr(secure_aggregation, "_UNMASKED_WORDS", 32)  # so that a segment takes several jobs
     sites = sites_of(RANKS)
     roster, kept = roster_of(sites)
     _, trained = trained_at(tmp_path, SPEC, sites, GLOBAL_RANK)

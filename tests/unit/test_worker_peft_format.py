@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save
 
 from raflora.common.errors import AdapterMismatch
 from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, ModuleShape, TensorShape
@@ -16,6 +16,7 @@ from raflora.worker.peft_format import (
     adapter_config,
     from_state,
     to_state,
+    write_files,
     write_peft_folder,
 )
 
@@ -87,3 +88,8 @@ def test_a_tensor_of_no_saved_module_is_refused_and_nothing_is_written(tmp_path:
     with pytest.raises(AdapterMismatch, match=r"classifier\.weight"):
         write_peft_folder(folder, ADAPTER, scaling=1.0, base_model="m", task="t", modules_to_save=["score"])
     assert not folder.exists()
+
+
+def test_the_weights_are_written_as_safetensors_itself_writes_them(tmp_path: Path) -> None:
+    write_files(tmp_path, ADAPTER, config())
+    assert (tmp_path / WEIGHTS_FILE).read_bytes() == save(to_state(ADAPTER), metadata={"format": "pt"})
