@@ -37,6 +37,7 @@ from raflora.worker.agent.privacy.ledger import unit_to_report
 from raflora.worker.agent.privacy.report import PrivacyReport, report_on
 from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, unit_in
 from raflora.worker.agent.result_cache import blob_of
+from raflora.worker.agent.stored_texts import EXPOSED_FILE
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
 from raflora.worker.config import WorkerConfig
 from raflora.worker.layer_names import renamed, text_only_name
@@ -44,7 +45,6 @@ from raflora.worker.leakage_scores import Measurements, score_of
 from raflora.worker.peft_format import WEIGHTS_FILE, read_peft_folder
 from raflora.worker.trainer_protocol import Loaded
 
-EXPOSED_FILE = "exposed-records.json"
 _NO_SITE = "no site sent histograms, which needs policy.may_send_leakage and no privacy budget; see `raflora clients`"
 _DATA_CHANGED = (
     "No verdict: the data or the settings of the split have changed since this site first trained.\n"

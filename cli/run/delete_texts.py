@@ -29,8 +29,8 @@ def delete_texts(
 ) -> None:
     """Delete the copies of this site's texts, as after a late opt-out.
 
-    Deletes the prepared examples and the page of compared answers from the state folder. It needs no coordinator, and
-    leaves your data files, the adapters and the logs unchanged.
+    Deletes the prepared examples, the page of compared answers and the passages that `raflora audit` has found. It
+    needs no coordinator, and leaves your data files, the adapters and the logs unchanged.
     """
     if (state is None) == (config is None):
         raise ConfigError("raflora delete-texts: pass either the worker's state folder or its settings with --config")

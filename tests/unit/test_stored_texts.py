@@ -10,7 +10,12 @@ from raflora.worker.agent.auth.identity import lock_state_dir
 from raflora.worker.agent.stored_texts import delete_texts_before_opt_outs
 from raflora.worker.config import DataConfig
 
-COPIES = ("prepared-examples/train.arrow", "prepared-examples.pending/test.arrow", "comparison.html")
+COPIES = (
+    "prepared-examples/train.arrow",
+    "prepared-examples.pending/test.arrow",
+    "exposed-records.json",
+    "comparison.html",
+)
 
 
 @pytest.fixture
@@ -47,7 +52,7 @@ def test_only_copies_from_before_the_list_are_deleted(state, tmp_path):
     listed = tmp_path / "opt-outs.txt"
     listed.write_text("17\n")
     changed_at = listed.stat().st_ctime
-    for name, seconds in zip(COPIES, (-60, -60, 60), strict=True):
+    for name, seconds in zip(COPIES, (-60, -60, -60, 60), strict=True):
         os.utime(state / name, (changed_at + seconds,) * 2)
     delete_texts_before_opt_outs(state, DataConfig(group_column="patient", opt_out=listed))
     assert left_in(state) == ["comparison.html", "split.json"]

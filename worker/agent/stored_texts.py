@@ -13,7 +13,8 @@ from raflora.worker.split_rule import PENDING_FOLDER, PREPARED_FOLDER
 
 PAGE_FILE = "comparison.html"
 MEASUREMENTS_FILE = "leakage.json"  # deleted as soon as it is read
-_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE)
+EXPOSED_FILE = "exposed-records.json"  # quotes the passages that a leakage test has found
+_COPIES = (PREPARED_FOLDER, PENDING_FOLDER, PAGE_FILE, MEASUREMENTS_FILE, EXPOSED_FILE)
 
 log = structlog.get_logger()
 
