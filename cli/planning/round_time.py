@@ -1,6 +1,6 @@
 """The computation in a round that transfers changes, at the coordinator and at a site. Pure.
 
-The constants are CPU seconds per value of a factor, fitted to `python -m benchmarks.round_cost` on a 2 GHz Xeon.
+The constants are CPU seconds, fitted to `python -m benchmarks.round_cost` on a 2 GHz Xeon.
 """
 
 from collections.abc import Sequence
@@ -44,15 +44,20 @@ class Work:
 
 
 # At the coordinator, per value of the global adapter, and of an upload.
-_MERGE = Work(120e-9, 10e-9)
-_HASH = 14e-9  # the part of _MERGE that runs beside the jobs, but in one thread
+_MERGE = Work(111e-9, 10e-9)
+_HASH = 19e-9  # the part of _MERGE that runs beside the jobs, but in one thread
 _SUMMED_UPLOAD = Work(6e-9, 0.0)
 _STACKED_UPLOAD = Work(19e-9, 0.0)
 _MASKED_UPLOAD = Work(4e-9, 1.5e-9)
 # At a site, per value of the global adapter, of its remainder, and of its slice.
-_PATCH = Work(38e-9, 5e-9)
-_REMAINDER = Work(33e-9, 3e-9)
-_SLICE = Work(55e-9, 17e-9)
+_PATCH = Work(28e-9, 5e-9)
+_REMAINDER = Work(31e-9, 3e-9)
+_SLICE = Work(66e-9, 17e-9)
+# Whatever the widths. These dominate a small model's round, and threads cannot share the interpreter's part.
+_MERGED_MODULE = Work(0.0, 5e-3)
+_UPLOADED_MODULE = Work(0.0, 0.7e-3)
+_CODED_MODULE = Work(4e-3, 6e-3)
+_ROUND = Work(0.0, 0.05)
 
 
 def merge_seconds(config: CoordinatorConfig, spec: AdapterSpec, ranks: Sequence[int], cores: int) -> float:
@@ -63,6 +68,7 @@ def merge_seconds(config: CoordinatorConfig, spec: AdapterSpec, ranks: Sequence[
     upload = _MASKED_UPLOAD if config.aggregation.masked else _SUMMED_UPLOAD if is_summed else _STACKED_UPLOAD
     work = (_MERGE * rank + upload * uploaded_directions) * spec.per_rank
     work += Work(_svd_flops(spec, rank if is_summed else uploaded_directions, rank) / _FLOPS, 0.0)
+    work += _ROUND + (_MERGED_MODULE + _UPLOADED_MODULE * len(ranks)) * len(spec.modules)
     workers = config.aggregation.processes or min(cores, MAX_THREADS)
     return max(work.seconds(workers), work.serial + _HASH * rank * spec.per_rank)
 
@@ -70,6 +76,7 @@ def merge_seconds(config: CoordinatorConfig, spec: AdapterSpec, ranks: Sequence[
 def coding_seconds(spec: AdapterSpec, *, rank: int, global_rank: int, cores: int) -> float:
     """Estimate the time in which a site applies a patch, builds its slice and remainder, and codes its change."""
     work = (_PATCH * global_rank + _REMAINDER * (global_rank - rank) + _SLICE * rank) * spec.per_rank
+    work += _ROUND + _CODED_MODULE * len(spec.modules)
     return work.seconds(min(cores, MAX_THREADS))
 
 
