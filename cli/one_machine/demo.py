@@ -81,9 +81,9 @@ async def demo(
 async def run_demo(setting: DemoSetup, wishes: DemoOptions, screen: LocalScreen) -> ExportCheck:
     """Run the demo. Raises ConfigError, or Failed if a step fails or times out."""
     started = time.monotonic()
+    screen.say(*_introduction(setting))
     prepare(setting)
     files = write_settings(setting, METHOD)
-    screen.say(*_introduction(setting))
     async with start_fork_servers(setting.folder, *files.tasks) as loaded:
         screen.title(f"Training with raFLoRA for {setting.rounds} rounds")
         story = await run_federation(METHOD, files, screen, export=Export(setting.adapter), loaded=loaded)
