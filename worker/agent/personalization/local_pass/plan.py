@@ -21,7 +21,7 @@ from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import mean_difference, share
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
-_PASS_RATE = 0.5  # of the learning rate in the site's first round
+_WITHOUT_VALIDATION = 0.75  # the whole way overfits where the sites share a task
 _MIN_STEPS = (
     128  # a small site has had little weight in the global adapter, and one short pass does not make up for that
 )
@@ -73,7 +73,7 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     task = replace(rounds[-1], seed=0, part_number=0)
     steps = max(1, int(min(local_steps(num_examples, task.batch_size), max_pass_steps)))
     return LocalPlan(
-        own=single_run(task, _PASS_RATE * rate, steps),
+        own=single_run(task, rate, steps),
         alone=single_run(task, rate, max(steps, sum(plan.local_steps for plan in rounds))),
     )
 
@@ -115,12 +115,12 @@ def interpolated(start: SiteAdapter, update: Adapter, fraction: float) -> SiteAd
 
 
 def choose_by_loss(losses: Mapping[float, Sequence[float]], alone: Sequence[float] = ()) -> Choice:
-    """Choose by each validation record's loss at each of FRACTIONS. Without any, the site keeps the whole pass.
+    """Choose by each validation record's loss at each of FRACTIONS.
 
     The local-only adapter knows nothing of the other sites' records, so it must be clearly better.
     """
     if not any(losses.values()):
-        return Choice(Kept.HOME)
+        return Choice(Kept.HOME, _WITHOUT_VALIDATION)
     ranked = sorted(losses, key=lambda fraction: share(losses[fraction]))
     personalized = next(filter(None, ranked), 1.0)
     if alone and (lead := mean_difference(losses[ranked[0]], than=alone)).mean > 0 and lead.is_clear:

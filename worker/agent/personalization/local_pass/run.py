@@ -100,7 +100,7 @@ class LocalPass:
         if update is None:
             self._losses[0.0] = await self._validation_losses(self._received) if self._compares else ()
             return Choice(Kept.TOGETHER)
-        for fraction in FRACTIONS if self._compares else ():
+        for fraction in FRACTIONS if self._context.loaded.num_test_examples else ():
             located = await self._store(Kept.HOME, start, update, fraction) if fraction else self._received
             self._losses[fraction] = await self._validation_losses(located)
         choice = choose_by_loss(self._losses)
