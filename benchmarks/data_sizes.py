@@ -163,7 +163,7 @@ def manifest_of(bed: Testbed, kind: str, words: Sequence[str], global_rank: int)
     config = CoordinatorConfig.model_validate({"name": "testbed", **settings})
     constants += ["unit_rows=1"] * ("unit-rows" in words)
     manifest = Manifest.of(config, bed.work.spec, bed.work.base_model_digest)
-    return replace(manifest, recipe_name=" ".join([manifest.recipe_name, *constants]))
+    return replace(manifest, recipe_name=" ".join([manifest.recipe_name or "1", *constants]))
 
 
 def _settings(bed: Testbed, kind: str, words: Sequence[str], global_rank: int) -> dict[str, dict[str, Any]]:

@@ -48,6 +48,7 @@ _SIZE_RATIO = 10
 _HELD_OUT = {testbed.MODEL: (80, 150), CHAT_MODEL: (20, 100)}  # the most validation and test records of a site
 _CHOOSING_SHARE = 1 / 30  # a site chooses by as few validation records as its default holdout would give it
 _MIN_CHOOSING = 4
+_SAME_PASSES = (f"training.epoch_parts={RECIPE_5.parts}", "splits_epochs=1")  # see _total_steps
 _SETTING = ("model", "source", "records")
 
 
@@ -105,6 +106,7 @@ def _total_steps(site: SimulatedClient) -> int:
 
 
 def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
+    words = [*words, *_SAME_PASSES] if kind == "fedavg" else words
     finished = federate(bed, "recipe-5" if kind == "default" else kind, words, GLOBAL_RANK)
     default = manifest_of(bed, "recipe-5", (), GLOBAL_RANK)
     adapter = finished.checkpoint.adapter

@@ -20,6 +20,7 @@ from raflora.common.reports.sums import Sums
 LOSS, GENERATION, CHOICE = METHODS = ("loss", "generation", "choice")  # evaluation methods
 EXACT, LAST_NUMBER = MATCHES = ("exact", "last-number")  # how a generated answer is compared with the reference
 VALIDATION = "validation"  # the part of the held-out records by which a site chooses its adapter
+UNDIVIDED = "undivided"  # all of them serve that choice if they are too few for a reported score
 TEST = "test"  # the other part, on which it reports
 UNFINISHED = "unfinished_answers"  # among the metrics of the part TEST
 SOCKET_OPTION = "--socket"  # extra option for a process group: the socket at which process 0 reaches the agent
@@ -148,7 +149,7 @@ class Evaluate:
     counting: CountLimits | None = None  # request Evaluated.counts within these limits
     wants_sums: bool = False  # request Evaluated.sums
     quantities: tuple[str, ...] = ()  # the offered ones; those that are sums over examples take a pass of their own
-    part: str = ""  # VALIDATION or TEST: request a language model's `losses` and `outcomes` on that part of the split
+    part: str = ""  # VALIDATION, TEST or UNDIVIDED: request a language model's `losses` and `outcomes` on that part
 
 
 @dataclass(frozen=True)

@@ -128,6 +128,16 @@ def test_a_token_whose_site_is_a_path_is_damaged() -> None:
         parse_join_token(JoinToken("localhost:7070", "../../clinic-a", "", "", "").text)
 
 
+@pytest.mark.parametrize(("typed", "consents"), [(b"y\ny\n", True), (b"y\n\n", False)])
+async def test_a_terminal_is_asked_whether_the_operator_may_see_the_gain(token, monkeypatch, typed, consents) -> None:
+    master, terminal = pty.openpty()
+    with os.fdopen(master, "wb", buffering=0) as keyboard, os.fdopen(terminal) as stdin:
+        keyboard.write(typed)
+        monkeypatch.setattr(sys, "stdin", stdin)
+        settings = settings_of(WorkerConfig, await ensure_settings(joining(token, yes=False), ()))
+    assert settings.policy.may_send_gain is consents
+
+
 def test_ctrl_c_at_the_prompt_exits_at_once() -> None:
     program = """
 import asyncio

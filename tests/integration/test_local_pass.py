@@ -53,8 +53,8 @@ async def initialized(run, flags, *settings):
     return settings_of(CoordinatorConfig, Path("fed/federation.toml"), overrides=settings)
 
 
-async def joined(run, name, records, *settings):
-    for split, count in (("train", records), ("test", 30)):
+async def joined(run, name, records, *settings, held_out=30):
+    for split, count in (("train", records), ("test", held_out)):
         rows = [{"prompt": f"{split} {n}?", "response": name * (1 + (n % 9 == 0))} for n in range(count)]
         await asyncio.to_thread(Path(f"{name}-{split}.jsonl").write_text, "\n".join(map(json.dumps, rows)))
     token = (await run("site", "add", name, "--folder", "fed")).out.strip()
@@ -68,14 +68,14 @@ def update_of(site, name):
 
 
 async def check_a_killed_pass_resumes(site):
-    """A trainer that started again would be killed at its seventh step forever."""
+    """A trainer that started again would be killed at its thirteenth step forever."""
     expected = update_of(site, "home")
     shutil.rmtree(site.state_dir / "home")
     next(site.state_dir.glob("home-work/*/home-*.safetensors")).unlink()
     for is_done in (False, True):
         await work(
             site.model_copy(update={"checkpoint_seconds": 0}),
-            with_torch("tests.armed_trainer", "kill@checkpoint.saved:7"),
+            with_torch("tests.armed_trainer", "kill@checkpoint.saved:13"),
         )
         assert (site.state_dir / "home/gain.json").exists() == is_done
     assert update_of(site, "home") == expected
@@ -123,23 +123,41 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     assert "using a/home" in (await run("export", "--from", "a", "served", "--for", "vllm")).err
 
     limited = (await run("personalize", "b")).out
-    assert "only 1 of its 12 steps" in limited
+    assert "only 1 of its 24 steps" in limited
     assert "Local-only adapter" not in limited
     unlimited = (await run("personalize", "--config", "b.toml", "--set", "max_personalization_seconds=0")).out
     assert "Local-only adapter" in unlimited
 
 
-async def test_a_small_site_skips_rounds_of_a_secure_sum(run):
+async def test_a_small_site_skips_rounds_of_a_secure_sum_and_chooses_by_one_record(run):
     short = ("rounds.min_records=0", "rounds.overhead_share=0.9", "rounds.evaluate_every=0", "rounds.min_clients=4")
     config = await initialized(
         run, ("--secure-aggregation",), *short, f"rounds.passes={1 / 3}", "evaluation.scored_answers=0"
     )
     async with serving(config):
-        sizes = {"a": 192, "b": 192, "c": 192, "d": 96}
-        sites = [await joined(run, name, size, "home=off", "compared_prompts=0") for name, size in sizes.items()]
+        sites = [await joined(run, name, 192, "home=off", "compared_prompts=0") for name in "abc"]
+        sites.append(await joined(run, "d", 96, "compared_prompts=0", held_out=1))
         await asyncio.gather(*map(work, sites))
     state = stored(config)
     first, second = ({each.client_id: each.update.num_examples for each in r.contributions} for r in state.history)
     assert first == dict.fromkeys("abcd", 192)
     assert second == dict.fromkeys("abc", 192)
     assert read_positions(sites[-1].state_dir, state.manifest_digest) == {1: pytest.approx(1 / 3)}
+    assert update_of(sites[-1], "home")
+    assert json.loads((await run("personalize", "d", "--format=json")).out)["kept"] == "home"
+
+
+@pytest.mark.nightly
+async def test_a_site_with_a_privacy_budget_gets_its_model_without_spending_or_sending_more(run):
+    config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0")
+    async with serving(config):
+        private = await joined(run, "a", 96, "policy.privacy.epsilon=8", "home=off", "compared_prompts=0")
+        other = await joined(run, "b", 96, "home=off", "compared_prompts=0")
+        await asyncio.gather(work(private), work(other))
+    logs = {
+        path: path.read_bytes() for path in (private.state_dir / "privacy.json", private.state_dir / "egress.jsonl")
+    }
+    gain = json.loads((await run("personalize", "a", "--format=json")).out)
+    losses = {each["model"]: each["loss"] for each in gain["models"]}
+    assert losses["home"] < losses["together"]
+    assert logs == {path: path.read_bytes() for path in logs}

@@ -34,8 +34,13 @@ def three_passes_in(count):
 def test_the_plan_does_not_depend_on_the_rounds():
     plan = plan_for(three_passes_in(9), 720)
     assert plan == plan_for(three_passes_in(90), 720)
-    assert (plan.own.plan.local_steps, plan.alone.plan.local_steps) == (90, 270)
+    assert (plan.own.plan.local_steps, plan.alone.plan.local_steps) == (90 + 38, 270 + 38)
     assert not plan.own.plan.freezes_token_layers
+
+
+@pytest.mark.parametrize(("records", "steps"), [(1, 2), (80, 20), (512, 128), (1024, 128), (8000, 1000)])
+def test_only_a_small_site_repeats_its_records(records, steps):
+    assert plan_for(three_passes_in(9), records).own.plan.local_steps == steps
 
 
 def test_the_export_computes_the_trained_slice_the_remainder_and_the_core():

@@ -13,7 +13,7 @@ from raflora.worker.scoring.grading import score, site_metric
 from raflora.worker.trainer.measuring.answer_scoring import Questionnaire
 from raflora.worker.trainer.measuring.evaluation import EvaluationOptions, TestData, losses_by_record
 from raflora.worker.trainer.model.adapter import AdaptedModel
-from raflora.worker.trainer_protocol import UNFINISHED, VALIDATION, Evaluate, Evaluated
+from raflora.worker.trainer_protocol import TEST, UNDIVIDED, UNFINISHED, VALIDATION, Evaluate, Evaluated
 
 _VALIDATION_SHARE = 1 / 3
 _Record = list[int]  # the indices of its examples
@@ -23,9 +23,10 @@ def held_out_scores(request: Evaluate, model: AdaptedModel, tests: TestData, pac
     """Return the losses of the request's part. Test records are also answered, unless they are plain text."""
     data = tests.data
     validation, test = divided(data, tests.seed)
-    records = (validation if request.part == VALIDATION else test)[: request.plan.max_examples]
+    parts = {VALIDATION: validation, TEST: test, UNDIVIDED: [*validation, *test]}
+    records = parts[request.part][: request.plan.max_examples]
     found = losses_by_record(model, tests, records, pace)
-    if request.part == VALIDATION:
+    if request.part != TEST:
         return found
     sources = data.test_units.records or range(len(data.test))
     rows = [data.test_rows[sources[record[0]]] for record in records]

@@ -22,9 +22,7 @@ from raflora.worker.agent.personalization.selection import mean_difference, shar
 
 FRACTIONS = (0.0, 0.5, 0.75, 1.0)  # of the way from the global adapter to the end of the pass
 _WITHOUT_VALIDATION = 0.75  # the whole way overfits where the sites share a task
-_MIN_STEPS = (
-    128  # a small site has had little weight in the global adapter, and one short pass does not make up for that
-)
+_MIN_STEPS = 128  # a small site has had little weight in the global adapter, and needs more than one short pass
 _MAX_PASSES = 2
 
 
@@ -72,9 +70,10 @@ def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: 
     rate = max(plan.learning_rate for plan in rounds)
     task = replace(rounds[-1], seed=0, part_number=0)
     steps = max(1, int(min(local_steps(num_examples, task.batch_size), max_pass_steps)))
+    repeated = max(0, steps - ceil(num_examples / task.batch_size))  # without these, the baseline would lag further
     return LocalPlan(
         own=single_run(task, rate, steps),
-        alone=single_run(task, rate, max(steps, sum(plan.local_steps for plan in rounds))),
+        alone=single_run(task, rate, max(steps, repeated + sum(plan.local_steps for plan in rounds))),
     )
 
 

@@ -32,7 +32,7 @@ from raflora.worker.agent.personalization.recipe import Stage
 from raflora.worker.agent.personalization.selection import FEW_RECORDS
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.supervision.process import TaskFailed
-from raflora.worker.trainer_protocol import TEST, VALIDATION, Evaluate, Evaluated
+from raflora.worker.trainer_protocol import TEST, UNDIVIDED, VALIDATION, Evaluate, Evaluated
 
 
 class LocalPass:
@@ -142,7 +142,7 @@ class LocalPass:
         return self._located[name]
 
     async def _validation_losses(self, located: Evaluate) -> Sequence[float]:
-        return (await self._candidates.score(located, VALIDATION)).losses
+        return (await self._candidates.score(located, VALIDATION if self._compares else UNDIVIDED)).losses
 
     def _export(self, kept: Kept, sentence: str) -> None:
         context = self._context
