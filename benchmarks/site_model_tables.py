@@ -10,6 +10,7 @@ from typing import Any
 from benchmarks.common.report import print_table
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+OWN = "raFLoRA, each site's model"
 
 Row = Mapping[str, Any]
 Sites = Mapping[str, Row]  # each site's figures
@@ -27,6 +28,19 @@ class Setting:
         tried = self._of("alone")
         names = tried[0] if tried else ()
         return {name: min((each[name] for each in tried), key=lambda own: own["validation"]) for name in names}
+
+    @property
+    def models(self) -> dict[str, Sites]:
+        """The compared models by title. Those that were not run are empty."""
+        own = self.arms.get("default", {}).get("sites", {})
+        return {
+            "Each site alone": self.alone,
+            "FedAvg": global_adapter(self.best("fedavg")),
+            "FedAvg with our local pass": self.best("fedavg"),
+            "raFLoRA, global adapter": global_adapter(own),
+            OWN: own,
+            "Pooled training": self.best("pooled"),
+        }
 
     def best(self, kind: str) -> Sites:
         """Return the best arm of this kind, or nothing."""

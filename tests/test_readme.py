@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.headline_picture import models_by_source
-from benchmarks.site_model_tables import mean
+from benchmarks.headline_picture import published, right_answers
+from benchmarks.site_model_tables import OWN, mean
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
@@ -64,11 +64,20 @@ def test_the_table_of_small_federations_has_every_experiment_with_a_pooled_refer
 
 
 def test_the_table_of_what_a_site_gets_has_the_figures_of_its_file():
-    assert [row[1:] for row in table_rows(RESULTS, "Task and metric")[:4]] == [
-        [f"{mean(sites, figure):.3f}" for sites in models.values()]
-        for models in models_by_source().values()
-        for figure in ("test", "others")
+    def cell(sites, figure):
+        return f"{100 * mean(sites, figure):.1f}" if figure == "right" else f"{mean(sites, figure):.3f}"
+
+    assert [row[1:] for row in table_rows(RESULTS, "Task and metric")] == [
+        [cell(sites, figure) if sites else "-" for sites in setting.models.values()]
+        for (_, source, _), setting in reversed(published().items())
+        for figure in (("test", "others") if source == "e2e" else ("right", "test", "others"))
     ]
+
+
+def test_the_headline_has_the_figures_of_the_chart():
+    shares = right_answers()
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert f"from {shares['Each site alone']:.0f} to {shares[OWN]:.0f} %" in readme
 
 
 def test_the_table_of_data_sizes_has_every_setting_of_its_file():
