@@ -1,8 +1,8 @@
 """The benchmark on real sources: every arm's test score, test loss and cost, beside a fair pooled reference. Pure.
 
-A federation is scored after its last round. A pooled arm is scored at its best epoch on the validation splits, which
-the score and the loss each choose for themselves. The reference is the pooled arm with the better mean test figure: a
-choice on the small validation splits often takes the weaker arm, which would flatter the federation.
+A federation with fixed rounds is scored after its last one. With `rounds.passes`, and in a pooled arm, the score and
+the loss each choose their best evaluation on the validation splits. The reference is the pooled arm with the better
+mean test figure: a choice on the small validation splits often takes the weaker arm, and flatters the federation.
 """
 
 import math
@@ -102,12 +102,13 @@ def _candidates(experiment: ExperimentConfig, results: Results) -> dict[str, dic
     rows = {(row.key, row.round, row.split): row for row in results.accuracy}
     found: dict[str, dict[int, list[_Evaluated]]] = {HEAD: {}}
     for arm in experiment.arms:
+        takes_best = arm.pooled or "passes" in arm.overrides_of("rounds") or experiment.rounds.passes
         for run in (run for run in results.runs if run.key.arm == arm.name and run.status == FINISHED):
             rounds = {
                 n: [rows.get((run.key, n, split)) for split in ("validation", "test")] for n in range(run.rounds + 1)
             }
             evaluated = {n: _Evaluated(run, one, other) for n, (one, other) in rounds.items() if one and other}
-            epochs = [each for n, each in evaluated.items() if n == run.rounds or (arm.pooled and n)]
+            epochs = [each for n, each in evaluated.items() if n == run.rounds or (takes_best and n)]
             if epochs:
                 found.setdefault(arm.name, {})[run.key.seed] = epochs
             if arm.name == DEFAULT and 0 in evaluated and task_spec(experiment.model.task).has_head:
