@@ -10,6 +10,7 @@ from typing import Any
 from benchmarks.common.report import print_table
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+BASE = "Base model"
 OWN = "raFLoRA, each site's model"
 
 Row = Mapping[str, Any]
@@ -34,6 +35,7 @@ class Setting:
         """The compared models by title. Those that were not run are empty."""
         own = self.arms.get("default", {}).get("sites", {})
         return {
+            BASE: self.best("base"),
             "Each site alone": self.alone,
             "FedAvg": global_adapter(self.best("fedavg")),
             "FedAvg with our local pass": self.best("fedavg"),

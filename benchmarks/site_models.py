@@ -3,13 +3,15 @@
 The real sites of a source train the testbed (testbed.py). The largest has ten times the records of the smallest, and
 every second one, including the smallest, has an eighth of the global rank. Every arm makes the same passes in all:
 
+  base              no training; it also scores each site's most frequent training answer
   pooled RATE       one machine with all records at the global rank, with AdamW
   alone RATE        each site with its own records at its own rank, with AdamW
   alone-muon RATE   the same with the default's slice, core and Muon, like a worker's local-only baseline
   default           what `raflora init` writes, then each site's local pass and its choice, without the baseline
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
-The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
+The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`. With the control
+`all-validation`, a site chooses on all of its validation records.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -20,6 +22,7 @@ from functools import partial
 from itertools import cycle
 from math import ceil
 from pathlib import Path
+from statistics import mode
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -75,6 +78,8 @@ def run(bed: Testbed, arm: str) -> dict[str, Any]:
     kind, *words = arm.split()
     if kind in ("default", "fedavg"):
         return _federated(bed, kind, words)
+    if kind == "base":
+        return {"sites": {site.client_id: _trivial_figures(bed, site) for site in bed.sites}}
     rate = float(words[0])
     steps = [_total_steps(site) for site in bed.sites]
     if kind == "pooled":
@@ -118,7 +123,8 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
         got = handout.for_rank(site.rank)
         received = SiteAdapter(got.adapter, got.remainder)
         few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
-        choice, found = SimulatedSite(bed.work, replace(site, validation=few)).personalize(received, stage, None)
+        choosing = site if "all-validation" in words else replace(site, validation=few)
+        choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, None)
         sites[site.client_id] = {
             **_figures(bed, site, found[choice.kept]),
             "global": _figures(bed, site, received),
@@ -138,6 +144,12 @@ def _widened(bed: Testbed, adapter: Adapter) -> Adapter:
         rows, triangle = np.linalg.qr(factors.lora_A.T)
         modules[name] = with_remainder(Factors(rows.T, factors.lora_B @ triangle.T), unused[name])
     return Adapter(modules, adapter.tensors)
+
+
+def _trivial_figures(bed: Testbed, site: SimulatedClient) -> dict[str, float]:
+    train, test = ([tuple(bed.pairs[number][1]) for number in split] for split in (site.train, site.test))
+    base = untrained(bed.work.spec, rank=site.rank, global_rank=site.rank)
+    return {**_figures(bed, site, base), "constant": round(test.count(mode(train)) / len(test), 4)}
 
 
 def _figures(bed: Testbed, site: SimulatedClient, model: SiteAdapter) -> dict[str, float]:

@@ -36,6 +36,7 @@ class Testbed:
 
     work: TorchWork
     sites: Sequence[SimulatedClient]
+    pairs: Sequence[testbed.Pair]
 
     def losses(self, adapter: Adapter, split: str) -> dict[str, float]:
         """Return each site's loss on its "validation" or "test" records."""
@@ -77,7 +78,7 @@ def load_splits(
     assert len(examples) == len(pairs), "the sites are ranges of the records"
     ranges = [np.arange(*ends) for ends in pairwise(np.cumsum([0, *map(len, splits)]))]
     sites = [SimulatedClient(name, ranks[name], *ranges[number :: len(ranks)]) for number, name in enumerate(ranks)]
-    return Testbed(work(model, Examples(examples, (), preparation.collator)), sites)
+    return Testbed(work(model, Examples(examples, (), preparation.collator)), sites, pairs)
 
 
 def default_config(rounds: Mapping[str, Any]) -> CoordinatorConfig:
