@@ -1,7 +1,7 @@
 """Federations that earlier releases began, and that any later release can finish.
 
 Release 0.5.0 began a plain, a secure and a private classifier, 0.6.0 a plain and a secure language model, and 0.7.0 the
-same with recipe 5, which has planned rounds and no exchange.
+same with recipe 5, which has planned rounds and no exchange. In those of 0.8.1, a small site also skips rounds.
 `python tests/reference_runs.py MODE` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the
 state folders of the coordinator and five sites at two stops: in the first exchange of head statistics or sketches, and
 in round 2 of 3. At both, four sites have answered and the fifth is at work. It also holds this file and its trainer as
@@ -85,6 +85,7 @@ _RECIPE_5 = _WITH_CORES | {
     "training__batch_size": 1,
     "training__epoch_parts": 3,
 }
+_SKIPPING = _RECIPE_5 | {"rounds__skip_small_sites": True, "rounds__min_records": 8}
 _SUMS = {"aggregation__masked": True, "aggregation__secure_reports": True}
 _SECURE = _SUMS | {"aggregation__method": "raflora-factors"}
 _PRIVATE = _SUMS | {"aggregation__method": "core", "aggregation__epsilon": 8, "aggregation__momentum": 0.7}
@@ -96,6 +97,8 @@ MODES = {  # what `raflora init` chooses, alone, with --secure-aggregation and w
     "language-secure": _LANGUAGE_MODEL | _SECURE,
     "recipe-5-plain": _RECIPE_5,
     "recipe-5-secure": _RECIPE_5 | _SECURE,
+    "recipe-5-skipping": _SKIPPING,
+    "recipe-5-skipping-secure": _SKIPPING | _SECURE,
 }
 _DP_SGD = {"bob": {"privacy": {"epsilon": 8, "metrics": "rounded"}}}
 _EXACT_COUNT = {"bob": {"privacy": {**_DP_SGD["bob"]["privacy"], "num_examples": "exact"}}}  # noise would differ
@@ -111,6 +114,8 @@ _VALID_UNTIL = datetime(2220, 1, 1, tzinfo=UTC)
 
 def origin_of(mode):
     """Return the commit and the version of the release that began this federation."""
+    if "skipping" in mode:
+        return "eb6c3afd", "0.8.1"
     if mode.startswith("recipe-5"):
         return "72f3baf0", "0.7.0"
     return ("4139465c", "0.6.0") if mode.startswith("language") else ("edd238b4", "0.5.0")
@@ -155,6 +160,8 @@ async def begin(mode, stop):
     num_head_sums = 3 if mode == "private" else int("head" in stops_of(mode))
     hang = Path(LATE_SITE, "hang")
     await asyncio.to_thread(hang.write_text, str(1 if stop == "head" else num_head_sums + STOPPED_ROUND))
+    if "skipping" in mode:
+        await asyncio.to_thread(Path("ada/records").write_text, "12")
     async with serving(_config(mode)) as address, channel_as(address, operator) as channel:
         observer = Observer(channel)
         workers = _start_workers(mode, address)

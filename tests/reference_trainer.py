@@ -3,6 +3,7 @@
 Its results depend on the site and on what it is given, so a wrong slice or plan changes the federation's result.
 Only the sizes of files seed it, because their bytes depend on rounding.
 The site's name is that of its model folder. If `hang` there holds N, the Nth task that is no evaluation hangs.
+A file `records` there holds another number of training records.
 """
 
 import json
@@ -54,9 +55,9 @@ def main():
             case Load():
                 folder = Path(json.loads(request.config_json)["model"]["path"])
                 spec = SPEC if request.order.labels else AdapterSpec(SPEC.modules)
-                answer = _loaded(folder.name, spec)
+                answer = _loaded(folder, spec)
             case Train():
-                answer = _train(folder.name, spec, request)
+                answer = _train(folder, spec, request)
             case Sketch():
                 Path(request.sketch_path).write_bytes(_sketch(folder.name, request))
                 answer = Collected()
@@ -71,18 +72,23 @@ def main():
         sys.stdout.buffer.flush()
 
 
-def _loaded(site, spec):
+def _num_records(folder):
+    return int(file.read_text()) if (file := folder / "records").exists() else NUM_EXAMPLES
+
+
+def _loaded(folder, spec):
+    records = _num_records(folder)
     modules = tuple((module.name, module.out_features, module.in_features) for module in SPEC.modules)
     tensors = tuple((tensor.name, tensor.shape) for tensor in spec.tensors)
-    summary = DataSummary(NUM_EXAMPLES, (19, 19, 2) if spec.tensors else (), num_duplicates=len(site))
-    return Loaded(BASE_MODEL_DIGEST, modules, tensors, NUM_EXAMPLES, "cpu", 1 << 30, NUM_EXAMPLES, summary=summary)
+    summary = DataSummary(records, (19, 19, 2) if spec.tensors else (), num_duplicates=len(folder.name))
+    return Loaded(BASE_MODEL_DIGEST, modules, tensors, records, "cpu", 1 << 30, NUM_EXAMPLES, summary=summary)
 
 
-def _train(site, spec, request):
+def _train(folder, spec, request):
     layout = Layout(spec, request.lora_rank, WireDtype(request.wire_dtype))
     given = decode(Path(request.slice_path).read_bytes(), layout, "slice")
     files = (request.remainder and request.remainder.path, request.drift_path)
-    random = _generator(site, request.plan.seed, *(Path(file).read_bytes() for file in files if file))
+    random = _generator(folder.name, request.plan.seed, *(Path(file).read_bytes() for file in files if file))
 
     def moved(array):
         return array + random.normal(0.0, request.plan.learning_rate, array.shape).astype(np.float32)
@@ -96,10 +102,10 @@ def _train(site, spec, request):
         inputs = random.normal(size=(NUM_EXAMPLES, request.extra_core_rank))
         tensors[name_of_moments(name)] = factor_of(inputs.T @ inputs)
     Path(request.update_path).write_bytes(encode(Adapter(modules, tensors), layout.dtype))
-    trained = Trained(NUM_EXAMPLES, 1.5, {"train_loss": random.uniform()}, request.privacy is not None)
+    trained = Trained(_num_records(folder), 1.5, {"train_loss": random.uniform()}, request.privacy is not None)
     if request.cursor is None:
         return trained
-    return replace(trained, position=round_blocks(request.cursor, request.plan, NUM_EXAMPLES).end)
+    return replace(trained, position=round_blocks(request.cursor, request.plan, _num_records(folder)).end)
 
 
 def _sketch(site, request):

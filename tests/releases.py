@@ -19,7 +19,7 @@ from raflora.common.settings import TRAINERS_VARIABLE
 ROOT = Path(__file__).resolve().parents[1]
 # A program or a state folder of these works with every later release.
 OLDER = ("11a0a0f", "019ea29")
-RELEASES = (*OLDER, "579c8173", "5e3dcfa3", "edd238b4", "4139465c", "72f3baf0")  # the last five: 0.3.0 to 0.7.0
+RELEASES = (*OLDER, "579c8173", "5e3dcfa3", "edd238b4", "4139465c", "72f3baf0", "eb6c3afd")  # 0.3.0 to 0.8.1
 _VERB_SECONDS = 120.0
 
 
