@@ -123,11 +123,14 @@ def _summary(origin: Origin, details: ExportDetails) -> str:
     clients = f" by {counted(sum(group.clients for group in origin.groups), 'client')}" if origin.groups else ""
     truncated = "" if details.rank == origin.global_rank else f", truncated to rank {details.rank}"
     padded = "" if details.written_rank == details.rank else f" and zero-padded to rank {details.written_rank}"
+    made_with = "Trained with `raflora` ([paper](https://arxiv.org/abs/2602.13486))."
+    if origin.site_adapter:
+        rank = f"rank {origin.global_rank}{truncated}{padded}"
+        return f"This is one site's model: {escaped(origin.method)}, at {rank}. {made_with}"
     how = f"was fine-tuned{clients} with" if origin.round else "is the initial one, before any round of"
     return (
         f"{unchecked}This model {how} federated LoRA ({escaped(origin.method)}) at global rank "
-        f"{origin.global_rank}{truncated}{padded}. The training data stayed with the clients. Trained with `raflora` "
-        "([paper](https://arxiv.org/abs/2602.13486))."
+        f"{origin.global_rank}{truncated}{padded}. The training data stayed with the clients. {made_with}"
     )
 
 
@@ -148,11 +151,11 @@ def _facts(origin: Origin, details: ExportDetails) -> Iterator[str]:
         {Target.NUMBER: "Target and range", Target.TEXT: "Language"}.get(
             task_spec(origin.task).target, "Labels"
         ): _listed(origin.labels),
-        "Aggregation method": escaped(origin.method),
+        "Adapter" if origin.site_adapter else "Aggregation method": escaped(origin.method),
         "Round": f"{origin.round} of {origin.num_rounds}",
         "Warm start from adapter (SHA-256)": _digest(origin.initial_adapter_digest),
         "Changes during training": ". ".join(escaped(one[:1].upper() + one[1:]) for one in origin.changes),
-        "Global rank": str(origin.global_rank),
+        "Rank" if origin.site_adapter else "Global rank": str(origin.global_rank),
         "Exported rank": _rank_of(details),
         "LoRA scaling": "" if details.place.merged else repr(details.scaling),
         "Adapted layers": _layers_of(origin.modules),

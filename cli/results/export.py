@@ -501,6 +501,8 @@ def _usage(folder: Path, origin: Origin, details: ExportDetails, form: ExportOpt
             f"note: this is round {origin.round}, but round {origin.best.round} is the best; --best exports it",
         )
     unknown += tuple(privacy_warnings(origin))
+    if form.merged and details.dtype == "bfloat16":
+        unknown += ("warning: bfloat16 rounds the merged weights, which can change answers; --dtype float32 does not",)
     if truncated := truncation_warning(origin, details):
         unknown += (f"warning: {truncated}",)
     if form.for_ != "vllm":

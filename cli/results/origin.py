@@ -166,6 +166,7 @@ class Origin:
     privacy: PrivacySection | None = None  # None if it is not recorded
     is_renamed: bool = False  # the federation trained these layers under the names of the text-only class
     answer_scores: tuple[AnswerResult, ...] = ()  # of this adapter
+    site_adapter: str = ""  # in a site's folder, "together", "home" or "alone"; `global_rank` is then this adapter's
 
     @property
     def is_evaluated(self) -> bool:

@@ -40,6 +40,11 @@ def privacy_facts(origin: Origin) -> dict[str, str]:
         "Withdrawals": _UNKNOWN,
         "Leakage test": "not tested",
     }
+    if origin.site_adapter:
+        facts["Warm start"] = _UNKNOWN
+        facts["The federation's protection"] = "see the model card of the operator's export"
+    if origin.site_adapter in ("home", "alone"):
+        facts["Differential privacy"] = "none for this site's records, to which the adapter was fitted without noise"
     if section is not None:
         gone = [site for site in section.sites if site.has_withdrawn]
         held = len(_withdrawn_inside(origin))

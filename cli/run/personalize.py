@@ -95,7 +95,7 @@ class _Screen(LiveScreen):
                 self._bar, description=phase, total=progress.steps, completed=progress.step, left=left
             )
         # After a federation task interrupts the work, earlier results are reported again. Do not print them twice.
-        self._last = progress if progress.doing else replace(self._last, doing="")
+        self._last = progress if progress.doing or progress.answers else replace(self._last, doing="")
 
 
 def _about(seconds: float) -> str:

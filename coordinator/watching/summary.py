@@ -105,7 +105,8 @@ def _gain_sentences(state: State) -> Iterator[str]:
         without = frozenset(name for name, is_lower in by_loss.items() if not is_lower)
         where = f", but not at {named_sites(state, without)}" if without else ""
         count = len(by_loss) - len(without)
-        yield f"Joining clearly lowered the test loss at {count} of {len(by_loss)} reporting sites{where}."
+        yield "A personalized adapter has had one more pass than the local-only one."
+        yield f"By the test loss instead, joining clearly paid off at {count} of {len(by_loss)} reporting sites{where}."
 
 
 def _with_participation(quality: Answer, state: State, manifest: Manifest, score: MainScore | None) -> Answer:

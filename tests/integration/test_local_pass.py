@@ -59,7 +59,8 @@ async def joined(run, name, records, *settings, held_out=30):
         await asyncio.to_thread(Path(f"{name}-{split}.jsonl").write_text, "\n".join(map(json.dumps, rows)))
     token = (await run("site", "add", name, "--folder", "fed")).out.strip()
     joining = JoinOptions(token, Path(f"{name}-train.jsonl"), "model", rank=2, yes=True)
-    return settings_of(WorkerConfig, await ensure_settings(joining, (f"data.test={name}-test.jsonl", *settings)))
+    test = [f"data.test={name}-test.jsonl"] if held_out else []
+    return settings_of(WorkerConfig, await ensure_settings(joining, (*test, *settings)))
 
 
 def update_of(site, name):
@@ -121,6 +122,9 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     assert "using a/home" in predicted.err
     assert json.loads(predicted.out)["comparison"]["adapter"]["loss"] == pytest.approx(losses[gain["kept"]], rel=0.03)
     assert "using a/home" in (await run("export", "--from", "a", "served", "--for", "vllm")).err
+    card = await asyncio.to_thread(Path("served/README.md").read_text)
+    assert "fitted without noise" in card
+    assert "Global rank" not in card
 
     limited = (await run("personalize", "b")).out
     assert "only 1 of its 24 steps" in limited
@@ -161,3 +165,19 @@ async def test_a_site_with_a_privacy_budget_gets_its_model_without_spending_or_s
     losses = {each["model"]: each["loss"] for each in gain["models"]}
     assert losses["home"] < losses["together"]
     assert logs == {path: path.read_bytes() for path in logs}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("test_file", [None, "b-test.jsonl"])
+async def test_a_restart_keeps_and_reports_the_comparison_of_a_site_with_a_small_holdout(run, capsys, test_file):
+    config = await initialized(run, (), "rounds.num_rounds=1", "evaluation.scored_answers=0")
+    async with serving(config):
+        small = await joined(run, "a", 48, "policy.may_send_gain=true", "compared_prompts=0", held_out=0)
+        assert "training alone needs more than 10 test records" in " ".join("".join(capsys.readouterr()).split())
+        await asyncio.gather(work(small), work(await joined(run, "b", 48, "home=off", "compared_prompts=0")))
+        assert "Set data.test to more than 10" in (await run("personalize", "a")).out
+        compared = (await run("personalize", "--config", "a.toml", "--set", "data.test=b-test.jsonl")).out
+        assert "Local-only adapter" in compared
+        await work(small.model_copy(update={"data": small.data.model_copy(update={"test": test_file})}))
+    assert (await run("personalize", "a")).out.splitlines()[:-1] == compared.splitlines()[:-1]
+    assert list(stored(config).reported_gains) == ["a"]

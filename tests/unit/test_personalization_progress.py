@@ -49,6 +49,13 @@ def test_without_a_terminal_each_phase_and_each_result_is_printed_as_a_line(caps
     assert said.out == ""
 
 
+def test_a_result_is_printed_once_if_nothing_is_left_to_train(capsys):
+    with _Screen() as screen:
+        for _ in range(2):
+            screen.show(PersonalizationProgress(answers=("Ready",)))
+    assert capsys.readouterr().err == "Ready\n"
+
+
 def test_a_gain_is_reported_only_for_the_latest_adapter(tmp_path: Path) -> None:
     order = ModelOrder("sequence-classification", (), (), (), 4, 7)
     begin(tmp_path, Federation(Load("{}", order), "f" * 64, "float32", 4))

@@ -79,13 +79,14 @@ function bySite({ site_scores: own }, trainers) {
     ["Joining was", false, (site) => (site.gain ? outcome(site.gain) : "not reported")],
   ];
   const scores = own.length ? [[capital(own[0].title), true, scoreOf("value")], known(own[0].chance) && [capital(own[0].chance_title), true, scoreOf("chance")]] : [];
-  const columns = [["Site", false, named], ["Records", true, (site) => count(site.examples)], ...(metrics.length ? gains : scores)].filter(Boolean);
+  const columns = [["Site", false, named], ["Training records", true, (site) => count(site.examples)], ...(metrics.length ? gains : scores)].filter(Boolean);
   return [
     table(columns, shown.map((site) => columns.map(([, , cell]) => cell(site)))),
     el("p", { class: "faint" },
       metrics.length
         ? `${metrics.length > 1 ? "Scores" : metrics[0]}. Each site ran this test itself, so its figures can differ from those above. "Alone" is trained on that site's records only.`
         : "No site has reported a comparison with training alone.",
+      shown.some((site) => known(site.gain?.base)) && " The personalized model has had one more pass over them.",
       trainers.length > shown.length && ` The next page lists all ${count(trainers.length)} sites.`),
   ];
 }

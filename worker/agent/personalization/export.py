@@ -109,6 +109,7 @@ def _record(made: ExportContents, past: TrainingHistory) -> Mapping[str, Any]:
         "manifest_digest": federation.manifest_digest,
         "adapter_digest": "",
         "method": _method(made, past),
+        "site_adapter": made.kept.value,
         "round": last_round if made.round is None else made.round,
         "num_rounds": max(last_round, made.round or 0),
         "global_rank": made.adapter.rank,

@@ -3,7 +3,14 @@
 from collections.abc import Sequence
 
 from raflora.worker.agent.messages import printable
-from raflora.worker.agent.personalization.selection import Adapter, Outcomes, Personalization, choose, share
+from raflora.worker.agent.personalization.selection import (
+    FEW_RECORDS,
+    Adapter,
+    Outcomes,
+    Personalization,
+    choose,
+    share,
+)
 from raflora.worker.trainer_protocol import Evaluated
 
 # These two sentences are log event names, so their wording must not change.
@@ -14,6 +21,7 @@ CUSTOM_SCRIPT_HINT = (
 )
 _NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
+_NEW_RECORDS = f" Set data.test to more than {FEW_RECORDS} new records, and run `raflora personalize --config FILE`."
 _MAX_NAMED_CLASSES = 10
 _METRIC_NAMES = {
     "f1": "entity F1",
@@ -37,7 +45,7 @@ def gain_sentence(outcomes: Outcomes) -> str:
     if not outcomes.tell_something:
         why = "all of one class" if outcomes.num_classes == 1 else "too few"
         records = "1 test record is" if count == 1 else f"{count} test records are"
-        return f"{_NO_COMPARISON}your {records} {why}."
+        return f"{_NO_COMPARISON}your {records} {why}.{_NEW_RECORDS}"
     kept = choose(outcomes)
     name, scores = _compared(outcomes)
     if not outcomes.alone:
@@ -88,7 +96,7 @@ def metric_name(metric: str) -> str:
 def reason_in(sentence: str) -> str:
     """Extract the reason from a gain sentence that contains no result."""
     stored_by_0_3_0 = "What the federation gained you cannot be told: "
-    return sentence.removeprefix(_NO_COMPARISON).removeprefix(stored_by_0_3_0)
+    return sentence.removeprefix(_NO_COMPARISON).removeprefix(stored_by_0_3_0).replace(_NEW_RECORDS, "")
 
 
 def first_sentence(outcomes: Outcomes) -> str:

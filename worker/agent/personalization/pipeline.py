@@ -39,8 +39,8 @@ from raflora.worker.agent.personalization.messages import (
     rare_classes_note,
 )
 from raflora.worker.agent.personalization.progress import ProgressReporter
+from raflora.worker.agent.personalization.selection import FEW_RECORDS, Outcomes, Personalization, choose, share
 from raflora.worker.agent.personalization.selection import Adapter as Kept
-from raflora.worker.agent.personalization.selection import Outcomes, Personalization, choose, share
 from raflora.worker.agent.personalization.training import CandidateTraining
 from raflora.worker.config import DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import Evaluate
@@ -68,6 +68,8 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     cached = known and gain_for_data(known, bench.config.data, bench.past.spared, bench.digests)
     if cached is not None and not needs_more_time(cached, bench.config):
         return cached
+    if known is not None and _is_only_comparison(known, bench):
+        return known
     await asyncio.to_thread(discard_stale_runs, bench.work, bench.digests.train)
     if bench.past.has_local_pass:
         (folder / _GAIN).unlink(missing_ok=True)  # it describes the adapter about to be replaced
@@ -80,6 +82,12 @@ async def personalize_adapter(bench: PersonalizationContext, handed: Evaluate) -
     await asyncio.to_thread(_write_gain, folder, run_dir.name, gain)
     await asyncio.to_thread(_tidy, run_dir)
     return gain
+
+
+def _is_only_comparison(gain: Gain, context: PersonalizationContext) -> bool:
+    """Return whether this result compares the same adapters on a test file, and the holdout is too small to do so."""
+    has_small_holdout = not context.config.data.test and context.loaded.num_test_examples <= FEW_RECORDS
+    return has_small_holdout and gain.num_records > 0 and gain.train_digest == context.digests.train
 
 
 def needs_more_time(gain: Gain, config: WorkerConfig) -> bool:
