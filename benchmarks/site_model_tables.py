@@ -38,8 +38,8 @@ class Setting:
             BASE: self.best("base"),
             "Each site alone": self.alone,
             "FedAvg": global_adapter(self.best("fedavg")),
-            "FedAvg with our local pass": self.best("fedavg"),
-            "raFLoRA, global adapter": global_adapter(own),
+            "FedAvg, then our local fine-tuning": self.best("fedavg"),
+            "raFLoRA before local fine-tuning": global_adapter(own),
             OWN: own,
             "Pooled training": self.best("pooled"),
         }
