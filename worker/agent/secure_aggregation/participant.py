@@ -168,8 +168,10 @@ class Participant:
         target = self.state_dir / _VECTOR
         if self.task.kind is TaskKind.TRAIN:
             trained = replace(trained, omitted_modules=self._omitted_token_layers())
-        if kept.vector and target.exists() and digest_of_file(target) == kept.vector:
-            return target  # after an upgrade, the same changes may be rounded to other words
+            # After an upgrade, the same changes may be rounded to other words. A stored sketch is never reused,
+            # because that of 0.6.0 holds token layers.
+            if kept.vector and target.exists() and digest_of_file(target) == kept.vector:
+                return target
         if write_vector(target, trained, kept, self.roster, frozenset(self._sealed)):
             log.warning("this site's update changes far more than is usual and was clipped", round=self.task.round)
         return self._fixed(kept, target)
