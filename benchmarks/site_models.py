@@ -10,8 +10,7 @@ every second one, including the smallest, has an eighth of the global rank. Ever
   default           what `raflora init` writes, then each site's local pass and its choice, without the baseline
   fedavg RATE       the mean of factors at the smallest rank, then the same local pass
 
-The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`. With the control
-`all-validation`, a site chooses on all of its validation records.
+The last two take the words of data_sizes.py, such as `secure` or `rounds.overhead_share=0.1`.
 Results are appended to a file as they arrive, and a later run omits those that it finds there.
 """
 
@@ -123,8 +122,7 @@ def _federated(bed: Testbed, kind: str, words: Sequence[str]) -> dict[str, Any]:
         got = handout.for_rank(site.rank)
         received = SiteAdapter(got.adapter, got.remainder)
         few = site.validation[: max(_MIN_CHOOSING, ceil(_CHOOSING_SHARE * site.num_examples))]
-        choosing = site if "all-validation" in words else replace(site, validation=few)
-        choice, found = SimulatedSite(bed.work, choosing).personalize(received, stage, None)
+        choice, found = SimulatedSite(bed.work, replace(site, validation=few)).personalize(received, stage, None)
         sites[site.client_id] = {
             **_figures(bed, site, found[choice.kept]),
             "global": _figures(bed, site, received),

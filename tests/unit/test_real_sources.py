@@ -68,3 +68,10 @@ def test_a_federation_that_was_evaluated_once_is_a_point_at_its_last_round(compa
     last = replace(results, accuracy=tuple(row for row in results.accuracy if row.round == 2))
     default = curves_plot([(experiment, last)]).figure.axes[0].lines[0]
     assert (list(default.get_xdata()), default.get_marker()) == ([experiment.rounds.num_rounds], "o")
+
+
+def test_a_federation_with_planned_rounds_stops_at_its_best_validation_round(compared):
+    experiment, results = compared
+    planned = experiment.model_copy(update={"rounds": experiment.rounds.model_copy(update={"passes": 2})})
+    last, best = ({row["arm"]: row for row in benchmark_rows(each, results)} for each in (experiment, planned))
+    assert best["default"]["validation_loss"] < last["default"]["validation_loss"]
