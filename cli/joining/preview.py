@@ -120,7 +120,7 @@ async def data_lines(
         lines.append(
             f"! {too_few_to_audit(found.num_test_groups, unit_in(config))}; raise data.holdout now, or set data.test"
         )
-    if found.num_test_groups <= FEW_RECORDS and not config.evaluator:
+    if found.num_test_groups <= FEW_RECORDS and not (config.evaluator or config.data.has_groups):
         lines.append(f"! a comparison with training alone needs more than {FEW_RECORDS} test records")
     lines += [f"! {note}" for note in found.notes]
     lines += [f"! {line}" for line in sketch_refusal(config, handshake, found.per_rank, config.rank)]

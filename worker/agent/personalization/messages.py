@@ -21,7 +21,10 @@ CUSTOM_SCRIPT_HINT = (
 )
 _NO_COMPARISON = "Cannot compare with local-only training: "
 _MORE_RECORDS = " More test records would help (data.test, or your script's evaluation data)."
-_NEW_RECORDS = f" Set data.test to more than {FEW_RECORDS} new records, and run `raflora personalize --config FILE`."
+_NEW_RECORDS = (
+    f" Set data.test to more than {FEW_RECORDS} new records (or give them to your script), "
+    "and run `raflora personalize --config FILE`."
+)
 _MAX_NAMED_CLASSES = 10
 _METRIC_NAMES = {
     "f1": "entity F1",
@@ -45,7 +48,7 @@ def gain_sentence(outcomes: Outcomes) -> str:
     if not outcomes.tell_something:
         why = "all of one class" if outcomes.num_classes == 1 else "too few"
         records = "1 test record is" if count == 1 else f"{count} test records are"
-        return f"{_NO_COMPARISON}your {records} {why}.{_NEW_RECORDS}"
+        return f"{_NO_COMPARISON}your {records} {why}.{_NEW_RECORDS * (count <= FEW_RECORDS)}"
     kept = choose(outcomes)
     name, scores = _compared(outcomes)
     if not outcomes.alone:
