@@ -4,7 +4,7 @@ import json
 import sys
 from pathlib import Path
 
-from benchmarks.site_model_tables import BASE, CHAT_MODEL, OWN, Setting, mean, settings_in
+from benchmarks.site_model_tables import ALONE, BASE, CHAT_MODEL, OWN, Setting, mean, settings_in
 from raflora.simulation.report.plotting import FAINT, Plot, new_figure, styles_for, write_png
 
 RESULTS = Path(__file__).resolve().parent.parent / "docs/results/site-models.jsonl"
@@ -15,17 +15,25 @@ def published() -> dict[tuple[str, str, int], Setting]:
     return settings_in([json.loads(line) for line in RESULTS.read_text(encoding="utf-8").splitlines()])
 
 
+def largest_run() -> Setting:
+    """Return the chat model's run with the most records."""
+    return [setting for (model, _, _), setting in published().items() if model == CHAT_MODEL][-1]
+
+
 def right_answers() -> dict[str, float]:
-    """Return each kind of model's percentage of wholly right answers, in the chat model's largest run."""
-    *_, largest = (setting for (model, _, _), setting in published().items() if model == CHAT_MODEL)
-    shares = {title: 100 * mean(sites, "right") for title, sites in largest.models.items() if title != BASE}
-    return {"Most frequent answer": 100 * mean(largest.models[BASE], "constant"), **shares}
+    """Return the percentages of wholly right answers. Alone has every rate, since the loss favors a worse score."""
+    run = largest_run()
+    alone = {arm.split()[1]: row["sites"] for arm, row in run.arms.items() if arm.startswith("alone-muon")}
+    models = {f"{ALONE}, learning rate {rate}": sites for rate, sites in alone.items()}
+    models |= {title: sites for title, sites in run.models.items() if title not in (BASE, ALONE)}
+    shares = {title: 100 * mean(sites, "right") for title, sites in models.items()}
+    return {"Most frequent answer": 100 * mean(run.models[BASE], "constant"), **shares}
 
 
 def main(picture: str) -> None:
     """Draw one bar for each kind of model."""
     shares = right_answers()
-    figure, (axis,) = new_figure(7.2, 3.0, 1, 1)
+    figure, (axis,) = new_figure(7.2, 3.3, 1, 1)
     colour = styles_for(["default"], ())["default"].colour
     bars = axis.barh(list(shares), list(shares.values()), color=[colour if title == OWN else FAINT for title in shares])
     axis.bar_label(bars, fmt=" %.1f")

@@ -10,6 +10,7 @@ from typing import Any
 from benchmarks.common.report import print_table
 
 CHAT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+ALONE = "Each site alone"
 BASE = "Base model"
 OWN = "raFLoRA, each site's model"
 
@@ -36,7 +37,7 @@ class Setting:
         own = self.arms.get("default", {}).get("sites", {})
         return {
             BASE: self.best("base"),
-            "Each site alone": self.alone,
+            ALONE: self.alone,
             "FedAvg": global_adapter(self.best("fedavg")),
             "FedAvg, then our local fine-tuning": self.best("fedavg"),
             "raFLoRA before local fine-tuning": global_adapter(own),

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from statistics import fmean
 
-from benchmarks.headline_picture import published, right_answers
-from benchmarks.site_model_tables import OWN, mean
+from benchmarks.headline_picture import largest_run, published, right_answers
+from benchmarks.site_model_tables import ALONE, OWN, mean
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = "docs/explanation/results.md"
@@ -77,7 +77,10 @@ def test_the_table_of_what_a_site_gets_has_the_figures_of_its_file():
 def test_the_headline_has_the_figures_of_the_chart():
     shares = right_answers()
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert f"from {shares['Each site alone']:.0f} to {shares[OWN]:.0f} %" in readme
+    gains = [shares[OWN] - share for title, share in shares.items() if title.startswith(ALONE)]
+    assert f"{min(gains):.0f} to {max(gains):.0f} points" in readme
+    own, alone = (mean(largest_run().models[title], "test") for title in (OWN, ALONE))
+    assert f"loss by {100 * (1 - own / alone):.0f} %" in readme
 
 
 def test_the_table_of_data_sizes_has_every_setting_of_its_file():
