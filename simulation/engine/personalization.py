@@ -70,7 +70,7 @@ def gains_of(
     setup.work.put_base({})
     if setup.has_builtin_training and has_local_pass(setup.manifest.model.task, setup.manifest.recipe):
         for client in clients:
-            rows.append(_after_local_pass(key, over, client, last.for_rank(client.rank)))
+            rows.append(gain_of_local_pass(key, over, client, last.for_rank(client.rank)))
             told(len(rows))
         return tuple(sorted(rows, key=lambda row: row.client))
     first = AdapterDistributor(setup.manifest, setup.manifest.first_adapter())
@@ -191,9 +191,10 @@ def rounds_of(finished: FinishedFederation, client: SimulatedClient) -> list[Tra
     return plans
 
 
-def _after_local_pass(
+def gain_of_local_pass(
     key: RunKey, finished: FinishedFederation, client: SimulatedClient, got: ReceivedAdapter
 ) -> GainRow:
+    """Execute local_pass/plan.py for one client, and return its row."""
     site = SimulatedSite(finished.setup.work, client, finished.setup.manifest.scaling(client.rank))
     received = SiteAdapter(got.adapter, got.remainder)
     choice = Choice(Kept.TOGETHER)
