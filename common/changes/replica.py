@@ -33,6 +33,7 @@ from raflora.common.lora.remainder import (
     RemainderLayout,
     dequantize_rows,
     quantize_rows,
+    quantize_with_values,
     quantized_row_bytes,
     rotate,
     rotate_back,
@@ -90,8 +91,9 @@ class Replica:
         weights = to_integers(exact, _WEIGHT, np.abs(exact).sum(axis=1, keepdims=True) / (_EXACT_SUM - len(exact)))
         predicted = _predicted(weights, held)
         wanted -= predicted
-        rest = quantize_rows(wanted, "ternary")
-        return PatchedMatrix(np.hstack([weights, rest]), _corrected(predicted, rest))
+        rest, values = quantize_with_values(wanted, "ternary")
+        predicted += values
+        return PatchedMatrix(np.hstack([weights, rest]), to_integers(predicted, _VALUE, overwrites=True))
 
     def patch_to(self, adapter: Adapter) -> Iterator[Piece]:
         """Yield the patch that brings this replica close to an effective global adapter."""
@@ -105,7 +107,9 @@ class Replica:
         def codes_of(matrix: Matrix) -> Codes:
             _, held = self._integers(matrix.name)
             weights, rest = np.hsplit(patch.codes(matrix.name), [_weights_bytes(matrix)])
-            return _corrected(_predicted(weights, held), rest)
+            rows = _predicted(weights, held)
+            rows += dequantize_rows(rest, matrix.width, "ternary", "the patch")
+            return to_integers(rows, _VALUE, overwrites=True)
 
         return self._layout.pieces(codes_of, patch.tensor)
 
@@ -134,7 +138,7 @@ class Replica:
     def _rows(self, name: str, which: slice) -> Array:
         scales, rows = self._integers(name, which)
         rows *= scales
-        return rotate_back(rows)
+        return rotate_back(rows, out=rows)
 
     def _integers(self, name: str, which: slice = slice(None)) -> tuple[Array, Array]:
         return from_integers(self._file.codes(name)[which], _VALUE, f"the replica's {name}")
@@ -176,9 +180,3 @@ def _predicted(weights: Codes, held: Array) -> Array:
     rows: Array = np.matmul(integers, held, dtype=exact).astype(np.float32, copy=False)
     rows *= scales
     return rows
-
-
-def _corrected(predicted: Array, rest: Codes) -> Codes:
-    """Return a matrix of the next replica. Overwrites `predicted`."""
-    predicted += dequantize_rows(rest, predicted.shape[1], "ternary", "the patch")
-    return to_integers(predicted, _VALUE)

@@ -54,16 +54,12 @@ class Matrix:
 
     def rows_in(self, adapter: Adapter | StoredAdapter) -> Array:
         """Return its values in an adapter of this or a higher rank, [rows, width]."""
-        return contiguous(self.values_in(adapter))
-
-    def values_in(self, adapter: Adapter | StoredAdapter) -> Array:
-        """Return `rows_in` without reordering the values in memory."""
         if isinstance(adapter, StoredAdapter) or self.role is Role.CORE:
             values = tensor_in(adapter, self.name)
         else:
             factors = adapter.modules[self.module]
             values = factors.lora_A if self.role is Role.LORA_A else factors.lora_B
-        return self.oriented(values)[: self.rows]
+        return contiguous(self.oriented(values)[: self.rows])
 
     def oriented(self, values: Array) -> Array:
         """Convert between an adapter's tensor and one row per direction, in either direction."""
@@ -166,12 +162,12 @@ class RowFile:
             return file.read(length)
 
 
-def to_integers(rows: Array, dtype: str, min_scales: Array | float = 0.0) -> Codes:
+def to_integers(rows: Array, dtype: str, min_scales: Array | float = 0.0, *, overwrites: bool = False) -> Codes:
     """Encode each row as a float32 scale followed by integers. Every machine computes the same bytes."""
     largest = np.maximum(rows.max(axis=1, keepdims=True), -rows.min(axis=1, keepdims=True))
     scales = np.maximum(largest / np.float32(np.iinfo(dtype).max), min_scales)
     scales[scales < _SMALLEST_SCALE] = 0.0
-    steps = rows / np.where(scales > 0, scales, np.float32(1))
+    steps = np.divide(rows, np.where(scales > 0, scales, np.float32(1)), out=rows if overwrites else None)
     codes = np.empty((len(rows), SCALE_BYTES + rows.shape[1] * np.dtype(dtype).itemsize), np.uint8)
     codes[:, :SCALE_BYTES].view("<f4")[:] = scales
     codes[:, SCALE_BYTES:].view(dtype)[:] = np.rint(steps, out=steps)

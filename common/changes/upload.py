@@ -14,13 +14,13 @@ import numpy as np
 from raflora.common.changes.replica import Replica, ReplicaLayout
 from raflora.common.changes.row_file import Content, Matrix, Piece, RowFile, RowLayout, from_integers, to_integers
 from raflora.common.lora.adapter import Adapter, Array
-from raflora.common.lora.codec import Layout, StoredAdapter, name_of_lora_A, name_of_lora_B, tensor_in
+from raflora.common.lora.codec import Layout, StoredAdapter, change_of, name_of_lora_A, name_of_lora_B, tensor_in
 from raflora.common.lora.remainder import (
     Codes,
     check_rows,
     dequantize_rows,
     limited,
-    quantize_rotated,
+    quantize_with_values,
     quantized_row_bytes,
     rotate,
     rotate_back,
@@ -72,17 +72,18 @@ def encode_change(
     errors: dict[str, Codes] = {}
 
     def codes_of(matrix: Matrix) -> Codes:
-        change = matrix.values_in(ended)
-        if matrix.role is not Role.CORE:  # a core starts at zero
-            change = change - matrix.values_in(began)
-        change = rotate(contiguous(change))
+        if matrix.role is Role.CORE:  # it starts at zero
+            change = rotate(matrix.rows_in(ended))
+        else:
+            change = contiguous(matrix.oriented(change_of(matrix.name, began, ended)))
+            rotate(change, out=change)
         if carried and earlier_errors:
             scales, rows = from_integers(earlier_errors.codes(matrix.name), _ERROR_VALUE, earlier_errors.whose)
             rows = rows if carried.is_rotated else rotate(rows)
             change += _no_larger(_in_current_directions(scales, rows, matrix, cosines), than=change)
-        codes, sent = quantize_rotated(limited(change))
+        codes, sent = quantize_with_values(limited(change), "rotated")
         change -= sent
-        errors[matrix.name] = to_integers(change, _ERROR_VALUE)
+        errors[matrix.name] = to_integers(change, _ERROR_VALUE, overwrites=True)
         return codes
 
     change = list(ChangeLayout(layout).pieces(codes_of, partial(tensor_in, ended)))

@@ -206,6 +206,19 @@ def tensor_in(adapter: Adapter | StoredAdapter, name: str) -> Array:
     return adapter.tensors[name] if isinstance(adapter, Adapter) else read_tensor(adapter.path, adapter.layout, name)
 
 
+def change_of(
+    name: str,
+    began: Adapter | StoredAdapter,
+    ended: Adapter | StoredAdapter,
+    dtype: type[np.floating[Any]] = np.float32,
+) -> NDArray[Any]:
+    """Return the difference of a factor, given by its wire name, between two adapters of one rank. Raises NotFinite."""
+    with np.errstate(invalid="ignore"):
+        change: NDArray[Any] = np.subtract(_raw_factor(ended, name), _raw_factor(began, name), dtype=dtype)
+    _check_values(change.reshape(-1), name, "the change")
+    return change
+
+
 def read_module(path: Path, layout: Layout, module: str, whose: str = "") -> Factors:
     """Read one module from a file that was validated when it was stored, without reading the rest."""
     names = name_of_lora_A(module), name_of_lora_B(module)
@@ -251,7 +264,18 @@ def digest_of(content: bytes | memoryview) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-def _fill(file: BinaryIO, target: Array, offset: int, name: str) -> None:
+def _raw_factor(adapter: Adapter | StoredAdapter, name: str) -> NDArray[Any]:
+    if isinstance(adapter, Adapter):
+        module = name.rpartition(".")[0]
+        factors = adapter.modules[module]
+        return factors.lora_A if name == name_of_lora_A(module) else factors.lora_B
+    raw = np.empty(adapter.layout.shapes[name], _NUMPY[adapter.layout.dtype])
+    with adapter.path.open("rb", buffering=0) as file:
+        _fill(file, raw.view(np.uint8), adapter.layout.offsets[name], name)
+    return raw
+
+
+def _fill(file: BinaryIO, target: NDArray[Any], offset: int, name: str) -> None:
     view = memoryview(target.data).cast("B")
     while view:
         length = os.preadv(file.fileno(), [view], offset)

@@ -41,8 +41,7 @@ _SCALE_BYTES = 2
 # gives the other values finer steps. For normally distributed values this reduces the error by a quarter (7 to 9 % of
 # the energy is lost).
 _STEPS_TO_FARTHEST = 3.75
-_NUMBERS_AT_ONCE = 1 << 17  # approximate number of values quantized at a time, so that they stay in the CPU cache
-_FFT_ROWS = 16  # NumPy plans its FFT in every call, and transforms several rows in one vector register
+_BUFFERED_VALUES = 1024  # NumPy copies rows that are shorter than its buffer, which doubles the time
 _TERNARY_THRESHOLD = 0.75  # of a block's mean magnitude; the best for normally distributed values
 _SMALLEST_SQUARED = 1e-15  # the squares of smaller values underflow in float32
 _NARROWEST_TERNARY = 16  # narrower rows are coarse, or the two kinds of file could have the same size
@@ -62,6 +61,16 @@ class _Code:
         """The sum of the squared steps in each valid byte."""
         valid = np.arange(self.levels**self.per_byte, dtype=np.uint8)[:, None]
         return np.asarray(np.square(self.steps_of(valid)).sum(axis=1), np.uint8)
+
+    def packed(self, steps: NDArray[np.int8]) -> Codes:
+        """Invert `steps_of`."""
+        codes = (steps + self.zero).view(np.uint8)
+        # NumPy is several times slower on interleaved views of one array than on contiguous ones.
+        *lower, packed = codes.reshape(*codes.shape[:2], self.per_byte, -1).transpose(2, 0, 1, 3).copy()
+        for part in reversed(lower):
+            packed *= self.levels
+            packed += part
+        return np.asarray(packed)
 
     def steps_of(self, packed: Codes) -> NDArray[np.int8]:
         """Return the codes in the valid bytes of each block, as steps from zero."""
@@ -244,14 +253,17 @@ def lazy_remainder(
 def quantize_rows(matrix: Array, precision: Precision) -> Codes:
     """Quantize each row of the matrix to a row of a remainder."""
     if precision == "fine":
-        return _quantize_twice(matrix)
-    return _quantize(rotate(matrix) if precision == "rotated" else matrix, precision)
+        coarse, values = quantize_with_values(matrix, "coarse")
+        return np.hstack([coarse, quantize_rows(np.subtract(matrix, values, out=values), "coarse")])
+    blocks = _Blocks(matrix.shape[1], precision)
+    return _pack(*_quantize(rotate(matrix) if precision == "rotated" else matrix, blocks), blocks)
 
 
-def quantize_rotated(rows: Array) -> tuple[Codes, Array]:
-    """Quantize rows that are rotated already. Return their codes, and the rotated values that these stand for."""
-    codes = _quantize(rows, "rotated")
-    return codes, _values(codes, _Blocks(rows.shape[1], "rotated"))
+def quantize_with_values(rows: Array, precision: Ternary | Literal["coarse"]) -> tuple[Codes, Array]:
+    """Quantize rows without rotating them. Return their codes, and the values that these stand for."""
+    blocks = _Blocks(rows.shape[1], precision)
+    scales, steps = _quantize(rows, blocks)
+    return _pack(scales, steps, blocks), _scaled(steps, scales.astype(np.float32), blocks)
 
 
 def rotated_values(codes: Codes, width: int, weights: Array) -> Array:
@@ -289,39 +301,20 @@ def _widths(spec: AdapterSpec) -> Iterable[tuple[str, int]]:
         yield name_of_lora_B(module.name), module.out_features
 
 
-def _quantize(matrix: Array, precision: Precision = "coarse") -> Codes:
-    """Quantize each row of the matrix to a row of scales and codes."""
-    rows, width = matrix.shape
-    blocks = _Blocks(width, precision)
-    quantized = np.empty((rows, blocks.count, blocks.size_bytes // blocks.count), np.uint8)
-    step = max(1, _NUMBERS_AT_ONCE // width)
-    numbers = np.empty((min(step, rows), blocks.count * blocks.numbers), np.float32)
-    for start in range(0, rows, step):
-        part = matrix[start : start + step]
-        numbers[: len(part), :width] = part
-        numbers[:, width:] = 0.0
-        _pack(numbers[: len(part)].reshape(len(part), blocks.count, -1), blocks.code, quantized[start : start + step])
-    return quantized.reshape(rows, -1)
+def _quantize(matrix: Array, blocks: _Blocks) -> tuple[Array, NDArray[np.int8]]:
+    """Return the scale and the steps of each row's blocks."""
+    padded = np.empty((len(matrix), blocks.count * blocks.numbers), np.float32)
+    padded[:, : blocks.width] = matrix
+    padded[:, blocks.width :] = 0.0
+    steps_of = _ternary_steps if blocks.code is _THREE_LEVELS else _six_level_steps
+    return steps_of(padded.reshape(len(matrix), blocks.count, -1))
 
 
-def _quantize_twice(matrix: Array) -> Codes:
-    coarse = _quantize(matrix)
-    return np.hstack([coarse, _quantize(matrix - _dequantize(coarse, _Blocks(matrix.shape[1])))])
+def _pack(scales: Array, steps: NDArray[np.int8], blocks: _Blocks) -> Codes:
+    return np.concatenate([scales.view(np.uint8), blocks.code.packed(steps)], axis=2).reshape(len(steps), -1)
 
 
-def _pack(blocks: Array, code: _Code, quantized: Codes) -> None:
-    """Write the scale and the codes of every block to the output array. Overwrites `blocks`."""
-    scales, codes = _ternary_codes(blocks) if code is _THREE_LEVELS else _six_level_codes(blocks)
-    quantized[:, :, :_SCALE_BYTES] = scales.view(np.uint8)
-    # NumPy is several times slower on interleaved views of one array than on contiguous ones.
-    *lower, packed = codes.reshape(*codes.shape[:2], code.per_byte, -1).transpose(2, 0, 1, 3).copy()
-    for part in reversed(lower):
-        packed *= code.levels
-        packed += part
-    quantized[:, :, _SCALE_BYTES:] = packed
-
-
-def _six_level_codes(blocks: Array) -> tuple[Array, Codes]:
+def _six_level_steps(blocks: Array) -> tuple[Array, NDArray[np.int8]]:
     high = blocks.max(axis=2, keepdims=True)
     low = blocks.min(axis=2, keepdims=True)
     # The scale takes the sign of the largest magnitude, so that this value falls on the side with more codes.
@@ -330,10 +323,10 @@ def _six_level_codes(blocks: Array) -> tuple[Array, Codes]:
     blocks *= np.divide(1, rounded, out=np.zeros_like(rounded), where=np.abs(rounded) > np.finfo(np.float32).tiny)
     blocks += _SIX_LEVELS.zero + 0.5  # adding 0.5 makes the truncation below round to the nearest code
     np.clip(blocks, 0, _SIX_LEVELS.levels - 0.5, out=blocks)
-    return scales, blocks.astype(np.uint8)
+    return scales, blocks.astype(np.int8) - _SIX_LEVELS.zero
 
 
-def _ternary_codes(blocks: Array) -> tuple[Array, Codes]:
+def _ternary_steps(blocks: Array) -> tuple[Array, NDArray[np.int8]]:
     sizes = np.abs(blocks)
     threshold = np.einsum("ijk->ij", sizes)[..., None] * (_TERNARY_THRESHOLD / blocks.shape[2])
     largest = sizes.max(axis=2)
@@ -342,7 +335,7 @@ def _ternary_codes(blocks: Array) -> tuple[Array, Codes]:
     dtype = np.float32 if largest.min() > _SMALLEST_SQUARED else np.float64
     squares, kept = (np.einsum("ijk,ijk->ij", blocks, each, dtype=dtype) for each in (blocks, sizes))
     scales = np.minimum(squares / np.maximum(kept, np.finfo(np.float32).tiny), largest)
-    return scales[..., None].astype(_SCALE), (steps + _THREE_LEVELS.zero).view(np.uint8)
+    return scales[..., None].astype(_SCALE), steps
 
 
 def _unpack(codes: Codes, blocks: _Blocks) -> tuple[Array, Codes]:
@@ -369,27 +362,27 @@ def _dequantize(codes: Codes, blocks: _Blocks) -> Array:
 
 def _values(codes: Codes, blocks: _Blocks, weights: Array | float = 1.0) -> Array:
     scales, packed = _unpack(codes, blocks)
-    numbers = blocks.code.steps_of(packed).astype(np.float32)
-    numbers *= scales * weights
-    return numbers.reshape(len(codes), -1)[:, : blocks.width]
+    return _scaled(blocks.code.steps_of(packed), scales * weights, blocks)
 
 
-def rotate(rows: Array) -> Array:
-    """Rotate each row. The result is clipped, so that its scale is valid whenever the row is."""
-    rotated = np.empty(rows.shape, np.float32)
-    for part in _row_groups(rows):
-        target = np.multiply(rows[part], _signs(rows.shape[1]), out=rotated[part])
-        _hartley(target, out=target)
-        limited(target)
-    return rotated
+def _scaled(steps: NDArray[np.int8], scales: Array, blocks: _Blocks) -> Array:
+    numbers = steps.astype(np.float32)
+    numbers *= scales
+    return numbers.reshape(len(steps), -1)[:, : blocks.width]
 
 
-def rotate_back(rows: Array) -> Array:
+def rotate(rows: Array, *, out: Array | None = None) -> Array:
+    """Rotate and clip each row, so that its scale is valid whenever the row is. `out` may be `rows`."""
+    rotated = np.empty(rows.shape, np.float32) if out is None else out
+    _hartley(np.multiply(rows, _signs(rows.shape[1]), out=rotated), out=rotated)
+    return limited(rotated)
+
+
+def rotate_back(rows: Array, *, out: Array | None = None) -> Array:
     """Invert `rotate`."""
-    original = np.empty(rows.shape, np.float32)
-    for part in _row_groups(rows):
-        _hartley(rows[part], out=original[part])
-        original[part] *= _signs(rows.shape[1])
+    original = np.empty(rows.shape, np.float32) if out is None else out
+    _hartley(rows, out=original)
+    original *= _signs(rows.shape[1])
     return original
 
 
@@ -398,11 +391,6 @@ def limited(values: Array) -> Array:
     if not np.vdot(values, values) < MAX_MAGNITUDE**2 / 2:
         values.clip(-MAX_MAGNITUDE, MAX_MAGNITUDE, out=values)
     return values
-
-
-def _row_groups(rows: Array) -> list[slice]:
-    step = _FFT_ROWS * max(1, _NUMBERS_AT_ONCE // (_FFT_ROWS * rows.shape[1]))
-    return [slice(start, start + step) for start in range(0, len(rows), step)]
 
 
 @lru_cache
@@ -416,5 +404,7 @@ def _hartley(rows: Array, *, out: Array) -> None:
     """Compute each row's Hartley transform, which is orthogonal, is its own inverse, and exists for every width."""
     half = np.fft.rfft(rows, norm="ortho")
     mirrored = half[:, (rows.shape[1] - 1) // 2 : 0 : -1]
-    np.subtract(half.real, half.imag, out=out[:, : half.shape[1]])
-    np.add(mirrored.real, mirrored.imag, out=out[:, half.shape[1] :])
+    with np.errstate():  # restores the size
+        np.setbufsize(_BUFFERED_VALUES)
+        np.subtract(half.real, half.imag, out=out[:, : half.shape[1]])
+        np.add(mirrored.real, mirrored.imag, out=out[:, half.shape[1] :])

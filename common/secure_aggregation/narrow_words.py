@@ -49,7 +49,8 @@ def to_narrow_words(rows: Array, weight: float, bound: float) -> tuple[Words, fl
     """
     width = rows.shape[1]
     kept = bound / np.maximum(np.sqrt(np.einsum("ij,ij->i", rows, rows), dtype=np.float64), bound)
-    steps = rotate(rows * (kept * weight / _step(bound, width)).astype(np.float32)[:, None])
+    steps = rows * (kept * weight / _step(bound, width)).astype(np.float32)[:, None]
+    rotate(steps, out=steps)
     # The values are the seed, because known thresholds would reveal which member has crossed one.
     drawn = np.zeros(steps.size, np.uint8)
     MaskStream(steps[:, :_SEED_VALUES].tobytes(), 0).add_to(drawn)
@@ -67,7 +68,7 @@ def from_narrow_words(words: Words, width: int, bound: float) -> Array:
     """Return the directions that a sum of words stands for."""
     rows = _steps_in(words, width)
     rows *= _step(bound, width)
-    return rotate_back(rows)
+    return rotate_back(rows, out=rows)
 
 
 def narrow_square(words: Words, width: int, bound: float) -> float:

@@ -2,6 +2,8 @@
 
 A round verifies the same files several times. Every verification reads all bytes, but recognizes a known content by its
 GMAC, which is several times faster. The key and the tags never leave the process, so nobody can construct a collision.
+
+A file that a site computes for its own use needs no digest, but only a checksum against damage.
 """
 
 import hashlib
@@ -15,6 +17,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 _CHUNK_BYTES = 1 << 19  # stays in the CPU cache; a smaller content is not remembered
 _MAX_KNOWN = 4096
 _CIPHER = Cipher(algorithms.AES(secrets.token_bytes(16)), modes.GCM(bytes(12)))
+_PUBLIC_CIPHER = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12)))
+_CHECKSUM_SUFFIX = "-gmac"
 
 _known: dict[bytes, str] = {}  # digests by tag, oldest first
 _lock = threading.Lock()
@@ -47,6 +51,34 @@ class Hasher:
                 if len(_known) > _MAX_KNOWN:
                     del _known[next(iter(_known))]
         return digest
+
+
+class Checksum:
+    """An incremental checksum, which is equal in every process. Anybody can construct a collision."""
+
+    def __init__(self) -> None:
+        self._gmac = _PUBLIC_CIPHER.encryptor()
+
+    def update(self, data: bytes | memoryview) -> None:
+        """Add the next bytes."""
+        self._gmac.authenticate_additional_data(data)
+
+    def hexdigest(self) -> str:
+        """Return the checksum, which is never a valid digest. Call this once."""
+        self._gmac.finalize()
+        return self._gmac.tag.hex() + _CHECKSUM_SUFFIX
+
+
+def checksum_of_file(path: Path) -> str:
+    """Return the file's Checksum."""
+    checksum = Checksum()
+    _read(path, checksum.update)
+    return checksum.hexdigest()
+
+
+def is_checksum(text: str) -> bool:
+    """Tell a checksum from a digest."""
+    return text.endswith(_CHECKSUM_SUFFIX)
 
 
 def digest_of_file(path: Path) -> str:

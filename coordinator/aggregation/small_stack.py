@@ -17,6 +17,7 @@ import numpy as np
 from raflora.common.lora.adapter import Array, Factors
 from raflora.coordinator.aggregation.low_rank import Matrix
 from raflora.coordinator.aggregation.svd.stack import WeightedPart
+from raflora.coordinator.aggregation.updates import InMemoryPart
 
 
 @dataclass(frozen=True)
@@ -75,5 +76,8 @@ def _read(entries: Sequence[WeightedPart]) -> Iterator[tuple[Array, Array]]:
     rows = np.empty((largest, in_features), np.float32)
     scratch = np.empty(out_features * largest, np.float32)
     for entry in entries:
-        entry.part.read_lora_A(rows[: len(entry)])
-        yield rows[: len(entry)], entry.part.read_lora_B(scratch)
+        if isinstance(entry.part, InMemoryPart):
+            yield entry.part.factors.lora_A, entry.part.factors.lora_B
+        else:
+            entry.part.read_lora_A(rows[: len(entry)])
+            yield rows[: len(entry)], entry.part.read_lora_B(scratch)

@@ -139,7 +139,7 @@ def mean_of_changes(parts: Sequence[ChangePart], num_examples: Sequence[int]) ->
         rows = np.zeros((len(totals), width), np.float32)
         for part, weight in pairs:
             rows[: part.rank] += part.rotated(role, np.divide(weight, totals[: part.rank], dtype=np.float32))
-        return rotate_back(rows)
+        return rotate_back(rows, out=rows)
 
     return Factors(mean(Role.LORA_A, in_features), mean(Role.LORA_B, out_features).T)
 

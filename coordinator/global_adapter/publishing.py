@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -27,7 +27,7 @@ from raflora.coordinator.global_adapter.data_bases import compute_bases
 from raflora.coordinator.global_adapter.head_exchange import compute_head
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.global_adapter.restored_head import restore_head
-from raflora.coordinator.global_adapter.slices import published_form, read_global_adapter
+from raflora.coordinator.global_adapter.slices import published_form
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
@@ -99,6 +99,13 @@ class Publisher:
 
     async def carry_out(self, command: Aggregate) -> None:
         """Aggregate and publish a round, or abort it with a reason. Any other error is fatal."""
+        with ExitStack() as until_exported:
+            await self._aggregate(command, until_exported)
+            reach("round.sweeping")
+            await self.sweep_if_possible()
+        reach("round.swept")
+
+    async def _aggregate(self, command: Aggregate, until_exported: ExitStack) -> None:
         self._merging += 1
         reach("round.merging")
         try:
@@ -110,12 +117,9 @@ class Publisher:
                     "an evaluation is not yet summed", lambda: self._publish_sums(command)
                 )
             else:
-                await self._publish_round(command)
+                await self._publish_round(command, until_exported)
         finally:
             self._merging -= 1
-        reach("round.sweeping")
-        await self.sweep_if_possible()
-        reach("round.swept")
 
     async def sweep(self) -> None:
         """Reconcile the disk with the journal, at startup and after every round, finishing what a crash interrupted.
@@ -187,17 +191,17 @@ class Publisher:
             with self._context.pinned(best.adapter_digest):  # the best adapter may change during the export
                 await self._export(self._on_best, best.round, best.adapter_digest)
 
-    async def _publish_round(self, command: Aggregate) -> None:
+    async def _publish_round(self, command: Aggregate, until_exported: ExitStack) -> None:
         wait = self._context.retry_while_storage_is_blocked
         what = f"round {command.number} is closed but not yet published"
         merged = await wait(what, lambda: self._merge(command))
         if merged is not None:
             at_sites = self._context.transfer_times.slowest(self._context.engine.state.open, command.inputs)
             merged = replace(merged, phases={**at_sites, **merged.phases})
-            with self._context.slices.holding(merged.adapter_digest, merged.adapter):
-                await wait(what, lambda: self._publish(command, merged))
-                if merged.replica is None:
-                    await self._make_slices(merged.adapter_digest)
+            until_exported.enter_context(self._context.slices.holding(merged.adapter_digest, merged.adapter))
+            await wait(what, lambda: self._publish(command, merged))
+            if merged.replica is None:
+                await self._make_slices(merged.adapter_digest)
 
     async def _publish_head(self, command: SumStatistics) -> None:
         """Compute and publish the head, or end the exchange with a reason."""
@@ -309,7 +313,7 @@ class Publisher:
         context = self._context
         manifest = self._context.known_manifest
         try:
-            read = await context.on_disk(read_global_adapter, context.blobs, manifest, digest)
+            read = await context.slices.adapter(digest)
             adapter = await context.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
             state = context.engine.state

@@ -160,6 +160,11 @@ class Slices:
         finally:
             self._release(adapter_digest, reading)
 
+    async def adapter(self, digest: str) -> Adapter:
+        """Return a global adapter, from memory if it is held or being sliced. Raises CorruptStore."""
+        async with self._global_adapter(digest) as reading:
+            return await asyncio.shield(reading.task)
+
     async def make(self, adapter_digest: str, ranks: Iterable[int]) -> None:
         """Build the downloads for these ranks ahead of time. Raises the error of any build that fails."""
         wanted = sorted(set(ranks))

@@ -249,3 +249,13 @@ async def test_a_coordinator_on_another_machine_goes_on_with_patches_from_the_ob
             late = site.cache("late")
             await late.fetch((await site.client.fetch_task()).transfer)
             assert (late.downloaded_bytes, await site.round(), await site.train()) == (WHOLE, *[(PATCH, True)] * 2)
+
+
+def test_a_computed_slice_is_reused_until_it_is_damaged_or_lost(tmp_path):
+    cache = SliceCache(tmp_path, None, None)
+    path = cache.add_once("round 1", [b"first ", b"slice"])
+    assert cache.add_once("round 1", [b"not read"]) == path
+    for mishap in (lambda: path.write_bytes(b"first slicE"), path.unlink):
+        mishap()
+        assert cache.add_once("round 1", [b"first slice"]).read_bytes() == b"first slice"
+    assert cache.add_once("round 2", [b"other slice"]) != path

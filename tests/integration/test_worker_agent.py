@@ -312,6 +312,24 @@ async def test_training_that_is_finished_is_sent_after_a_restart_and_not_repeate
     assert [failure.reason for failure in site.coordinator.failures] == ["out_of_memory"]
 
 
+async def test_an_update_that_an_earlier_release_has_cached_by_its_digest_is_sent(site: Site) -> None:
+    (site.folder / "records.jsonl").write_text("{}\n")
+    site.script.tasks = [train()]
+    await site.work()
+    stored = json.loads((site.state_dir / "update.json").read_text())
+    stored["update"]["digest"] = TRAINED_DIGEST
+    (site.state_dir / "update.json").write_text(json.dumps(stored))
+    again = train(2)
+    again.round = 1
+    site.script.tasks = [again]
+    site.mishaps("out_of_memory")
+
+    await site.work()
+
+    assert [update.blob.digest for update in site.coordinator.updates] == [TRAINED_DIGEST] * 2
+    assert site.coordinator.failures == []
+
+
 async def test_a_corrupt_cached_update_is_trained_again(site: Site) -> None:
     (site.folder / "records.jsonl").write_text("{}\n")
     site.script.tasks = [train()]

@@ -12,7 +12,7 @@ from itertools import islice
 from pathlib import Path
 
 from raflora.common.lora.training_plan import fields_after
-from raflora.common.system.digests import digest_of_file
+from raflora.common.system.digests import checksum_of_file, digest_of_file, is_checksum
 from raflora.common.system.durable import write_durably
 from raflora.common.tasks import task_spec
 from raflora.worker.agent.messages import Blob, Task
@@ -48,7 +48,7 @@ class TrainingResult:
     """The result of a completed training."""
 
     trained: Trained
-    update: Blob
+    update: Blob  # without secure aggregation, a checksum may stand for its digest
     training: str = ""  # with DP-SGD, the digest of the training's entry in the privacy ledger
     # The number of layers whose input moments the update holds. None: it is from a release up to 0.6.0, whose
     # moments include the token layers (trainer/model/token_layers.py).
@@ -115,8 +115,9 @@ def load_result(state_dir: Path, work: str | None, update_path: Path) -> Trainin
             return None
         newer = stored.get("training", ""), stored.get("num_moments")
         finished = TrainingResult(Trained(**stored["trained"]), Blob(**stored["update"]), *newer)
-        return finished if blob_of(update_path) == finished.update else None
-    except (OSError, ValueError, KeyError, TypeError):
+        identify = local_blob_of if is_checksum(finished.update.digest) else blob_of
+        return finished if identify(update_path) == finished.update else None
+    except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None  # the caller trains again
 
 
@@ -142,3 +143,8 @@ def keep_checkpoints(state_dir: Path, work: str, *, kind: str = "") -> str:
 def blob_of(path: Path) -> Blob:
     """Return the digest and size of a file."""
     return Blob(digest_of_file(path), path.stat().st_size)
+
+
+def local_blob_of(path: Path) -> Blob:
+    """Return the checksum and size of a file."""
+    return Blob(checksum_of_file(path), path.stat().st_size)

@@ -11,7 +11,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raflora.common.lora.adapter import CORE, Adapter, AdapterSpec, Array
-from raflora.common.lora.codec import Layout, StoredAdapter, module_in, tensor_in
+from raflora.common.lora.codec import (
+    Layout,
+    StoredAdapter,
+    change_of,
+    module_in,
+    name_of_lora_A,
+    name_of_lora_B,
+    tensor_in,
+)
 from raflora.common.lora.core_matrix import name_of_core, slice_core_names
 from raflora.common.lora.moments import (
     LARGEST,
@@ -112,13 +120,14 @@ class _Changes:
 
     def of_module(self, name: str, dtype: type[_Float]) -> tuple[NDArray[_Float], NDArray[_Float]]:
         """Return the changes of lora_A and lora_B. Only lora_B is multiplied by the site's scaling."""
-        ended = module_in(self._ended, name)
         if self._began is None:
+            ended = module_in(self._ended, name)
             return ended.lora_A.astype(dtype), ended.lora_B.astype(dtype)
-        began = ended if name in self._trained.omitted_modules else module_in(self._began, name)
-        lora_A = np.subtract(ended.lora_A, began.lora_A, dtype=dtype)
-        lora_B = np.subtract(ended.lora_B, began.lora_B, dtype=dtype)
-        lora_B *= self._trained.scaling
+        began = self._ended if name in self._trained.omitted_modules else self._began
+        lora_A = change_of(name_of_lora_A(name), began, self._ended, dtype)
+        lora_B = change_of(name_of_lora_B(name), began, self._ended, dtype)
+        if self._trained.scaling != 1:
+            lora_B *= self._trained.scaling
         if self._clip_factors.min() < 1.0:
             lora_A *= self._clip_factors[:, None]
             lora_B *= self._clip_factors
@@ -248,7 +257,7 @@ def write_vector(target: Path, trained: KeptTraining, kept: Secrets, roster: Ros
             for pad in subtracted:
                 pad.subtract_from(words)
             file.seek(ends[place])
-            ends[place] += file.write(words.astype(f"<u{words.itemsize}", copy=False).tobytes())
+            ends[place] += file.write(words.astype(f"<u{words.itemsize}", copy=False).data)
     return update.are_clipped
 
 

@@ -27,6 +27,7 @@ from raflora.common.reports.quantities import INPUT_MOMENTS
 from raflora.common.secure_aggregation.quantization import usual_change
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.secure_aggregation.vectors import wide_core_bytes
+from raflora.common.system.digests import is_checksum
 from raflora.common.system.failpoints import reach
 from raflora.worker import egress
 from raflora.worker.agent.change_store import ChangeStore
@@ -41,6 +42,7 @@ from raflora.worker.agent.result_cache import (
     blob_of,
     checkpoint_name,
     load_result,
+    local_blob_of,
     save_result,
     work_digest,
 )
@@ -205,6 +207,8 @@ class Training(UploadKind):
     def _load_result(self, work: str | None) -> TrainingResult | None:
         """Return the cached result, unless it holds the moments of token layers, which its cores reveal too."""
         done = load_result(self._site.state_dir, work, self._path)
+        if done and self._site.task.masked is not None and is_checksum(done.update.digest):
+            return None  # the record of past sums knows an update only by its SHA-256
         return None if done and done.num_moments is None and self._site.terms.sends_moments else done
 
     @property
@@ -280,7 +284,8 @@ class Training(UploadKind):
         if corrects_drift:
             await asyncio.to_thread(drift.keep, request)
         num_moments = await asyncio.to_thread(self._count_moments)
-        return TrainingResult(trained, await asyncio.to_thread(blob_of, self._path), mark, num_moments)
+        identify = local_blob_of if task.masked is None else blob_of
+        return TrainingResult(trained, await asyncio.to_thread(identify, self._path), mark, num_moments)
 
     def _count_moments(self) -> int:
         site = self._site

@@ -15,7 +15,7 @@ from uuid import uuid4
 import structlog
 
 from raflora.common.errors import CorruptTransfer, Unavailable
-from raflora.common.system.digests import Hasher, digest_of_file
+from raflora.common.system.digests import Checksum, Hasher, checksum_of_file, digest_of_file
 from raflora.common.system.durable import named_failures
 from raflora.common.system.failpoints import reach
 from raflora.common.transport.prefetch import OneBehind
@@ -56,7 +56,7 @@ class SliceCache:
         self._folder = folder
         self._client = client
         self._retrier = retrier
-        self._latest: dict[Hashable, Blob] = {}  # the result of the last call of `add_once`
+        self._latest: dict[Hashable, Path] = {}  # the result of the last call of `add_once`
 
     async def fetch(self, blob: Blob, on_chunk: Callable[[], None] = lambda: None) -> Path:
         """Download a blob unless it is cached, and return its path. Raises CorruptTransfer if it stays corrupt."""
@@ -78,13 +78,13 @@ class SliceCache:
         path = file_of(self._folder, blob.digest)
         return path if _is_intact(path, blob) else None
 
-    def add(self, pieces: Iterable[bytes | memoryview]) -> Path:
+    def add(self, pieces: Iterable[bytes | memoryview], hasher: Hasher | Checksum | None = None) -> Path:
         """Cache a file that the site has computed, and return its path. Blocking."""
         self._folder.mkdir(parents=True, exist_ok=True)
+        hasher = hasher or Hasher()
         part = self._folder / f"{uuid4().hex}{_PART}"
         with named_failures(part):
             with part.open("wb") as file:
-                hasher = Hasher()
                 for piece in pieces:
                     file.write(piece)
                     hasher.update(piece)
@@ -96,10 +96,13 @@ class SliceCache:
             return part.replace(target)
 
     def add_once(self, source: Hashable, pieces: Iterable[bytes | memoryview]) -> Path:
-        """Like `add`, but reuse the last file if it came from the same source and is intact. Blocking."""
-        blob = self._latest.get(source)
-        path = (self.find(blob) if blob else None) or self.add(pieces)
-        self._latest = {source: cached_blob(path)}
+        """Like `add`, but name the file by its checksum, and reuse an intact one from the same source. Blocking."""
+        with contextlib.suppress(FileNotFoundError):
+            if (path := self._latest.get(source)) and checksum_of_file(path) == path.stem:
+                os.utime(path)
+                return path
+        path = self.add(pieces, Checksum())
+        self._latest = {source: path}
         return path
 
     async def _complete(self, blob: Blob, target: Path, on_chunk: Callable[[], None]) -> None:
