@@ -80,7 +80,7 @@ class SiteStep:
     max_length: PositiveInt | None = None
     """Tokens per example, like a worker's data.max_length. Default: 256 (2048 with images), or a larger --tokens."""
     dtype: Dtype | None = None
-    """The dtype of the frozen weights in memory. Default: the checkpoint's dtype, or bfloat16 with quantization."""
+    """The frozen weights' dtype. Default: the checkpoint's, bfloat16 if quantized, or float32 for a CPU --worker."""
     quantization: Quantization | None = None
     """The quantization of the frozen weights in memory. Default: none."""
     gradient_checkpointing: Annotated[bool | None, Parameter(negative="--no-gradient-checkpointing")] = None
@@ -308,7 +308,9 @@ def _setting_of(
 ) -> StepSetting:
     quantization: str = step.quantization or (worker.model.quantization if worker else "none")
     dtype: str = step.dtype or (worker.model.dtype if worker else "auto")
-    if dtype == "auto":
+    if dtype == "auto" and worker and worker.model.device == "cpu":
+        dtype = "float32"  # which most CPUs compute in
+    elif dtype == "auto":
         dtype = base.dtype if base.dtype in DTYPE_BYTES and quantization == "none" else "bfloat16"
     checkpoints = step.gradient_checkpointing
     if checkpoints is None:

@@ -66,6 +66,7 @@ from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
+from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
@@ -108,7 +109,7 @@ class ExportOptions:
     """Prepare the folder for a server and print its commands. vllm pads the adapter to a rank that vLLM supports.
     llama.cpp adds a GGUF adapter and an Ollama Modelfile."""
     merged: bool = False
-    """Export the full model with the adapter merged into its weights. Requires torch and --model."""
+    """Export the full model with the adapter merged into its weights. Requires torch, and --model or a state folder."""
     with_client_names: bool = False
     """List the clients by name in the model card. By default they are only counted."""
     worker: Path | None = None
@@ -177,6 +178,8 @@ async def export(
     Load the result with `PeftModel.from_pretrained(base, FOLDER)`. If the download is interrupted, run the command
     again to resume it. See `raflora docs export` for all export formats.
     """
+    if form.merged and base.model is None and from_ is not None:
+        base = _with_site_model(base, from_)
     _check_flags(form, best=best, from_=from_, base=base, hub=hub)
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
@@ -207,6 +210,16 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     details = ExportDetails(origin.rank, origin.rank, header.scaling, "", place, "float32", software_version(), today)
     made = ExportResult(folder, (), origin, details, _usage(folder, origin, details, form, BaseModelOptions()))
     return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
+
+
+def _with_site_model(base: BaseModelOptions, folder: Path) -> BaseModelOptions:
+    """Add the base model that a state folder's worker has trained. Any other folder adds nothing."""
+    if (past := read_history(folder)) is None:
+        return base
+    model = past.settings.model
+    return replace(
+        base, model=model.path or None, revision=base.revision or model.revision, offline=base.offline or model.offline
+    )
 
 
 def _check_flags(

@@ -17,7 +17,8 @@ async def rounds(*, format: Format = "table", connection: Connection = Connectio
     """List the finished rounds.
 
     Shows each round's evaluation metrics, energy, contributors, bytes transferred and duration. `rho` is the
-    share of the energy within the smallest client rank. `contributors` counts the clients per rank partition.
+    share of the energy within the smallest client rank. `contributors` counts the clients per rank partition,
+    including those that train it only through a core matrix.
     `seconds` are training + aggregation + evaluation. Further tables list the scores by rank and of evaluators, and
     where the time went.
     """

@@ -189,6 +189,8 @@ def test_a_site_s_settings_say_how_it_trains_and_options_have_precedence(
     assert assumed(*(worker := ["--worker", tmp_path / "worker.toml"])) == [2, 64, "bfloat16", "4bit", True]
     other = "--micro-batch 4 --max-length 32 --dtype float32 --quantization none --no-gradient-checkpointing"
     assert assumed(*worker, *other.split()) == [4, 32, "float32", "none", False]
+    (tmp_path / "worker.toml").write_text('[data]\ntrain = "a.csv"\n[model]\npath = "b"\ndevice = "cpu"\n')
+    assert assumed(*worker)[2] == "float32"
     assert "there is no such file" in refused(capsys, federation, "--worker", tmp_path / "none.toml")
 
 

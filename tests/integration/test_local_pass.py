@@ -125,6 +125,8 @@ async def test_each_site_gets_one_model_from_the_best_round_and_a_table(run):
     card = await asyncio.to_thread(Path("served/README.md").read_text)
     assert "fitted without noise" in card
     assert "Global rank" not in card
+    merged = await run("export", "--from", "a", "merged", "--merged", "--dtype", "bfloat16")
+    assert "bfloat16 rounds the merged weights" in merged.out
 
     limited = (await run("personalize", "b")).out
     assert "only 1 of its 24 steps" in limited
