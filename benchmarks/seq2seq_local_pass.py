@@ -1,6 +1,7 @@
 """A language model's local pass beside the fine-tuning of other tasks: `python -m benchmarks.seq2seq_local_pass DATA`.
 
 Both follow the same federation, the default of the experiment `rules-seq2seq`, with a test split at each site.
+This task has no loss per record, so every site goes three quarters of the way to the end of its pass.
 """
 
 import argparse
@@ -30,7 +31,7 @@ _TEST = 0.5
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Print each site's share of wholly right answers."""
+    """Print each site's ROUGE-L."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", help="the folder that holds the data sets")
     data = parser.parse_args(arguments).data
@@ -48,7 +49,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             other = gain_of_local_pass(run.key, finished, site, handout.for_rank(site.rank))
             scores = usual.alone, other.alone, usual.together, usual.home, other.home
             rows.append([*map(str, (site.rank, site.num_examples, usual.num_test)), *(f"{s:.1%}" for s in scores)])
-    print_table(("rank", "records", "tested", "alone", "alone with a core", "global", "fine-tuned", "local pass"), rows)
+    print_table(("rank", "records", "tested", "alone", "alone, one run", "global", "fine-tuned", "local pass"), rows)
 
 
 def _federate(run: RunPlan, folders: Files) -> FinishedFederation:

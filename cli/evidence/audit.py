@@ -24,6 +24,7 @@ from raflora.cli.support.roles import existing_folder, site_settings_of
 from raflora.common.errors import ConfigError
 from raflora.common.lora.target_range import in_standard_units
 from raflora.common.reports.leakage import MIN_TEST_UNITS, UNTRAINED_RECORDS, Findings, Verdict, attack_of, findings_of
+from raflora.common.system.digests import digest_of_file
 from raflora.common.system.durable import write_durably
 from raflora.common.telemetry.logs import set_up_logs
 from raflora.common.text.disclosure import SHARED_NOISE
@@ -39,6 +40,7 @@ from raflora.worker.agent.privacy.units import PrivacyUnit, too_few_to_audit, un
 from raflora.worker.agent.result_cache import blob_of
 from raflora.worker.agent.stored_texts import EXPOSED_FILE
 from raflora.worker.agent.supervision.process import TaskFailed, TrainerDied
+from raflora.worker.agent.transport.downloads import SLICES, file_of
 from raflora.worker.config import WorkerConfig
 from raflora.worker.layer_names import renamed, text_only_name
 from raflora.worker.leakage_scores import Measurements, score_of
@@ -83,7 +85,7 @@ async def audit(
     folder = existing_folder("state_dir", asked.state_dir if asked else state or Path(), config)
     if (past := read_history(folder)) is None or past.newest is None:
         raise ConfigError(f"state_dir: {folder}: holds no record of a training; try again after the first round")
-    given, what = _export_in(adapter, past) if adapter else (None, f"the latest slice, {past.newest.adapter.digest}")
+    given, what = _export_in(adapter, past) if adapter else (None, _slice_title(folder, past.newest.adapter.digest))
     data = asked.data if asked else past.settings.data
     data = data if data.opt_out else with_opt_outs_of(data, past.settings.data)
     settings = past.settings.model_copy(update={"state_dir": folder, "data": data})
@@ -109,6 +111,12 @@ async def audit(
     return _report(
         found, "", [(words.ATTACK_COLUMNS, *rows)], sentences, {"by_unit": by_unit} if format == "json" else {}
     )
+
+
+def _slice_title(state_dir: Path, name: str) -> str:
+    """Identify the latest slice by its SHA-256, since its name may be only a checksum."""
+    path = file_of(state_dir / SLICES, name)
+    return f"the latest slice, {digest_of_file(path) if path.exists() else name}"
 
 
 async def _measure(settings: WorkerConfig, past: TrainingHistory, given: Export | None) -> Measurements | None:

@@ -12,11 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from raflora.cli.results.card import is_hub_id
 from raflora.cli.results.evaluate import BaseModelOptions, is_merged
 from raflora.cli.results.origin import RECORD_FILE, Origin, read_origin
 from raflora.cli.support.formatting import plain
-from raflora.cli.support.site_model import adapter_in
+from raflora.cli.support.site_model import adapter_in, named_base
 from raflora.common.errors import ConfigError
 from raflora.common.tasks import IMAGE_TEXT, Input, Target, task_spec
 from raflora.worker.agent.personalization.history import read_history
@@ -34,7 +33,6 @@ from raflora.worker.data.columns.detection import (
 from raflora.worker.data.columns.unread import review
 from raflora.worker.data.loading import columns_of
 from raflora.worker.data.source import source_to_predict
-from raflora.worker.peft_format import CONFIG_FILE
 from raflora.worker.readers.reading import FILE_KINDS, kind_of
 from raflora.worker.readers.rows import DataError, Row, unsaved_formulas
 from raflora.worker.split_rule import read_rule
@@ -250,7 +248,7 @@ def inference_of(export: Export, base: BaseModelOptions, *, batch_size: int, max
     merged = is_merged(export.folder)
     if merged and (base.model or base.revision):
         raise ConfigError(f"{folder}: is a merged model and needs no base model; omit --model and --revision")
-    path = str(folder) if merged else base.model or _named_base(folder, origin)
+    path = str(folder) if merged else base.model or named_base(folder, origin)
     try:
         config = ModelConfig(
             path=path, revision=base.revision, dtype=base.dtype, device=base.device, offline=base.offline
@@ -301,23 +299,3 @@ def _site_settings(state_dir: Path) -> dict[str, Any]:
     with suppress(DataError):  # the worker reports a lost rule
         documents = read_rule(state_dir).reads_documents if documents is None else documents
     return {"documents": False} if documents is False else {}
-
-
-def _named_base(folder: Path, origin: Origin) -> str:
-    """Return the local folder or else the Hub ID that the export names. Raises ConfigError if it names neither."""
-    names = [origin.base_model]
-    with suppress(OSError, ValueError, KeyError, TypeError):
-        names.insert(0, str(json.loads((folder / CONFIG_FILE).read_bytes())["base_model_name_or_path"]))
-    if (past := read_history(folder.absolute().parent)) is not None:  # a personalized adapter in its state folder
-        names.insert(0, past.settings.model.path)
-    places = (
-        each for name in filter(None, names) for each in (Path(name).expanduser(), folder.absolute().parent / name)
-    )
-    if local := next((each for each in places if (each / "config.json").is_file()), None):
-        return str(local)
-    if is_hub_id(origin.base_model):
-        return origin.base_model
-    raise ConfigError(
-        f"{folder}: was trained on {plain(origin.base_model)!r}, which is neither a local folder nor a Hub ID; name "
-        "the base model with --model"
-    )

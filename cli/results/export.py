@@ -55,7 +55,7 @@ from raflora.cli.support.errors import Failed
 from raflora.cli.support.formatting import plain
 from raflora.cli.support.output import Format
 from raflora.cli.support.roles import settings_of
-from raflora.cli.support.site_model import adapter_in
+from raflora.cli.support.site_model import adapter_in, named_base
 from raflora.cli.watching.rounds import list_rounds
 from raflora.common.errors import AdapterMismatch, ConfigError, WrongRank
 from raflora.common.lora.adapter import Adapter, Factors
@@ -66,7 +66,6 @@ from raflora.common.tasks import task_spec
 from raflora.common.transport.connection import reach
 from raflora.common.version import software_version
 from raflora.v1 import status_pb2, status_pb2_grpc
-from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.config import ModelConfig, WorkerConfig
 from raflora.worker.data.loading import read_first
 from raflora.worker.data.records.conversations import PROMPT_RESPONSE, TEXT, format_of, is_chat
@@ -109,7 +108,7 @@ class ExportOptions:
     """Prepare the folder for a server and print its commands. vllm pads the adapter to a rank that vLLM supports.
     llama.cpp adds a GGUF adapter and an Ollama Modelfile."""
     merged: bool = False
-    """Export the full model with the adapter merged into its weights. Requires torch, and --model or a state folder."""
+    """Export the full model with the adapter merged into its weights. Requires torch, and --model or --from."""
     with_client_names: bool = False
     """List the clients by name in the model card. By default they are only counted."""
     worker: Path | None = None
@@ -178,15 +177,16 @@ async def export(
     Load the result with `PeftModel.from_pretrained(base, FOLDER)`. If the download is interrupted, run the command
     again to resume it. See `raflora docs export` for all export formats.
     """
-    if form.merged and base.model is None and from_ is not None:
-        base = _with_site_model(base, from_)
     _check_flags(form, best=best, from_=from_, base=base, hub=hub)
     folder = prepare_destination(folder, overwrite=overwrite)
     if from_ is not None:
-        published = _from_folder(adapter_in(from_), form.rank)
+        from_ = adapter_in(from_)
+        published = _from_folder(from_, form.rank)
     else:
         published = await _from_coordinator(connection, form, best=best, beside=folder)
     _check_form(form, published.origin)
+    if form.merged and base.model is None and from_ is not None:
+        base = replace(base, model=named_base(from_, published.origin))
     spec = task_spec(published.origin.task)
     if form.worker is not None and spec.is_language_model:
         published = replace(published, origin=_with_prompt_format(published.origin, form.worker))
@@ -212,23 +212,13 @@ async def describe_export(folder: Path, connection: Connection, *, best: bool) -
     return {**as_json(made), "size_bytes": header.float32_bytes or header.size_bytes}
 
 
-def _with_site_model(base: BaseModelOptions, folder: Path) -> BaseModelOptions:
-    """Add the base model that a state folder's worker has trained. Any other folder adds nothing."""
-    if (past := read_history(folder)) is None:
-        return base
-    model = past.settings.model
-    return replace(
-        base, model=model.path or None, revision=base.revision or model.revision, offline=base.offline or model.offline
-    )
-
-
 def _check_flags(
     form: ExportOptions, *, best: bool, from_: Path | None, base: BaseModelOptions, hub: HubOptions
 ) -> None:
     """Validate the options before any network request. Raises ConfigError or Failed."""
     _check_source(form, best=best, from_=from_)
     _check_gguf_flags(form, base)
-    if form.merged and base.model is None:
+    if form.merged and base.model is None and from_ is None:
         raise ConfigError("--merged needs --model BASE, the folder or hub id of the base model")
     if form.merged and form.pad_to:
         raise ConfigError("--pad-to is for adapters; a merged model has no rank to pad")

@@ -41,7 +41,7 @@ _SCALE_BYTES = 2
 # gives the other values finer steps. For normally distributed values this reduces the error by a quarter (7 to 9 % of
 # the energy is lost).
 _STEPS_TO_FARTHEST = 3.75
-_BUFFERED_VALUES = 1024  # NumPy copies rows that are shorter than its buffer, which doubles the time
+_BUFFERED_VALUES = 1024  # NumPy copies rows that are shorter than its buffer
 _TERNARY_THRESHOLD = 0.75  # of a block's mean magnitude; the best for normally distributed values
 _SMALLEST_SQUARED = 1e-15  # the squares of smaller values underflow in float32
 _NARROWEST_TERNARY = 16  # narrower rows are coarse, or the two kinds of file could have the same size

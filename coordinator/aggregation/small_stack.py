@@ -70,7 +70,7 @@ def changes_of(entries: Sequence[WeightedPart], previous: Factors, weights: Matr
 
 
 def _read(entries: Sequence[WeightedPart]) -> Iterator[tuple[Array, Array]]:
-    """Yield each client's lora_A and lora_B, in buffers that the next iteration overwrites."""
+    """Yield each client's lora_A and lora_B, in buffers that the next iteration may overwrite."""
     out_features, in_features = entries[0].part.shape
     largest = max(map(len, entries))
     rows = np.empty((largest, in_features), np.float32)

@@ -27,7 +27,7 @@ from raflora.coordinator.global_adapter.data_bases import compute_bases
 from raflora.coordinator.global_adapter.head_exchange import compute_head
 from raflora.coordinator.global_adapter.merging import AdapterDiverged, MergedRound, change_rule, make_pool, merge
 from raflora.coordinator.global_adapter.restored_head import restore_head
-from raflora.coordinator.global_adapter.slices import published_form
+from raflora.coordinator.global_adapter.slices import published_form, read_global_adapter
 from raflora.coordinator.initialization import CoordinatorContext
 from raflora.coordinator.manifest import Manifest
 from raflora.coordinator.membership.preprocessing_check import trained_preprocessing
@@ -313,7 +313,8 @@ class Publisher:
         context = self._context
         manifest = self._context.known_manifest
         try:
-            read = await context.slices.adapter(digest)
+            held = await context.slices.held(digest)
+            read = held or await context.on_disk(read_global_adapter, context.blobs, manifest, digest)
             adapter = await context.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
             state = context.engine.state

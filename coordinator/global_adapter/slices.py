@@ -160,10 +160,10 @@ class Slices:
         finally:
             self._release(adapter_digest, reading)
 
-    async def adapter(self, digest: str) -> Adapter:
-        """Return a global adapter, from memory if it is held or being sliced. Raises CorruptStore."""
-        async with self._global_adapter(digest) as reading:
-            return await asyncio.shield(reading.task)
+    async def held(self, digest: str) -> Adapter | None:
+        """Return a global adapter if it is in memory, or already being read."""
+        reading = self._read.get(digest)
+        return await asyncio.shield(reading.task) if reading else None
 
     async def make(self, adapter_digest: str, ranks: Iterable[int]) -> None:
         """Build the downloads for these ranks ahead of time. Raises the error of any build that fails."""
