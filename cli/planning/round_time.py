@@ -44,15 +44,15 @@ class Work:
 
 
 # At the coordinator, per value of the global adapter, and of an upload.
-_MERGE = Work(111e-9, 10e-9)
+_MERGE = Work(90e-9, 10e-9)
 _HASH = 19e-9  # the part of _MERGE that runs beside the jobs, but in one thread
 _SUMMED_UPLOAD = Work(6e-9, 0.0)
 _STACKED_UPLOAD = Work(19e-9, 0.0)
 _MASKED_UPLOAD = Work(4e-9, 1.5e-9)
 # At a site, per value of the global adapter, of its remainder, and of its slice.
 _PATCH = Work(28e-9, 5e-9)
-_REMAINDER = Work(31e-9, 3e-9)
-_SLICE = Work(66e-9, 17e-9)
+_REMAINDER = Work(28e-9, 2e-9)
+_SLICE = Work(55e-9, 10e-9)
 # Whatever the widths. These dominate a small model's round, and threads cannot share the interpreter's part.
 _MERGED_MODULE = Work(0.0, 5e-3)
 _UPLOADED_MODULE = Work(0.0, 0.7e-3)

@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from hashlib import sha256
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,7 @@ from raflora.coordinator.config import CoordinatorConfig
 from raflora.worker import egress
 from raflora.worker.agent.personalization.history import read_history
 from raflora.worker.agent.run import work
+from raflora.worker.agent.secure_aggregation import record
 from raflora.worker.config import WorkerConfig
 
 pytestmark = [pytest.mark.search, pytest.mark.torch, pytest.mark.timeout(300)]
@@ -143,6 +145,9 @@ async def test_recipe_5_learns_without_a_sketch_or_moments(flags, tmp_path, monk
     assert trained_layers("adapter") == trained_layers("a/adapter") == DESCRIBED
     assert (tmp_path / f"a/slices/{read_history(Path('a')).newest.adapter.digest}.safetensors").exists()
     assert not (tmp_path / "a/changes").exists()
+    sums = record.read(tmp_path / "a")
+    digest = sha256((tmp_path / "a/update.safetensors").read_bytes()).hexdigest()
+    assert (digest in [each.update for each in (*sums.past, sums.present) if each]) == bool(flags)
     assert "personalized" not in await run(capsys, "privacy", "a")
     assert "personalized" in await run(capsys, "privacy", "--config", "a.toml", "--set", "home=auto")
     (tmp_path / "a/home").mkdir()
