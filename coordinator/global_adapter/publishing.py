@@ -313,8 +313,9 @@ class Publisher:
         context = self._context
         manifest = self._context.known_manifest
         try:
-            held = await context.slices.held(digest)
-            read = held or await context.on_disk(read_global_adapter, context.blobs, manifest, digest)
+            read = await context.slices.held(digest)
+            if read is None:
+                read = await context.on_disk(read_global_adapter, context.blobs, manifest, digest)
             adapter = await context.on_disk(published_form, manifest, read)
             reach("adapter.exporting")
             state = context.engine.state
