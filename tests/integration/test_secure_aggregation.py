@@ -133,6 +133,18 @@ async def test_a_restored_coordinator_gets_no_second_sum_of_the_same_updates(tmp
     assert "this site has already taken part in this sum" in refusals
 
 
+@pytest.mark.parametrize(("is_secure", "reused"), [(False, len(RANKS)), (True, 0)])
+async def test_an_update_that_was_cached_for_a_plain_round_is_not_added_to_a_secure_sum(tmp_path, is_secure, reused):
+    for name in RANKS:
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "records.jsonl").write_text("{}\n")
+    await played(tmp_path, aggregation__masked=False, rounds__quorum=5)
+    shutil.rmtree(masking(tmp_path).state_dir)
+    with capture_logs() as logs:
+        await played(tmp_path, aggregation__masked=is_secure, rounds__quorum=5)
+    assert sum("trained already" in line["event"] for line in logs) == reused
+
+
 async def finished(config: CoordinatorConfig, folder: Path) -> State:
     async with serving(config) as address, at_work(folder, address) as sites:
         await asyncio.gather(*sites.values())

@@ -296,6 +296,15 @@ def test_the_summary_says_where_joining_paid_off_and_with_which_adapter():
     assert summary(state).quality.details[-1].endswith("; worse with the personalized adapter at cem.")
 
 
+def test_the_summary_counts_only_the_sites_whose_loss_is_clearly_lower():
+    def report(name, loss):
+        losses = {"alone_loss": 1.0, "together_loss": 2.0, "home_loss": loss, "loss_give_or_take": 0.1}
+        return ReportGain(name, Gain(0.5, 0.5, 0.5, 0.1, "home", further=losses))
+
+    state = after(report("ada", 0.8), report("bob", 0.95), report("cem", 1.2), start=finished("accuracy", 0.5, 0.9))
+    assert summary(state).quality.details[-1].endswith("paid off at 1 of 3 reporting sites, but not at bob, cem.")
+
+
 def test_the_findings_of_a_joint_leakage_test_do_not_propose_one():
     scores = np.arange(20.0)
     advice, *_ = findings_sentences(findings_of(dict.fromkeys(ATTACKS, counts_by_score(scores, scores)), None))
