@@ -12,7 +12,13 @@ from cyclopts import Parameter
 
 from raflora.cli.setup.conventions import check_weight_files, translation_languages
 from raflora.cli.setup.model_families import ENCODERS, ONLY_WITH_IMAGES, model_refusal
-from raflora.cli.setup.model_files import MetadataUnavailable, ModelMetadata, read_metadata, read_tensor_names
+from raflora.cli.setup.model_files import (
+    MetadataUnavailable,
+    ModelMetadata,
+    lacks_chat_template,
+    read_metadata,
+    read_tensor_names,
+)
 from raflora.cli.setup.model_heads import (
     ENTITIES,
     IMAGES,
@@ -61,6 +67,9 @@ _EXAMPLES = """\
 # For text classification: "classifier" (BERT, RoBERTa), "pre_classifier" and "classifier" (DistilBERT), or "score"
 # (Llama, Qwen, GPT-2). If raflora[worker] is installed, `raflora init` detects these layers."""
 _PREFER_CHAT = "prefer_chat = true                # prompts and responses go through the chat template, if there is one"
+_NO_CHAT_TEMPLATE = (
+    "This model has no chat template, so sites cannot train it on conversations. For those, use its instruct variant.\n"
+)
 _UNCHECKED = "# Not checked: global_rank must not exceed the width of any layer; `raflora spec` lists them."
 # Names of transformers classes that do not generate text.
 _NON_GENERATIVE = re.compile(r"For(MaskedLM|PreTraining|QuestionAnswering|\w*Classification)")
@@ -166,7 +175,10 @@ def _settings_of(subject: ModelOptions) -> ModelSections:
         *_target_lines(layers, task),
         *([head] if head else []),
     ]
-    return ModelSections("\n".join(lines) + "\n", layers.narrowest, layers.per_rank, _experts_note(layers, about))
+    note = _experts_note(layers, about)
+    if task_spec(task).is_language_model and not unknown and lacks_chat_template(subject.model):
+        note += _NO_CHAT_TEMPLATE
+    return ModelSections("\n".join(lines) + "\n", layers.narrowest, layers.per_rank, note)
 
 
 def _experts_note(layers: AdaptedLayers, about: ModelMetadata) -> str:

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPException
 from importlib.util import find_spec
 from pathlib import Path
@@ -112,18 +113,21 @@ def read_settings(model: str, name: str) -> Mapping[str, Any]:
 
 def has_only_pickled_weights(model: str) -> bool:
     """Return whether the model's weights are known to exist, but not as safetensors."""
-
-    def exists(name: str) -> bool:
-        try:
-            with _opened(model, name):
-                return True
-        except (MetadataUnavailable, HTTPError, FileNotFoundError):
-            return False
-
+    exists = partial(_exists, model)
     pickled, safe = ((name, f"{name}.index.json") for name in ("pytorch_model.bin", "model.safetensors"))
     try:
         return any(map(exists, pickled)) and not any(map(exists, safe))
     except (HTTPException, OSError):  # a request without an answer does not show that a file is missing
+        return False
+
+
+def lacks_chat_template(model: str) -> bool:
+    """Return whether the model's tokenizer is known to have no chat template."""
+    try:
+        if read_json(model, "tokenizer_config.json").get("chat_template"):
+            return False
+        return not any(_exists(model, name) for name in ("chat_template.jinja", "chat_template.json"))
+    except (MetadataUnavailable, HTTPException, OSError):
         return False
 
 
@@ -182,6 +186,14 @@ def read_json(model: str, name: str) -> Mapping[str, Any]:
     if not isinstance(found, dict):
         raise MetadataUnavailable(f"{name} of {model} is not in the format that transformers writes")
     return found
+
+
+def _exists(model: str, name: str) -> bool:
+    try:
+        with _opened(model, name):
+            return True
+    except (MetadataUnavailable, HTTPError, FileNotFoundError):
+        return False
 
 
 def _opened(model: str, name: str) -> BinaryIO:

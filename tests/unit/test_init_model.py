@@ -190,3 +190,22 @@ def test_init_listens_where_its_name_points_and_weights_classes_equally(tmp_path
     assert main(["init", str(tmp_path / "fed"), "--name", name]) == 0
     settings = tomllib.loads((tmp_path / "fed/federation.toml").read_text())
     assert (settings["server"]["listen"], settings["evaluation"]["metric"]) == (f"{host}:7070", "balanced_accuracy")
+
+
+@pytest.mark.parametrize(
+    ("files", "warns"),
+    [
+        ({"tokenizer_config.json": "{}"}, True),
+        ({"tokenizer_config.json": '{"chat_template": null}'}, True),
+        ({"tokenizer_config.json": '{"chat_template": "{{ messages }}"}'}, False),
+        ({"tokenizer_config.json": "{}", "chat_template.jinja": "{{ messages }}"}, False),
+        ({"tokenizer_config.json": "<html>"}, False),
+        ({}, False),
+    ],
+)
+def test_init_warns_if_a_language_model_is_known_to_lack_a_chat_template(hub, tmp_path, capsys, files, warns):
+    hub.mkdir(parents=True)
+    for name, content in {"config.json": '{"model_type": "llama"}', **files}.items():
+        (hub / name).write_text(content)
+    assert main(["init", str(tmp_path / "federation"), "--model", "ada/moods"]) == 0
+    assert ("no chat template" in "".join(capsys.readouterr())) == warns
