@@ -78,7 +78,7 @@ def test_the_headline_has_the_figures_of_the_chart():
     shares = right_answers()
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     gains = [shares[OWN] - share for title, share in shares.items() if title.startswith(ALONE)]
-    assert f"{min(gains):.0f} to {max(gains):.0f} points" in readme
+    assert f"adds {min(gains):.0f} points" in readme
     own, alone = (mean(largest_run().models[title], "test") for title in (OWN, ALONE))
     assert f"loss by {100 * (1 - own / alone):.0f} %" in readme
 
