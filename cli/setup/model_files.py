@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from http import HTTPStatus
 from http.client import HTTPException
 from importlib.util import find_spec
 from pathlib import Path
@@ -192,7 +193,11 @@ def _exists(model: str, name: str) -> bool:
     try:
         with _opened(model, name):
             return True
-    except (MetadataUnavailable, HTTPError, FileNotFoundError):
+    except HTTPError as error:
+        if error.code != HTTPStatus.NOT_FOUND:
+            raise
+        return False
+    except (MetadataUnavailable, FileNotFoundError):
         return False
 
 

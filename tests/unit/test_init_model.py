@@ -54,6 +54,10 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 class _Quiet(SimpleHTTPRequestHandler):
+    def send_head(self):
+        is_unavailable = Path(self.translate_path(self.path) + ".unavailable").exists()
+        return self.send_error(503) if is_unavailable else super().send_head()
+
     def log_message(self, format: str, *args: object) -> None:
         """Suppress request logging."""
 
@@ -199,6 +203,8 @@ def test_init_listens_where_its_name_points_and_weights_classes_equally(tmp_path
         ({"tokenizer_config.json": '{"chat_template": null}'}, True),
         ({"tokenizer_config.json": '{"chat_template": "{{ messages }}"}'}, False),
         ({"tokenizer_config.json": "{}", "chat_template.jinja": "{{ messages }}"}, False),
+        ({"tokenizer_config.json": "{}", "chat_template.json": '{"chat_template": "{{ messages }}"}'}, False),
+        ({"tokenizer_config.json": "{}", "chat_template.jinja.unavailable": ""}, False),
         ({"tokenizer_config.json": "<html>"}, False),
         ({}, False),
     ],
