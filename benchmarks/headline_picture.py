@@ -21,7 +21,7 @@ def largest_run() -> Setting:
 
 
 def right_answers() -> dict[str, float]:
-    """Return the percentages of wholly right answers. Alone has every rate, since the loss favors a worse score."""
+    """Return the percentages of wholly right answers. Alone has every rate, since the loss can favor a worse score."""
     run = largest_run()
     alone = {arm.split()[1]: row["sites"] for arm, row in run.arms.items() if arm.startswith("alone-muon")}
     models = {f"{ALONE}, learning rate {rate}": sites for rate, sites in alone.items()}
