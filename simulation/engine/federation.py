@@ -559,7 +559,7 @@ class _FederationDriver:
     def _train_client(self, task: LocalTask) -> tuple[LocalUpdate, int]:
         """Train one client. Return its update and its rank after pruning."""
         trained = self._setup.work.train(task)
-        if trained.momentum:
+        if trained.momentum and task.plan.recipe.keeps_momentum:
             self._momenta[task.client.client_id] = trained.momentum
         share = task.method.prune_share
         if share == 0.0:

@@ -219,7 +219,14 @@ async def assert_same_bytes(method, per_round, num_rounds, modules_to_save, tmp_
     assert not any((tmp_path / clients[0].client_id / name).exists() for name in ("drift", "momentum", "changes"))
 
 
-@pytest.mark.parametrize(("method", "files"), [(CORRECTED, 1), ({"preset": "init", "set": MUON}, 2)])
+@pytest.mark.parametrize(
+    ("method", "files"),
+    [
+        (CORRECTED, 1),
+        ({"preset": "init", "set": MUON}, 2),
+        ({"preset": "init", "set": MUON | {"recipe.keeps_momentum": 0}}, 1),
+    ],
+)
 def test_a_resumed_run_keeps_the_clients_state(method: Mapping[str, Any], files: int, tmp_path: Path) -> None:
     def stop_after_round_one(progress: RunProgress) -> None:
         if progress.round == 1:
