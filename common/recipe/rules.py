@@ -1,4 +1,4 @@
-"""The recipe's rules for learning rates, momentum, heads and private steps. step_size.py has those for Muon."""
+"""The recipe's rules for learning rates, momentum, heads, private steps and the local pass. See also step_size.py."""
 
 from collections.abc import Sequence
 from math import sqrt
@@ -6,8 +6,14 @@ from math import sqrt
 import numpy as np
 
 from raflora.common.recipe.versions import Recipe
+from raflora.common.tasks import task_spec
 
 _ONE_BLOCK = 6 * 32 * 32 + 2  # the size of the gradients with which the private step's constants were chosen
+
+
+def has_local_pass(task: str, recipe: Recipe) -> bool:
+    """Return whether a site with the built-in trainer personalizes by one more pass of the rounds' task."""
+    return task_spec(task).writes_answers and bool(recipe.ends_with_local_pass)
 
 
 def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:

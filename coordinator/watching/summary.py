@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from raflora.common.modes import Protection
+from raflora.common.recipe.rules import has_local_pass
 from raflora.common.reports import leakage
 from raflora.common.reports.protection import unit_in_words
 from raflora.common.tasks import task_spec
@@ -18,7 +19,7 @@ from raflora.coordinator.federation.explain import has_paused_for_divergence
 from raflora.coordinator.federation.provenance import audit_of, site_claims
 from raflora.coordinator.federation.rounds import Audit
 from raflora.coordinator.federation.state import Membership, Phase, State
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, recipe_of
 from raflora.coordinator.watching.answer import Answer, capitalized
 from raflora.coordinator.watching.lost_sites import lost_site_advice
 from raflora.coordinator.watching.main_score import MainScore, main_score
@@ -36,6 +37,10 @@ from raflora.coordinator.watching.verdict import Trend, Verdict
 
 _ALARMS = (leakage.Verdict.LEAKS, leakage.Verdict.REVIEW)
 _AUDIT_EXPORT = "`raflora audit --config FILE --adapter FOLDER`"
+_SITE_MODELS = (
+    "These scores are the global adapter's, which can be worse for a site than training alone. "
+    "A site gets its own model with `raflora personalize STATE_DIR`."
+)
 
 _findings_from = lru_cache(maxsize=4)(leakage.findings_from)  # a status is built often
 
@@ -299,7 +304,10 @@ def _at_end(state: State, config: CoordinatorConfig, score: MainScore | None, ve
             )
             return Answer("Start again with more data", advice, "raflora docs differential-privacy", True)
         return Answer("Check the sites' data", ("If they are sound, try another learning rate.",), "raflora data", True)
-    return _after_improvement(state, score, verdict, export)
+    answer = _after_improvement(state, score, verdict, export)
+    if has_local_pass(config.model.task, recipe_of(config)) and not trivial_answers(state):
+        return replace(answer, details=(*answer.details, _SITE_MODELS))
+    return answer
 
 
 def _after_improvement(state: State, score: MainScore, verdict: Verdict, export: str) -> Answer:

@@ -14,6 +14,7 @@ import numpy as np
 from raflora.common.lora.training_plan import TrainingPlan
 from raflora.common.recipe.cursor import Cursor, round_blocks
 from raflora.common.recipe.epoch_parts import examples_in_round, plan_for_site
+from raflora.common.recipe.rules import has_local_pass
 from raflora.common.secure_aggregation.training_roster import steps_in
 from raflora.common.tasks import Target, task_spec
 from raflora.simulation.clients.distribution import AdapterDistributor, ReceivedAdapter
@@ -25,7 +26,7 @@ from raflora.simulation.results import GainRow, RunKey
 from raflora.worker.agent.personalization.class_prior import with_class_prior
 from raflora.worker.agent.personalization.initialization import from_both
 from raflora.worker.agent.personalization.local_only.baseline import extra_stage, own_head_layer, with_own_head
-from raflora.worker.agent.personalization.local_pass.plan import Choice, SiteAdapter, has_local_pass, plan_for
+from raflora.worker.agent.personalization.local_pass.plan import Choice, SiteAdapter, plan_for
 from raflora.worker.agent.personalization.recipe import Stage, fine_tuning_stage, local_only, without_skew
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import (

@@ -305,6 +305,17 @@ def test_the_summary_counts_only_the_sites_whose_loss_is_clearly_lower():
     assert summary(state).quality.details[-1].endswith("paid off at 1 of 3 reporting sites, but not at bob, cem.")
 
 
+def test_a_language_models_last_advice_names_the_sites_own_models():
+    def names_them(config, *losses):
+        state = finished("eval_loss", *losses, is_larger_better=False)
+        return "raflora personalize" in " ".join(summary(state, config).next_step.details)
+
+    with_local_pass = config_of(training__optimizer="muon")
+    assert names_them(with_local_pass, 3.0, 1.5)
+    assert not names_them(with_local_pass, 3.0, 3.5)
+    assert not names_them(PLAIN, 3.0, 1.5)
+
+
 def test_the_findings_of_a_joint_leakage_test_do_not_propose_one():
     scores = np.arange(20.0)
     advice, *_ = findings_sentences(findings_of(dict.fromkeys(ATTACKS, counts_by_score(scores, scores)), None))

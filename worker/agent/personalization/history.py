@@ -9,9 +9,9 @@ from pathlib import Path
 from pydantic import TypeAdapter, ValidationError
 
 from raflora.common.lora.training_plan import TrainingPlan
+from raflora.common.recipe.rules import has_local_pass
 from raflora.common.system.durable import write_durably
 from raflora.worker.agent.messages import Blob, FinalAdapter, Task, TaskKind
-from raflora.worker.agent.personalization.local_pass.plan import has_local_pass
 from raflora.worker.agent.personalization.recipe import without_skew
 from raflora.worker.config import CUSTOM, DataConfig, WorkerConfig
 from raflora.worker.trainer_protocol import EvaluationPlan, Load

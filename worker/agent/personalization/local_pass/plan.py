@@ -13,9 +13,7 @@ from raflora.common.lora.adapter import Adapter, AdapterSpec, Array, Factors, in
 from raflora.common.lora.core_matrix import directions_of, name_of_core, strengths_of, with_remainder
 from raflora.common.lora.remainder import Remainder
 from raflora.common.lora.training_plan import TrainingPlan
-from raflora.common.recipe.versions import Recipe
 from raflora.common.system.blas import single_threaded_blas
-from raflora.common.tasks import task_spec
 from raflora.worker.agent.personalization.recipe import Stage, single_run
 from raflora.worker.agent.personalization.selection import Adapter as Kept
 from raflora.worker.agent.personalization.selection import mean_difference, share
@@ -58,11 +56,6 @@ class Choice:
 
     kept: Kept
     fraction: float = 1.0  # that of the personalized adapter, even if another one is kept
-
-
-def has_local_pass(task: str, recipe: Recipe) -> bool:
-    """Return whether a site with the built-in trainer follows this plan."""
-    return task_spec(task).writes_answers and bool(recipe.ends_with_local_pass)
 
 
 def plan_for(rounds: Sequence[TrainingPlan], num_examples: int, max_pass_steps: float = inf) -> LocalPlan:
