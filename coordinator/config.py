@@ -256,6 +256,10 @@ class RoundsConfig(Section):
     the rounds can be shorter. Under secure aggregation, a sum may then have only `min_organisations` members, so that
     one dropout repeats the round, and all workers need 0.8.0.
     `raflora init` sets it for language models."""
+    adapt_to_size: bool = False
+    """With `passes`, let sites that have fewer than 768 records in all use drift correction in place of server
+    momentum, with up to 1.8 times the learning rate and about as many times the passes. `raflora init` sets it for
+    language models, unless you give `--passes`."""
     num_rounds: int | None = Field(default=None, ge=1, le=100_000)
     """Number of training rounds, in place of `passes`. `raflora set rounds.num_rounds=N` and rollbacks change it until
     you edit it here."""

@@ -99,6 +99,8 @@ _MIN_RECORDS = """
 min_records = {records:<19} # per round, at all sites together; a smaller round lists more of its words"""
 _SKIPPING = """
 skip_small_sites = true           # a small site trains in only some rounds, with the same passes and weight"""
+_SIZING = """
+adapt_to_size = true              # with a few hundred records, the coordinator may raise passes and learning_rate"""
 _MOMENTS = """\
 core_merge = "moments"            # average each input direction over the sites that have data in it
 """
@@ -242,11 +244,11 @@ def default_rounds(task: str, method: str = "raflora", *, is_warm: bool = False,
     return f"{line:<33} # over each site's records; {advice}"
 
 
-def round_lengths(task: str, recipe: RecipeChoice = "5") -> str:
-    """Return the further lines of [rounds], each after a line break, that say how short planned rounds may be."""
+def round_lengths(task: str, recipe: RecipeChoice = "5", *, has_own_passes: bool = False) -> str:
+    """Return the further lines of [rounds], each after a line break, that say how the rounds are planned."""
     row = new_defaults(task, recipe)
     smallest = _MIN_RECORDS.format(records=row.min_round_records) if row.min_round_records else ""
-    return smallest + _SKIPPING * row.skips_small_sites
+    return smallest + _SKIPPING * row.skips_small_sites + _SIZING * (row.optimizer == "muon" and not has_own_passes)
 
 
 def private_rounds(num_classes: int, passes: float | None = None) -> str:

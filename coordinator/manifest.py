@@ -86,6 +86,7 @@ _EXCLUDED_SETTINGS = {  # settings that do not affect the numerical results
         "overhead_share",
         "skip_small_sites",
         "min_records",
+        "adapt_to_size",
     },
 }
 
@@ -501,7 +502,7 @@ class Manifest:
             freezes_head=bool(head.statistics_digest),
             muon_step=planned_step(self.recipe, facts) if self.muon_ratio else 0.0,
             skew_factor=factor if factor < 1 else 0.0,
-            corrects_drift=self.corrects_drift,
+            corrects_drift=self.corrects_drift or training.has_few_records,
             recipe_name=name_for_sites(self.recipe_name),
             uses_moments=self.uses_moments,
             epoch_parts=self.epoch_parts if self.epoch_parts > 1 else 0,
@@ -630,6 +631,8 @@ def uses_adapter_muon(source: Manifest | CoordinatorConfig) -> bool:
 
 def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
     recipe = recipe_of(source)
+    is_default = uses_adapter_muon(source) and source.adapter.core and source.aggregation.momentum == "auto"
+    adapts = source.rounds.adapt_to_size and is_default and source.rounds.fraction == 1
     return Planning(
         epoch_parts_of(source),
         "evaluate_every" not in source.rounds.model_fields_set,
@@ -637,6 +640,7 @@ def _planning_of(source: Manifest | CoordinatorConfig) -> Planning:
         overhead_share=source.rounds.overhead_share or recipe.overhead_share,
         skips_small_sites=source.rounds.skip_small_sites,
         min_records=source.rounds.min_records or None,
+        few_records=int(recipe.few_records) if adapts else None,
     )
 
 

@@ -19,13 +19,20 @@ from raflora.simulation.engine.timing import Speed, timing_of
 SITES = {ADA: (20_000, 1.0), BOB: (5_000, 30.0), CEM: (2_000, 30.0)}  # records, and records per second
 
 
-def settings_with(local_steps=0, optimizer="adamw", **rounds):
+def settings_with(local_steps=0, optimizer="adamw", momentum=0.0, **rounds):
     rounds = {"passes": 3, "min_clients": 3, "round_deadline_seconds": 1e7, **rounds}
     training = {"learning_rate": 1e-3, "batch_size": 8, "local_steps": local_steps, "optimizer": optimizer}
     model = {"base_model": "tiny", "task": "causal-lm"}
     adapter = {"target_modules": ["q_proj"], "global_rank": 2}
+    adapter |= {"core": True, "download": "whole"} if momentum else {}
     return CoordinatorConfig(
-        name="passes", model=model, adapter=adapter, rounds=rounds, training=training, recovery={"max_rollbacks": 3}
+        name="passes",
+        model=model,
+        adapter=adapter,
+        rounds=rounds,
+        training=training,
+        aggregation={"momentum": momentum},
+        recovery={"max_rollbacks": 3},
     )
 
 

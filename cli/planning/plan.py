@@ -22,7 +22,7 @@ from raflora.cli.planning.dp_screen import private_json, private_screen, private
 from raflora.cli.planning.footprint import DTYPE_BYTES, BaseFacts, StepSetting
 from raflora.cli.planning.image_tokens import image_tokens_note
 from raflora.cli.planning.round_time import Cores
-from raflora.cli.planning.rounds import with_planned_rounds
+from raflora.cli.planning.rounds import with_planned_rounds, with_sized_training
 from raflora.cli.planning.sums_forecast import forecast_sums
 from raflora.cli.planning.tables import PlanAssumptions, plan_json, plan_screen
 from raflora.cli.setup.init import Passes, UpdateOptions, proposed_settings
@@ -252,9 +252,10 @@ def _source_of(model: str, *, offline: bool) -> str:
 
 
 def _print_plan(inputs: PlanInputs, census: ResolvedSites, budget: PrivacyPolicy | None, format: Format) -> None:
+    inputs, on_size = with_sized_training(inputs)
     inputs, on_rounds = with_planned_rounds(inputs)
     answer = plan_federation(inputs)
-    notes = census.notes + on_rounds
+    notes = census.notes + on_size + on_rounds
     private = None
     sums = None
     has_noised_sums = inputs.config.aggregation.protection is Protection.PRIVATE

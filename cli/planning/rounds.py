@@ -6,6 +6,7 @@ from raflora.cli.planning.cost import PlanInputs, plan_federation, training_seco
 from raflora.common.recipe.round_plan import evaluation_interval, plan_rounds
 from raflora.common.tasks import CUSTOM
 from raflora.coordinator.federation.state import Client
+from raflora.coordinator.federation.transitions.sizing import sized, sizing_sentence
 from raflora.coordinator.federation.workload import initial_workload
 from raflora.coordinator.manifest import passes_of, rules_of
 
@@ -13,6 +14,22 @@ _UNKNOWN = (
     "Large sites get more and shorter rounds, and so more traffic. To plan those, give each site's records and "
     "--tokens-per-second."
 )
+
+
+def with_sized_training(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:
+    """Return the inputs with the passes that sites with few records would make, and any note on them."""
+    config = inputs.config
+    rules = rules_of(config)
+    is_known = all(site.knows_examples for site in inputs.sites)
+    if not (rules.planning and rules.training and is_known) or inputs.setting.is_private or config.model.task == CUSTOM:
+        return inputs, ()
+    records = [site.profile.num_examples for site in inputs.sites]
+    training = sized(rules.training, rules.planning, records)
+    if not training.has_few_records:
+        return inputs, ()
+    config = config.model_copy(update={"rounds": config.rounds.model_copy(update={"passes": training.passes})})
+    note = f"{sizing_sentence(training, sum(records)).capitalize()}. The times omit that correction."
+    return replace(inputs, config=config, has_few_records=True), (note,)
 
 
 def with_planned_rounds(inputs: PlanInputs) -> tuple[PlanInputs, tuple[str, ...]]:

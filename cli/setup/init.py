@@ -246,7 +246,8 @@ def _settings(
     per_rank = sections.per_rank
     is_warm = "initial" in chosen["adapter"]
     rounds = default_rounds(task, updates.method, is_warm=is_warm, passes=updates.passes)
-    rounds += "" if updates.method == "core" else round_lengths(task, updates.recipe)
+    if updates.method != "core":
+        rounds += round_lengths(task, updates.recipe, has_own_passes=bool(updates.passes))
     defaults = default_sections(
         updates.method,
         masked=masked,

@@ -44,13 +44,27 @@ def local_result(received: Mapping[str, Factors], cores: Mapping[str, Array]) ->
     return result
 
 
+def with_trained_slice(result: Factors, received: Factors, trained: Factors) -> Factors:
+    """Return a module's `local_result` with the trained slice in place of the received one, at the sum of the ranks.
+
+    A slice that Muon trains moves as far as the core, so its change counts too.
+    """
+    columns = result.lora_B.copy()
+    columns[:, : trained.rank] -= received.lora_B[:, : trained.rank]
+    return with_remainder(trained, Factors(result.lora_A, columns))
+
+
 def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], recipe: Recipe = FIRST) -> Drift:
     """Return this round's drift, from the received adapter and the site's `local_result` of the round before."""
     drift = {}
     with single_threaded_blas():
         for name, factors in received.items():
             units = directions_of(name, factors)
-            own = result[name]
-            projected = (units.lora_B.T @ own.lora_B) @ (own.lora_A @ units.lora_A.T)
-            drift[name_of_core(name)] = np.float32(recipe.drift_share) * (np.diag(strengths_of(factors)) - projected)
+            # A replica's directions are not quite orthogonal, and the error would rival a late round's change.
+            new = _projected(factors, units) if recipe.transfers_changes else np.diag(strengths_of(factors))
+            drift[name_of_core(name)] = np.float32(recipe.drift_share) * (new - _projected(result[name], units))
     return drift
+
+
+def _projected(factors: Factors, units: Factors) -> Array:
+    return (units.lora_B.T @ factors.lora_B) @ (factors.lora_A @ units.lora_A.T)

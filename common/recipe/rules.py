@@ -18,7 +18,7 @@ def has_local_pass(task: str, recipe: Recipe) -> bool:
 
 def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:
     """Return the share of the learning rate at which the slice is trained beside Muon."""
-    return recipe.corrected_slice_rate if corrects_drift else recipe.slice_rate
+    return recipe.corrected_slice_rate if corrects_drift and recipe.muon_ratio else recipe.slice_rate
 
 
 def server_momentum(recipe: Recipe, num_examples: Sequence[int], num_classes: int = 0) -> float:
@@ -31,6 +31,11 @@ def server_momentum(recipe: Recipe, num_examples: Sequence[int], num_classes: in
     sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
     without = recipe.few_classes_sites if 2 <= num_classes < recipe.few_classes else recipe.sites_without_momentum
     return min(recipe.max_momentum, max(0.0, 1.0 - sqrt(without / sites)))
+
+
+def factor_without_momentum(recipe: Recipe, num_examples: Sequence[int]) -> float:
+    """Return the factor on both the learning rate and the passes that makes up for the lack of server momentum."""
+    return round(1 / sqrt(1 - server_momentum(recipe, num_examples)), 1)
 
 
 def rate_under_skew(recipe: Recipe, mix: float) -> float:

@@ -117,6 +117,7 @@ class Recipe:
     min_round_blocks: float = 4.0  # at the largest site, since AdamW starts anew in each round
     overhead_share: float = 0.1  # of a round's time, for transfers and aggregation
     full_rate_rounds: float = inf  # the noise of R rounds grows with sqrt(R), so a longer run has a lower rate
+    few_records: float = 768.0  # for `rounds.adapt_to_size`; fewer do not fill three rounds of 256
     transfers_changes: float = 0.0  # 1: `adapter.transfer = "changes"` applies
     ends_with_local_pass: float = 0.0  # 1: a site personalizes by one more pass of the rounds' task
 
@@ -183,6 +184,7 @@ _COORDINATOR_ONLY = (
     "clips_by_factor",
     "min_round_blocks",
     "overhead_share",
+    "few_records",
     "transfers_changes",
 )
 _KNOWN_TO_0_5 = ("1", "2", "3")

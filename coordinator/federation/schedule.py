@@ -28,6 +28,7 @@ class Training:
     # With `rounds.passes`, each site continues where it stopped. 0: the operator has fixed the rounds since.
     passes: float | None = None
     is_below_block: bool = False  # when the rounds were planned, they were too short for the smallest site
+    has_few_records: bool = False  # drift correction takes the place of server momentum (transitions/sizing.py)
 
     @property
     def skips_rounds(self) -> bool:

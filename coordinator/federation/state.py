@@ -119,6 +119,7 @@ class Planning:
     overhead_share: float = FIRST.overhead_share
     skips_small_sites: bool = False
     min_records: int | None = None  # per round, at all sites together
+    few_records: int | None = None  # below it, transitions/sizing.py applies
 
 
 @dataclass(frozen=True)

@@ -185,7 +185,7 @@ def pending(state: State) -> tuple[Command, ...]:
         Aggregate(
             *inputs,
             state.freezes_head,
-            state.earlier_digest,
+            "" if opened.has_few_records else state.earlier_digest,
             training=opened.training,
             measures_change=measures,
             head=state.head,

@@ -86,6 +86,8 @@ _OMITTED_DEFAULTS = (
     ',"is_below_block":false',
     ',"skips_small_sites":false',
     ',"min_records":null',
+    ',"few_records":null',
+    ',"has_few_records":false',
     ',"min_round_examples":null',
     ',"batched_examples":null',
     ',"finish_at":null',

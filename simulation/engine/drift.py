@@ -7,17 +7,23 @@ from typing import TypeAlias
 from safetensors.numpy import load, save
 
 from raflora.common.lora.adapter import Adapter, Array, Factors
-from raflora.common.lora.drift import Drift, drift_of, local_result, received_factors
+from raflora.common.lora.drift import Drift, drift_of, local_result, received_factors, with_trained_slice
 from raflora.coordinator.aggregation.round import EffectiveUpdate
-from raflora.coordinator.manifest import Manifest
+from raflora.coordinator.manifest import Manifest, uses_adapter_muon
 from raflora.simulation.clients.distribution import AdapterDistributor
+from raflora.simulation.engine.transfers import RoundTransfers
 
 Drifts: TypeAlias = Mapping[str, Drift]  # by client id
 
 
-def next_drifts(manifest: Manifest, before: Adapter, after: Adapter, updates: Sequence[EffectiveUpdate]) -> Drifts:
-    """Return the drifts that workers would compute in the next round, from the global adapters around this one."""
-    handouts = AdapterDistributor(manifest, before), AdapterDistributor(manifest, after)
+def next_drifts(
+    manifest: Manifest,
+    before: Adapter | RoundTransfers,
+    after: Adapter | RoundTransfers,
+    updates: Sequence[EffectiveUpdate],
+) -> Drifts:
+    """Return the drifts that workers would compute in the next round, from the adapters or replicas around this one."""
+    handouts = [AdapterDistributor(manifest, each) if isinstance(each, Adapter) else each for each in (before, after)]
 
     @cache
     def received(rank: int) -> list[dict[str, Factors]]:
@@ -27,7 +33,10 @@ def next_drifts(manifest: Manifest, before: Adapter, after: Adapter, updates: Se
     drifts = {}
     for update in updates:
         old, new = received(update.adapter.rank)
-        drifts[update.client_id] = drift_of(new, local_result(old, update.adapter.tensors), manifest.recipe)
+        result = local_result(old, update.adapter.tensors)
+        if uses_adapter_muon(manifest):
+            result = {name: with_trained_slice(result[name], old[name], update.adapter.modules[name]) for name in old}
+        drifts[update.client_id] = drift_of(new, result, manifest.recipe)
     return drifts
 
 

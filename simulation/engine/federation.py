@@ -668,8 +668,7 @@ class _FederationDriver:
         first = Evaluations() if state.round else callbacks.measure(Candidate(0, previous, self.checkpoint.base))
         evaluations = callbacks.measure(Candidate(command.number, merged.adapter, base))
         evaluations = replace(evaluations, accuracy=first.accuracy + evaluations.accuracy)
-        corrects_drift = setup.manifest.corrects_drift and not setup.is_private
-        drifts = next_drifts(setup.manifest, previous, merged.adapter, inputs) if corrects_drift else {}
+        drifts = self._next_drifts(merged.adapter, replica, inputs)
         record = {
             "report": report.to_json(),
             "aggregation_seconds": seconds,
@@ -683,6 +682,15 @@ class _FederationDriver:
         self.checkpoint = replace(self.checkpoint, adapter=merged.adapter, base=base, earlier=earlier, drifts=drifts)
         self._keep_client_state()
         self.ask(Publish(command.number, command.attempt, digest, json.dumps(record), replica))
+
+    def _next_drifts(self, merged: Adapter, replica: ReplicaRecord | None, inputs: Sequence[EffectiveUpdate]) -> Drifts:
+        manifest = self._setup.manifest
+        at = self.checkpoint
+        has_few_records = at.state.open is not None and at.state.open.has_few_records
+        if self._setup.is_private or not (manifest.corrects_drift or has_few_records):
+            return {}
+        after = RoundTransfers(manifest, merged, replica, at.transfers) if self._transfers else merged
+        return next_drifts(manifest, self._transfers or at.adapter, after, inputs)
 
     def _keep_client_state(self) -> None:
         positions = {**self.checkpoint.positions, **self._positions}

@@ -54,3 +54,14 @@ async def test_the_consent_mentions_a_sketch_only_if_the_site_sends_one(tmp_path
     site = WorkerConfig(state_dir=tmp_path / "site", model=ModelConfig(path="base"), data=DataConfig(train="a.jsonl"))
     [line] = (line for line in upload_lines(site, handshake) if "few for small sites" in line)
     assert ("sketch" in line) == (recipe == "4")
+
+
+@pytest.mark.parametrize(
+    ("flags", "records", "is_sized"),
+    [((), 40, True), ((), 400, False), (("--passes=3",), 40, False), (("--recipe=4",), 40, False)],
+)
+def test_plan_counts_the_passes_and_the_drift_files_of_few_records(tmp_path, capsys, flags, records, is_sized):
+    file = init(tmp_path, *flags)
+    assert main(["plan", str(file), "--model", str(tmp_path), "--sites", "8x9", f"--examples={records}"]) == 0
+    said = " ".join(capsys.readouterr().out.split())
+    assert [words in said for words in ("make 4 passes", "12 rounds", "drift files")] == [is_sized] * 3, said

@@ -17,13 +17,14 @@ from raflora.cli.setup.spec import spec_json
 from raflora.coordinator.config import BaseModelConfig, CoordinatorConfig, ServerConfig
 from raflora.coordinator.federation.events import AdapterPublished, FederationFounded, RoundOpened
 from raflora.coordinator.global_adapter.merging import report_from_json
-from raflora.coordinator.manifest import transfers_changes
+from raflora.coordinator.manifest import Manifest, transfers_changes
 from raflora.coordinator.stores.blobs import FileBlobs
 from raflora.coordinator.stores.event_codec import event_of
 from raflora.coordinator.stores.journal import SqlJournal
 from raflora.simulation.clients.local_work import LocalWork
 from raflora.simulation.clients.torch_work import Examples, TorchWork
 from raflora.simulation.data.population import SimulatedClient, make_population
+from raflora.simulation.engine.federation import Setup, initialize_federation, publish_next
 from raflora.simulation.engine.run import RunProgress, RunResources, coordinator_config, execute_run
 from raflora.simulation.schedule import RunPlan
 from raflora.v1 import admin_pb2, status_pb2
@@ -240,3 +241,24 @@ def test_a_resumed_run_keeps_the_clients_state(method: Mapping[str, Any], files:
     assert len(FileBlobs(tmp_path / "resumed" / "blobs").digests()) == 1 + files, "drifts, or momenta and transfers"
     execute_run(plan, material, tmp_path / "resumed")
     assert told_by(tmp_path / "resumed" / "journal.sqlite") == told_by(tmp_path / "whole" / "journal.sqlite")
+
+
+@pytest.mark.parametrize("preset", [pytest.param("init", marks=pytest.mark.nightly), "init-secure"])
+async def test_real_sites_with_few_records_correct_their_drift_as_simulated_ones_do(preset, tmp_path):
+    plan = plan_of({"preset": preset, "set": MUON}, 3, 3)
+    material = material_in(tmp_path / "base")
+    work = material.work(8)
+    clients = make_population(material.train_labels, None, plan.experiment.clients, validation=0.2, seed=plan.key.seed)
+    config = coordinator_config(plan, material, clients, narrowest_layer=work.spec.largest_rank)
+    rounds = config.rounds.model_copy(update={"num_rounds": None, "passes": 3, "adapt_to_size": True})
+    training = config.training.model_copy(update={"local_steps": 0})
+    config = config.model_copy(update={"rounds": rounds, "training": training})
+
+    setup = Setup(Manifest.of(config, work.spec, work.base_model_digest), clients, work)
+    first = publish_next(setup, initialize_federation(setup).checkpoint).checkpoint
+    second, uncorrected = (publish_next(setup, each).checkpoint for each in (first, replace(first, drifts={})))
+    assert second.state.history[-1].adapter_digest != uncorrected.state.history[-1].adapter_digest
+    simulated = [record.adapter_digest for record in publish_next(setup, second).checkpoint.state.history]
+
+    await serve(served(config, tmp_path / "real", work), tmp_path, tmp_path / "base", clients)
+    assert told_by(tmp_path / "real" / "journal.sqlite")[2] == simulated

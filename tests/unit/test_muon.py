@@ -159,7 +159,14 @@ def test_a_long_round_takes_smaller_steps(model):
     np.testing.assert_allclose(cores_of(trained(model, long)), usual / 2, atol=1e-6)
 
 
-def test_the_drift_is_added_step_by_step_and_is_not_uploaded(model, tmp_path):
+@pytest.mark.parametrize(
+    "plan",
+    [
+        replace(PLAN, muon_step=1e-3),
+        replace(PLAN, learning_rate=1e-4, muon_step=0.0, recipe_name="5", uses_adapter_muon=True),
+    ],
+)
+def test_the_drift_is_added_step_by_step_and_is_not_uploaded(model, tmp_path, plan):
     class Watcher(TrainerCallback):
         def on_step_end(self, *_, **__):
             seen.append(cores_of(read_adapter(model)))
@@ -170,7 +177,7 @@ def test_the_drift_is_added_step_by_step_and_is_not_uploaded(model, tmp_path):
     start(model, drift=drift)
     arguments = TrainingArguments(str(tmp_path), use_cpu=True, report_to="none", disable_tqdm=True)
     trainer = Trainer(model.live, arguments, train_dataset=EXAMPLES, callbacks=[Watcher()])
-    with applying_plan(trainer, replace(PLAN, corrects_drift=True, local_steps=2, muon_step=1e-3), at_most=4):
+    with applying_plan(trainer, replace(plan, corrects_drift=True, local_steps=2), at_most=4):
         trainer.train()
     whole = np.stack(list(drift.values()))
     uploaded = cores_of(read_adapter(model))

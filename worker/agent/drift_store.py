@@ -15,7 +15,7 @@ from pathlib import Path
 import structlog
 
 from raflora.common.errors import RafloraError
-from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, LazyFactors, ModuleShape
+from raflora.common.lora.adapter import Adapter, AdapterSpec, Factors, LazyFactors, ModuleShape, effective
 from raflora.common.lora.codec import (
     Layout,
     WireDtype,
@@ -28,7 +28,7 @@ from raflora.common.lora.codec import (
     read_tensor,
 )
 from raflora.common.lora.core_matrix import name_of_core
-from raflora.common.lora.drift import drift_of, local_result, received_factors
+from raflora.common.lora.drift import drift_of, local_result, received_factors, with_trained_slice
 from raflora.common.lora.remainder import NO_REMAINDER, RemainderLayout, lazy_remainder
 from raflora.common.system.durable import durable_file
 from raflora.worker.agent.context import JoinTerms
@@ -81,13 +81,21 @@ class DriftStore:
             with durable_file(kept[0]) as file:
                 file.write(layout.header)
                 for name, factors in self._received(request).items():
-                    core = read_tensor(Path(request.update_path), update, name_of_core(name))
-                    result = local_result({name: factors}, {name_of_core(name): core})[name]
+                    result = self._result(request, update, name, factors)
                     for key, values in ((name_of_lora_A(name), result.lora_A), (name_of_lora_B(name), result.lora_B)):
                         file.seek(layout.offsets[key])
-                        file.write(values.data)
+                        file.write(values.tobytes())
         except (OSError, RafloraError) as error:  # the update itself is on disk and can still be sent
             log.warning("the next round will train without drift correction", error=str(error))
+
+    def _result(self, request: Train, update: Layout, name: str, received: Factors) -> Factors:
+        path = Path(request.update_path)
+        core = name_of_core(name)
+        result = local_result({name: received}, {core: read_tensor(path, update, core)})[name]
+        if not self.task.plan.uses_adapter_muon:
+            return result
+        trained = effective(Adapter({name: read_module(path, update, name)}, {}), scaling=request.scaling)
+        return with_trained_slice(result, received, trained.modules[name])
 
     @property
     def _folder(self) -> Path:
@@ -100,7 +108,8 @@ class DriftStore:
 
     @property
     def _result_layout(self) -> Layout:
-        return Layout(AdapterSpec(self.terms.spec.modules, ()), self.terms.global_rank)
+        slice_rank = self.task.lora_rank if self.task.plan.uses_adapter_muon else 0
+        return Layout(AdapterSpec(self.terms.spec.modules, ()), self.terms.global_rank + slice_rank)
 
     def _received(self, request: Train) -> LazyFactors:
         """Return the effective global adapter from the request's files."""

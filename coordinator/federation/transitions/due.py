@@ -36,6 +36,7 @@ from raflora.coordinator.federation.transitions.masked_rounds import ANSWERS, ab
 from raflora.coordinator.federation.transitions.planning import due_plan
 from raflora.coordinator.federation.transitions.repeated_sums import next_cohort, pause_for_other_members
 from raflora.coordinator.federation.transitions.scoring import due_scoring
+from raflora.coordinator.federation.transitions.sizing import due_sizing
 
 
 def due(state: State, now: float, full_at: float = -inf, progress_at: ProgressTimes = no_progress) -> Event | None:
@@ -107,7 +108,8 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
         return next_in_wait(state, now)
     if end := first_end(state, now):
         return end
-    preparation = exchange_before_round(state, now) or _initial_evaluation(state, now) or due_plan(state, now)
+    preparation = exchange_before_round(state, now) or _initial_evaluation(state, now)
+    preparation = preparation or due_sizing(state) or due_plan(state, now)
     return preparation or _next_round(state, now)
 
 

@@ -1,14 +1,16 @@
 """The trainer's part of drift correction (common/lora/drift.py)."""
 
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 import torch
+from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from raflora.common.lora.adapter import Array
 from raflora.common.recipe.versions import Recipe
 
 
-class DriftCorrection:
+class DriftCorrection(TrainerCallback):
     """The drift of the cores, which is added in equal parts, one after each step."""
 
     def __init__(self, cores: Iterable[torch.Tensor], drifts: list[Array]) -> None:
@@ -16,13 +18,17 @@ class DriftCorrection:
         self._drifts = [(core, core.new_tensor(drift) / Recipe.core_step) for core, drift in pairs]
         self._added = 0.0
 
+    def on_optimizer_step(self, args: TrainingArguments, state: TrainerState, *_: Any, **__: Any) -> None:  # noqa: ARG002
+        """Add this step's part."""
+        self.add(1.0 / state.max_steps)
+
     def snapshot(self) -> dict[str, torch.Tensor]:
         """See Resumable."""
         return {"drift/added": torch.tensor(self._added, dtype=torch.float64)}
 
     def restore(self, saved: Mapping[str, torch.Tensor]) -> None:
         """See Resumable."""
-        self._added = float(saved["drift/added"])
+        self._added = float(saved.get("drift/added", 0.0))  # recipe 5's checkpoints up to 0.8.5 lack it
 
     def undo(self) -> None:
         """Remove what was added, so that the cores hold only the site's own steps."""

@@ -28,12 +28,11 @@ from raflora.worker.trainer.optim.whitening import InputWhitening
 class CoreStep(TrainerCallback):
     """One optimizer step of a Trainer whose model has core matrices."""
 
-    def __init__(self, trainer: Any, plan: TrainingPlan, muon: Muon, drift: DriftCorrection, *, rate: float) -> None:
+    def __init__(self, trainer: Any, plan: TrainingPlan, muon: Muon, *, rate: float) -> None:
         """`rate` is the share of the Trainer's learning rate at which the slice is trained."""
         self._trainer = trainer
         self._plan = plan
         self._muon = muon
-        self._drift = drift
         self._rate = rate
         self._training_step = trainer.training_step
         self._losses: list[torch.Tensor] = []  # each micro-batch's share of the batch's loss
@@ -68,9 +67,6 @@ class CoreStep(TrainerCallback):
         for group, rate in self._scheduled:
             group["lr"] = rate
 
-        # 4. The cores get this step's part of the drift.
-        self._drift.add(1.0 / state.max_steps)
-
 
 @contextmanager
 def muon_for_cores(
@@ -92,20 +88,30 @@ def muon_for_cores(
     steps of adapter_muon.py instead, which continue `momentum`.
     """
     if plan.uses_adapter_muon:
-        with muon_for_adapter(trainer, model, plan, group, momentum) as parts:
-            yield parts
+        with muon_for_adapter(trainer, model, plan, group, momentum) as parts, _corrected(trainer, model) as drift:
+            yield [*parts, drift]
         return
     cores = named_cores(model) if plan.muon_step else {}
     if not cores:
         yield []
         return
     muon = Muon(cores, plan.recipe, Damping(full_loss, is_squared_error), whitening)
-    drift = DriftCorrection(cores.values(), core_drifts(model))
     rate = slice_rate(plan.recipe, corrects_drift=plan.corrects_drift) if slows_slice else 1.0
-    step = CoreStep(trainer, plan, muon, drift, rate=rate)
+    step = CoreStep(trainer, plan, muon, rate=rate)
     with ExitStack() as stack:
         stack.enter_context(with_callback(trainer, step))
-        stack.callback(drift.undo)
+        drift = stack.enter_context(_corrected(trainer, model))
         stack.enter_context(override_attributes(trainer, {"training_step": step.training_step}))
         stack.enter_context(override_attributes(trainer.args, {"max_grad_norm": 0.0}))  # the step clips
         yield [muon, drift]
+
+
+@contextmanager
+def _corrected(trainer: Any, model: torch.nn.Module) -> Iterator[DriftCorrection]:
+    """Within the context, add the cores' drift step by step. It is removed again at the end."""
+    drift = DriftCorrection(named_cores(model).values(), core_drifts(model))
+    try:
+        with with_callback(trainer, drift):
+            yield drift
+    finally:
+        drift.undo()

@@ -1,0 +1,83 @@
+"""The coordinator sets the learning rate and the passes of a federation with few records."""
+
+import pytest
+from planned_runs import Run
+from rounds import claims, uploads
+
+from raflora.coordinator.federation.requests import ChangeRules
+from raflora.coordinator.federation.step import pending
+from raflora.coordinator.stores.event_codec import snapshot_of, state_of
+
+USUAL = (1e-3, 3, False)
+
+
+def federation(sizes, **rounds):
+    sites = {f"site-{number}": (records, 1.0) for number, records in enumerate(sizes)}
+    settings = {"min_clients": len(sizes), "adapt_to_size": True, "min_records": 256, "momentum": "auto", **rounds}
+    return Run(sites, overhead=0.0, optimizer="muon", **settings)
+
+
+def settings_of(run):
+    training = run.until(0).state.open.training  # after any evaluation
+    plan = run.manifest.plan(run.state.open.number, "site-0", training=training)
+    return pytest.approx((training.learning_rate, training.passes, plan.corrects_drift))
+
+
+def has_momentum(run):
+    names = [each.client_id for each in run.state.open.assignments]
+    run.ask(*map(claims, names), *map(uploads, names))
+    (command,) = pending(run.state)
+    return bool(command.earlier_digest)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "expected"),
+    [
+        ([40] * 9, (1.3e-3, 4, True)),
+        ([8] * 60, (1.8e-3, 5, True)),
+        ([400] + [8] * 8, (1e-3, 3, True)),
+        ([96] * 7 + [95], (1.3e-3, 4, True)),
+        ([96] * 8, USUAL),
+    ],
+)
+def test_the_rate_and_the_passes_follow_the_sizes(sizes, expected):
+    run = federation(sizes)
+    assert settings_of(run) == expected
+    assert run.until().passes("site-0") == pytest.approx(expected[1])
+    assert has_momentum(federation(sizes).until(2)) == (expected == USUAL)
+
+
+@pytest.mark.parametrize("settings", [{"adapt_to_size": False}, {"momentum": 0.5}, {"fraction": 0.5}])
+def test_other_settings_than_the_default_are_followed_as_they_are(settings):
+    assert settings_of(federation([40] * 9, **settings)) == USUAL
+
+
+def test_a_rate_that_the_operator_has_set_stays():
+    run = federation([40] * 8, min_clients=9)
+    run.set("training.learning_rate", 5e-4)
+    run.join("last", 40, 1.0)
+    assert settings_of(run) == (5e-4, 3, False)
+
+
+def test_a_site_with_a_quota_of_rounds_gets_no_more_of_them():
+    run = federation([40] * 8, min_clients=9)
+    run.join("limited", 40, 1.0, fewest=None)
+    assert settings_of(run) == USUAL
+
+
+def test_a_restart_does_not_apply_the_factor_again():
+    run = federation([40] * 9).until(1)
+    run.state = state_of(snapshot_of(run.state))
+    run.ask(ChangeRules(run.manifest.rules))
+    assert settings_of(run.until(2)) == (1.3e-3, 4, True)
+    (change,) = run.state.changes
+    assert "only 360 records" in change.sentence
+
+
+@pytest.mark.parametrize("rate", [None, 2e-3])
+def test_a_large_site_that_joins_late_ends_the_rule(rate):
+    run = federation([40] * 9).until(1)
+    run.set(*(("training.learning_rate", rate) if rate else ("training.decay", "cosine")))
+    run.join("late", 5000, 1.0)
+    assert settings_of(run.until(2)) == (rate or 1e-3, 4, False)
+    assert has_momentum(run)
