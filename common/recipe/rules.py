@@ -1,6 +1,5 @@
-"""The recipe's rules for learning rates, momentum, heads, private steps and the local pass. See also step_size.py."""
+"""The recipe's rules for learning rates, heads, private steps and the local pass. See also step_size.py."""
 
-from collections.abc import Sequence
 from math import sqrt
 
 import numpy as np
@@ -18,24 +17,7 @@ def has_local_pass(task: str, recipe: Recipe) -> bool:
 
 def slice_rate(recipe: Recipe, *, corrects_drift: bool) -> float:
     """Return the share of the learning rate at which the slice is trained beside Muon."""
-    return recipe.corrected_slice_rate if corrects_drift and recipe.muon_ratio else recipe.slice_rate
-
-
-def server_momentum(recipe: Recipe, num_examples: Sequence[int], num_classes: int = 0) -> float:
-    """Return the coefficient beta of `aggregation.momentum = "auto"`, for a round whose updates have these weights.
-
-    The mean of K unrelated updates is sqrt(K) times shorter than each of them, and momentum lengthens steps by up to
-    1 / (1 - beta). This keeps the step at that of `sites_without_momentum`, with K the effective number of sites.
-    `num_classes` is that of a closed-form head.
-    """
-    sites = sum(num_examples) ** 2 / sum(count**2 for count in num_examples)
-    without = recipe.few_classes_sites if 2 <= num_classes < recipe.few_classes else recipe.sites_without_momentum
-    return min(recipe.max_momentum, max(0.0, 1.0 - sqrt(without / sites)))
-
-
-def factor_without_momentum(recipe: Recipe, num_examples: Sequence[int]) -> float:
-    """Return the factor on both the learning rate and the passes that makes up for the lack of server momentum."""
-    return round(1 / sqrt(1 - server_momentum(recipe, num_examples)), 1)
+    return recipe.corrected_slice_rate if corrects_drift else recipe.slice_rate
 
 
 def rate_under_skew(recipe: Recipe, mix: float) -> float:

@@ -36,6 +36,7 @@ class Recipe:
     corrected_step: float = 2.0  # corrected sites stay close to each other, which allows longer steps
     corrected_sites: float = 10.0  # fewer sites average out less of the longer steps' noise
     corrected_slice_rate: float = 0.3  # a slice drifts out of the core's span, where nothing corrects it
+    drift_includes_slice: float = 0.0  # 1: the slice's change counts too, and the directions need not be orthogonal
 
     # Aggregation
     weighs_by_steps: float = 1.0  # 0: a large site counts twice in the cores, by its weight and by its distance
@@ -153,6 +154,7 @@ _FIFTH = replace(
     keeps_momentum=1.0,
     nesterov_momentum=1.0,
     clips_by_factor=1.0,
+    drift_includes_slice=1.0,
     # It gains more from short rounds, and moves fewer bytes in each.
     splits_epochs=1.0,
     min_round_blocks=1.0,

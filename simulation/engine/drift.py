@@ -9,7 +9,7 @@ from safetensors.numpy import load, save
 from raflora.common.lora.adapter import Adapter, Array, Factors
 from raflora.common.lora.drift import Drift, drift_of, local_result, received_factors, with_trained_slice
 from raflora.coordinator.aggregation.round import EffectiveUpdate
-from raflora.coordinator.manifest import Manifest, uses_adapter_muon
+from raflora.coordinator.manifest import Manifest
 from raflora.simulation.clients.distribution import AdapterDistributor
 from raflora.simulation.engine.transfers import RoundTransfers
 
@@ -34,7 +34,7 @@ def next_drifts(
     for update in updates:
         old, new = received(update.adapter.rank)
         result = local_result(old, update.adapter.tensors)
-        if uses_adapter_muon(manifest):
+        if manifest.recipe.drift_includes_slice:
             result = {name: with_trained_slice(result[name], old[name], update.adapter.modules[name]) for name in old}
         drifts[update.client_id] = drift_of(new, result, manifest.recipe)
     return drifts

@@ -71,7 +71,7 @@ def test_in_recipe_5_the_slice_s_change_counts_and_the_directions_need_not_be_or
     np.testing.assert_allclose(drift_of({"q": after}, {"q": result}, VERSIONS["5"])["q.core"], expected, atol=1e-4)
 
 
-def run_round(folder, number, terms=TERMS, **changes):
+def run_round(folder, number, terms=TERMS, stamp="", **changes):
     """Do what an assignment does around training, and return the drift that the trainer reads."""
     task = replace(task_of(train()), round=number, **changes)
     adapter = directions(number)[3]
@@ -79,7 +79,7 @@ def run_round(folder, number, terms=TERMS, **changes):
     request = Train(
         str(folder / "slice"), str(folder / "update"), RANK, 1.0, "float32", task.plan, extra_core_rank=RANK
     )
-    store = DriftStore(folder, terms, task)
+    store = DriftStore(folder, terms, task, stamp)
     drift = read_drift(replace(request, drift_path=store.prepare(request)), SPEC)
     (folder / "update").write_bytes(encode(Adapter(adapter.modules, core(number))))
     store.keep(request)
@@ -97,8 +97,13 @@ def test_every_attempt_at_a_round_gets_the_drift_from_the_round_before(tmp_path)
 
 @pytest.mark.parametrize(
     ("number", "changes"),
-    [(3, {}), (2, {"discarded_rounds": (1,)}), (2, {"terms": replace(TERMS, manifest_digest="b" * 64)})],
-    ids=["a missed round", "a rollback", "another federation"],
+    [
+        (3, {}),
+        (2, {"discarded_rounds": (1,)}),
+        (2, {"terms": replace(TERMS, manifest_digest="b" * 64)}),
+        (2, {"stamp": "b"}),
+    ],
+    ids=["a missed round", "a rollback", "another federation", "other records"],
 )
 def test_there_is_no_drift_unless_the_adapter_follows_the_site_s_last_round(tmp_path, number, changes):
     run_round(tmp_path, 1)

@@ -4,7 +4,7 @@ import pytest
 from planned_runs import Run
 from rounds import claims, uploads
 
-from raflora.coordinator.federation.requests import ChangeRules
+from raflora.coordinator.federation.requests import ChangeRules, RollBack
 from raflora.coordinator.federation.step import pending
 from raflora.coordinator.stores.event_codec import snapshot_of, state_of
 
@@ -34,10 +34,11 @@ def has_momentum(run):
     ("sizes", "expected"),
     [
         ([40] * 9, (1.3e-3, 4, True)),
-        ([8] * 60, (1.8e-3, 5, True)),
-        ([400] + [8] * 8, (1e-3, 3, True)),
+        ([20] * 35, (1.8e-3, 5, True)),
+        ([400] + [20] * 8, (1e-3, 3, True)),
         ([96] * 7 + [95], (1.3e-3, 4, True)),
         ([96] * 8, USUAL),
+        ([40], USUAL),
     ],
 )
 def test_the_rate_and_the_passes_follow_the_sizes(sizes, expected):
@@ -81,3 +82,32 @@ def test_a_large_site_that_joins_late_ends_the_rule(rate):
     run.join("late", 5000, 1.0)
     assert settings_of(run.until(2)) == (rate or 1e-3, 4, False)
     assert has_momentum(run)
+
+
+def test_a_time_limit_before_round_1_leaves_the_rule_on():
+    run = federation([40] * 8, min_clients=9)
+    run.set("rounds.finish_in", "8h")
+    run.join("last", 40, 1.0)
+    assert settings_of(run) == (1.3e-3, 4, True)
+
+
+def test_a_pass_that_is_added_in_the_file_is_trained():
+    run = federation([40] * 9).until()
+    run.ask(ChangeRules(federation([40] * 9, passes=4).manifest.rules))
+    assert run.until().passes("site-0") == pytest.approx(5)
+
+
+@pytest.mark.parametrize("edit", [{"adapt_to_size": False}, {"num_rounds": 6}])
+def test_a_restart_can_end_the_rule(edit):
+    run = federation([40] * 9).until(1)
+    run.ask(ChangeRules(federation([40] * 9, **edit).manifest.rules))
+    assert run.until(2).state.open.training.learning_rate == 1e-3
+    assert has_momentum(run)
+
+
+def test_a_rollback_across_the_end_of_the_rule_does_not_restart_the_schedule():
+    run = federation([40] * 9, passes=9).until(7)
+    run.join("limited", 40, 1.0, fewest=None)
+    assert not run.until(9).state.training.has_few_records
+    run.ask(RollBack(run.manifest.rules.training, 7))
+    assert run.state.training.start_fraction < 0.5

@@ -52,6 +52,7 @@ class DriftStore:
     state_dir: Path
     terms: JoinTerms
     task: Task
+    stamp: str = ""  # of the records and settings, so that a result on other records is not used
 
     def prepare(self, request: Train) -> str:
         """Write this round's drift and return its path, or "" if the site has no result of the round before."""
@@ -92,7 +93,7 @@ class DriftStore:
         path = Path(request.update_path)
         core = name_of_core(name)
         result = local_result({name: received}, {core: read_tensor(path, update, core)})[name]
-        if not self.task.plan.uses_adapter_muon:
+        if not self.task.plan.recipe.drift_includes_slice:
             return result
         trained = effective(Adapter({name: read_module(path, update, name)}, {}), scaling=request.scaling)
         return with_trained_slice(result, received, trained.modules[name])
@@ -103,12 +104,12 @@ class DriftStore:
 
     def _result_path(self, number: int) -> Path:
         """Return a path that changes with each rollback, after which the site's results no longer apply."""
-        lineage = digest_of(f"{self.terms.manifest_digest} {self.task.discarded_rounds}".encode())
+        lineage = digest_of(f"{self.terms.manifest_digest} {self.task.discarded_rounds}{self.stamp}".encode())
         return self._folder / f"{lineage[:16]}-{number}.safetensors"
 
     @property
     def _result_layout(self) -> Layout:
-        slice_rank = self.task.lora_rank if self.task.plan.uses_adapter_muon else 0
+        slice_rank = self.task.lora_rank if self.task.plan.recipe.drift_includes_slice else 0
         return Layout(AdapterSpec(self.terms.spec.modules, ()), self.terms.global_rank + slice_rank)
 
     def _received(self, request: Train) -> LazyFactors:

@@ -32,6 +32,7 @@ from raflora.coordinator.federation.requests import (
 from raflora.coordinator.federation.rounds import Kind, RoundRecord
 from raflora.coordinator.federation.schedule import LENGTH_SETTINGS, Change, Training
 from raflora.coordinator.federation.state import Phase, Rules, State
+from raflora.coordinator.federation.transitions.sizing import sized_passes
 from raflora.coordinator.federation.workload import rounds_for
 
 
@@ -81,6 +82,9 @@ def change_rules(state: State, request: ChangeRules, now: float) -> Decision:
     if is_edited and current is not None and (state.changes or rules.continues_schedule or passes):
         number = next_round(state)
         setting = f"rounds.passes = {passes:g}" if passes else f"rounds.num_rounds = {rules.num_rounds}"
+        if (raised := sized_passes(state, rules)) != passes:
+            setting += f", raised to {raised:g} for few records"
+            passes = raised
         training = _with_passes(current.continued(number, like=number, num_rounds=before), passes)
         num_rounds = rounds_for(replace(state, rules=rules), passes) if passes else rules.num_rounds
         change = Change(state.round, f"from round {number} on: {setting}", training, num_rounds, rules.num_rounds)

@@ -3,17 +3,17 @@
 from collections.abc import Sequence
 from dataclasses import replace
 
-from raflora.common.recipe.rules import factor_without_momentum
+from raflora.common.recipe.momentum import factor_without_momentum
 from raflora.common.recipe.versions import FIRST
 from raflora.coordinator.federation.events import TrainingChanged
 from raflora.coordinator.federation.schedule import Change, Training
-from raflora.coordinator.federation.state import Planning, State
+from raflora.coordinator.federation.state import Planning, Rules, State
 from raflora.coordinator.federation.workload import rounds_for
 
 
-def sized(training: Training, planning: Planning, records: Sequence[int]) -> Training:
+def sized(training: Training, planning: Planning | None, records: Sequence[int]) -> Training:
     """Return the settings for sites with these numbers of records."""
-    if not training.passes or not 0 < sum(records) < (planning.few_records or 0):
+    if not training.passes or not _are_few(planning, records):
         return training
     factor = factor_without_momentum(FIRST, records)
     passes = training.passes + round(training.passes * (factor - 1))
@@ -28,25 +28,53 @@ def sizing_sentence(training: Training, records: int) -> str:
     )
 
 
+def sized_passes(state: State, rules: Rules) -> float:
+    """Return the passes that edited settings amount to, so that a higher setting never gives fewer."""
+    training = rules.training
+    if training and state.training and state.training.has_few_records:
+        training = sized(training, rules.planning, _records_in(state))
+    return (training and training.passes) or 0.0
+
+
 def due_sizing(state: State) -> TrainingChanged | None:
-    """Return the change for few records before round 1, or its end once the records are no longer few."""
+    """Return the change for few records before round 1, or its end once the rule no longer applies."""
     rules = state.known_rules
     current = state.training
-    if not (rules.planning and rules.training and current):
+    if current is None or (state.round and not current.has_few_records):
         return None
-    records = [client.profile.num_examples for client in state.enrolled_to_train]
-    wanted = sized(rules.training, rules.planning, records)
-    if wanted.has_few_records == current.has_few_records:
-        return None
+    given = rules.training or current
+    records = _records_in(state)
+    # A site that cannot take short rounds has a budget or a quota for the announced ones, or its own training loop.
+    applies = _are_few(rules.planning, records) and all(c.profile.min_round_examples for c in state.enrolled_to_train)
     if current.has_few_records:
-        is_raised = current.learning_rate == state.changes[0].training.learning_rate  # nobody has set another since
-        rate = wanted.learning_rate if is_raised else current.learning_rate
-        wanted = replace(current, learning_rate=rate, has_few_records=False)
-        sentence = f"the sites have {sum(records)} records, and go on with server momentum in place of drift correction"
-        num_rounds = rules.num_rounds
-    elif state.round or state.changes or not all(each.profile.min_round_examples for each in state.enrolled_to_train):
-        return None  # an operator's choice stays, and so do the rounds among which a site has divided its budget
-    else:
-        sentence = sizing_sentence(wanted, sum(records))
-        num_rounds = rounds_for(state, wanted.passes or 0.0)
-    return TrainingChanged(Change(state.round, sentence, wanted, num_rounds, state.configured_rounds, is_planned=True))
+        return None if applies else _end(state, current, given.learning_rate)
+    is_as_given = (current.learning_rate, current.passes) == (given.learning_rate, given.passes)
+    if not (applies and is_as_given and current.passes):
+        return None
+    wanted = sized(current, rules.planning, records)
+    return _change(state, sizing_sentence(wanted, sum(records)), wanted, rounds_for(state, wanted.passes or 0.0))
+
+
+def _end(state: State, current: Training, given_rate: float) -> TrainingChanged:
+    """Return to the settings' learning rate, unless an operator or a rollback has chosen another."""
+    raised = next(each.training for each in state.changes if each.training.has_few_records)
+    rate = given_rate if current.learning_rate == raised.learning_rate else current.learning_rate
+    number = state.round + 1
+    num_rounds = state.known_rules.num_rounds
+    training = current.continued(number, like=number, num_rounds=num_rounds)
+    sentence = "the rule for few records no longer applies, so server momentum takes the place of drift correction"
+    return _change(state, sentence, replace(training, learning_rate=rate, has_few_records=False), num_rounds)
+
+
+def _change(state: State, sentence: str, training: Training, num_rounds: int) -> TrainingChanged:
+    change = Change(state.round, sentence, training, num_rounds, state.configured_rounds, is_planned=True)
+    return TrainingChanged(change)
+
+
+def _records_in(state: State) -> list[int]:
+    return [client.profile.num_examples for client in state.enrolled_to_train]
+
+
+def _are_few(planning: Planning | None, records: Sequence[int]) -> bool:
+    """Return whether the records are few, and at several sites, since a single one has no drift."""
+    return planning is not None and len(records) > 1 and 0 < sum(records) < (planning.few_records or 0)

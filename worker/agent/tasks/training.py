@@ -248,7 +248,8 @@ class Training(UploadKind):
         site = self._site
         task = site.task
         budget = site.policy.privacy
-        drift = DriftStore(site.state_dir, site.terms, task)
+        stamp = self._stamp if task.plan.recipe.drift_includes_slice else ""  # older recipes have files without it
+        drift = DriftStore(site.state_dir, site.terms, task, stamp)
         corrects_drift = task.plan.corrects_drift and self._has_extra_core and budget is None
         if corrects_drift:
             request = replace(request, drift_path=await asyncio.to_thread(drift.prepare, request))
