@@ -2,6 +2,7 @@
 
 Release 0.5.0 began a plain, a secure and a private classifier, 0.6.0 a plain and a secure language model, and 0.7.0 the
 same with recipe 5, which has planned rounds and no exchange. In those of 0.8.1, a small site also skips rounds.
+That of 0.8.6 has few records, so that its sites correct their drift.
 `python tests/reference_runs.py MODE` has that release write tests/stored/reference-MODE.tar.gz. An archive holds the
 state folders of the coordinator and five sites at two stops: in the first exchange of head statistics or sketches, and
 in round 2 of 3. At both, four sites have answered and the fifth is at work. It also holds this file and its trainer as
@@ -86,6 +87,7 @@ _RECIPE_5 = _WITH_CORES | {
     "training__epoch_parts": 3,
 }
 _SKIPPING = _RECIPE_5 | {"rounds__skip_small_sites": True, "rounds__min_records": 8}
+_FEW_RECORDS = _RECIPE_5 | {"rounds__adapt_to_size": True, "rounds__min_records": 256, "rounds__passes": 1}
 _SUMS = {"aggregation__masked": True, "aggregation__secure_reports": True}
 _SECURE = _SUMS | {"aggregation__method": "raflora-factors"}
 _PRIVATE = _SUMS | {"aggregation__method": "core", "aggregation__epsilon": 8, "aggregation__momentum": 0.7}
@@ -99,6 +101,7 @@ MODES = {  # what `raflora init` chooses, alone, with --secure-aggregation and w
     "recipe-5-secure": _RECIPE_5 | _SECURE,
     "recipe-5-skipping": _SKIPPING,
     "recipe-5-skipping-secure": _SKIPPING | _SECURE,
+    "recipe-5-few-records": _FEW_RECORDS,
 }
 _DP_SGD = {"bob": {"privacy": {"epsilon": 8, "metrics": "rounded"}}}
 _EXACT_COUNT = {"bob": {"privacy": {**_DP_SGD["bob"]["privacy"], "num_examples": "exact"}}}  # noise would differ
@@ -114,6 +117,8 @@ _VALID_UNTIL = datetime(2220, 1, 1, tzinfo=UTC)
 
 def origin_of(mode):
     """Return the commit and the version of the release that began this federation."""
+    if "few-records" in mode:
+        return "4a59917e", "0.8.6"
     if "skipping" in mode:
         return "eb6c3afd", "0.8.1"
     if mode.startswith("recipe-5"):
