@@ -64,4 +64,4 @@ def test_plan_counts_the_passes_and_the_drift_files_of_few_records(tmp_path, cap
     file = init(tmp_path, *flags)
     assert main(["plan", str(file), "--model", str(tmp_path), "--sites", "8x9", f"--examples={records}"]) == 0
     said = " ".join(capsys.readouterr().out.split())
-    assert [words in said for words in ("make 4 passes", "12 rounds", "drift files")] == [is_sized] * 3, said
+    assert [words in said for words in ("rounds.passes = 4", "12 rounds", "drift files")] == [is_sized] * 3, said

@@ -23,8 +23,9 @@ def sized(training: Training, planning: Planning | None, records: Sequence[int])
 def sizing_sentence(training: Training, records: int) -> str:
     """Describe the result of `sized`."""
     return (
-        f"the sites have only {records} records, so they make {training.passes:g} passes at a learning rate of "
-        f"{training.learning_rate:.3g}, with drift correction in place of server momentum (rounds.adapt_to_size)"
+        f"the sites have only {records} records, so they correct their drift, with an initial learning rate of "
+        f"{training.learning_rate:.3g} and rounds.passes = {training.passes:g} (rounds.adapt_to_size); "
+        "small sites repeat their records more often"
     )
 
 
