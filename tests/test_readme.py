@@ -54,7 +54,7 @@ def test_the_table_of_small_federations_has_every_experiment_with_a_pooled_refer
         pooled, default, secure = (rows.get((name, arm)) for arm in ("pooled", "default", "secure"))
         recipe_4 = "same"
         if name.startswith("language-"):  # their arms `default` and `secure` have recipe 4
-            default, secure, recipe_4 = rows[name, "recipe-5"], None, figure_of(default)
+            default, secure, recipe_4 = rows.get((name, "sized"), rows[name, "recipe-5"]), None, figure_of(default)
         key = "score" if default["score"] else "loss"
         return [*map(figure_of, (pooled, default, secure)), f"{float(default[key]) / float(pooled[key]):.2f}", recipe_4]
 

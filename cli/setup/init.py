@@ -66,7 +66,7 @@ _SEES_UPDATES = (
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
-_FEW_RECORDS = "Training uses recipe 5, for thousands of records in all. With about 400, --recipe 4 may end better.\n"
+_FEW_RECORDS = "With a few hundred records, the coordinator adapts the training (`raflora docs round-planning`).\n"
 _EMBEDDING = re.compile(r"embed(?!_out)|\b(wte|shared)$")
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "
@@ -127,10 +127,11 @@ class UpdateOptions:
     """Design the federation for differential privacy, and propose this budget to each site; 8 is a usual choice.
     Implies --secure-aggregation."""
     passes: Passes = None
-    """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task."""
+    """Passes over each site's records, which the coordinator divides into rounds. The default depends on the task.
+    If you give it, the training is not adapted to few records."""
     recipe: RecipeChoice = "5"
-    """How the rank slices of a language model (causal-lm) are trained. Recipe 4 suits a few hundred records, and
-    workers up to 0.6.0 (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
+    """How the rank slices of a language model (causal-lm) are trained. Recipe 4 suits workers up to 0.6.0
+    (`raflora docs recipes`). Other tasks, and private federations, have only one recipe."""
 
 
 def init(
@@ -200,7 +201,7 @@ def init(
 
 def _notes_on(settings: Mapping[str, Any]) -> Iterator[str]:
     aggregation = settings["aggregation"]
-    if settings["training"].get("optimizer") == "muon":
+    if settings["rounds"].get("adapt_to_size"):
         yield _FEW_RECORDS
     yield _SEES_SUMS if aggregation.get("masked") else _SEES_UPDATES
     if "epsilon" in aggregation:

@@ -243,7 +243,8 @@ def test_a_resumed_run_keeps_the_clients_state(method: Mapping[str, Any], files:
     assert told_by(tmp_path / "resumed" / "journal.sqlite") == told_by(tmp_path / "whole" / "journal.sqlite")
 
 
-@pytest.mark.parametrize("preset", [pytest.param("init", marks=pytest.mark.nightly), "init-secure"])
+@pytest.mark.nightly
+@pytest.mark.parametrize("preset", ["init", "init-secure"])
 async def test_real_sites_with_few_records_correct_their_drift_as_simulated_ones_do(preset, tmp_path):
     plan = plan_of({"preset": preset, "set": MUON}, 3, 3)
     material = material_in(tmp_path / "base")
