@@ -109,8 +109,7 @@ def _due_between_rounds(state: State, now: float) -> Event | None:
     if end := first_end(state, now):
         return end
     preparation = exchange_before_round(state, now) or _initial_evaluation(state, now)
-    preparation = preparation or due_sizing(state) or due_plan(state, now)
-    return preparation or _next_round(state, now)
+    return preparation or due_sizing(state) or due_plan(state, now) or _next_round(state, now)
 
 
 def _initial_evaluation(state: State, now: float) -> RoundOpened | None:
