@@ -111,3 +111,8 @@ def test_a_rollback_across_the_end_of_the_rule_does_not_restart_the_schedule():
     assert not run.until(9).state.training.has_few_records
     run.ask(RollBack(run.manifest.rules.training, 7))
     assert run.state.training.start_fraction < 0.5
+
+
+def test_round_1_is_still_planned():
+    training = federation([64] * 9, min_records=0).until(0).state.open.training
+    assert (training.has_few_records, training.local_epochs) == (True, 0.5)

@@ -29,8 +29,7 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
         return _change_to(whole, load, state) if current.local_epochs != 1 else None
     if load.skipping(current) and not (state.training and state.training.is_below_block):
         return _change_to(plan_rounds(load), load, state)  # a small site has joined
-    is_just_planned = state.changes and state.changes[-1].is_planned and state.changes[-1].after_round == state.round
-    if is_just_planned and _SLACK * current.local_epochs >= load.least_work:
+    if _is_just_planned(state) and _SLACK * current.local_epochs >= load.least_work:
         return None  # a plan changes the number of evaluations, and thus the time left, so plans could alternate
     wanted = plan_rounds(load)
     if wanted.rounds == current.rounds and isclose(wanted.local_epochs, current.local_epochs):
@@ -42,6 +41,15 @@ def due_plan(state: State, now: float) -> TrainingChanged | None:
         or not _is_feasible(current, load)
     )
     return _change_to(wanted, load, state) if is_due else None
+
+
+def _is_just_planned(state: State) -> bool:
+    """Return whether the latest change is a plan for the next round. A change of sizing.py still needs one."""
+    if not state.changes:
+        return False
+    *earlier, last = state.changes[-2:]
+    is_sizing = last.training.has_few_records != any(each.training.has_few_records for each in earlier)
+    return last.is_planned and last.after_round == state.round and not is_sizing
 
 
 def _has_new_facts(state: State) -> bool:
