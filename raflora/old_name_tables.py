@@ -539,6 +539,7 @@ RENAMED = {
         "taught_to": "core_delta",
         "with_idle_cores": "with_zero_cores",
     },
+    "common.recipe.rules": {"server_momentum": "raflora.common.recipe.momentum.server_momentum"},
     "common.lora.drift": {
         "SHARE": "raflora.old_constants.SHARE",
         "SLICE_RATE": "raflora.old_constants.SLICE_RATE",

@@ -66,7 +66,7 @@ _SEES_UPDATES = (
 )
 _PROPOSES = "Differential privacy is on: joining proposes epsilon {:g} to each site. It takes three organizations.\n"
 _NO_RANKS = "The sites' ranks are ignored: every site trains the same core matrix per layer (`raflora docs ranks`).\n"
-_FEW_RECORDS = "With a few hundred records, the coordinator adapts the training (`raflora docs round-planning`).\n"
+_FEW_RECORDS = "The coordinator adapts the training to a few hundred records, but --recipe 4 may then end better.\n"
 _EMBEDDING = re.compile(r"embed(?!_out)|\b(wte|shared)$")
 _NOT_PRIVATE = (
     "--epsilon needs secure aggregation and a built-in task. Without them, leave it out, and let each site set "

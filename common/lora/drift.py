@@ -60,7 +60,7 @@ def drift_of(received: Mapping[str, Factors], result: Mapping[str, Factors], rec
     with single_threaded_blas():
         for name, factors in received.items():
             units = directions_of(name, factors)
-            # Recipe 5's replica is not quite orthogonal, and the error would rival a late round's change.
+            # Recipe 5's replica is not quite orthogonal, so both sides are projected alike.
             new = _projected(factors, units) if recipe.drift_includes_slice else np.diag(strengths_of(factors))
             drift[name_of_core(name)] = np.float32(recipe.drift_share) * (new - _projected(result[name], units))
     return drift

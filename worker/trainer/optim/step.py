@@ -1,7 +1,7 @@
 """The default training step: Muon for the core matrices, clipping, AdamW for the slice, and drift correction.
 
-transformers' Trainer runs the forward and backward passes and owns AdamW. `CoreStep` does the rest, in the Trainer's
-two callbacks around AdamW's step. Without core matrices or Muon, the Trainer takes its own step.
+transformers' Trainer runs the forward and backward passes and owns AdamW. `CoreStep` and `DriftCorrection` do the rest,
+in callbacks around AdamW's step. Without core matrices or Muon, the Trainer takes its own step.
 """
 
 from collections.abc import Iterator
